@@ -19,7 +19,7 @@ help: $(INSTALLED) ## install everything into .venv and list the targets
 	@echo 'To put colla on the PATH of this shell: export PATH="$(CURDIR)/$(BIN):$$PATH"'
 
 demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (KEEP=1, SITE=directory)
-	@$(BIN)/python -m colla.cli.demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
+	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
 
 test: $(INSTALLED) ## run the standard tests, in under ten minutes (ARGS="tests/unit -k presence")
 	@$(BIN)/python -m pytest -n 4 --dist loadscope $(or $(ARGS),--tier standard)
@@ -43,7 +43,7 @@ check: $(INSTALLED) ## check formatting, lint rules, types and import layers
 	@$(BIN)/lint-imports --no-cache --no-logo
 
 trace-diff: $(INSTALLED) ## compare simulation traces with those of another commit (REV=HEAD, ARGS="--quick")
-	@nice -n 19 $(BIN)/python tools/same.py $(if $(REV),"$(REV)") $(ARGS)
+	@nice -n 19 $(BIN)/python tools/trace_diff.py $(if $(REV),"$(REV)") $(ARGS)
 
 format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
@@ -56,7 +56,7 @@ docs-site: $(INSTALLED) ## build the documentation site in dist/site; a broken l
 	@$(BIN)/mkdocs build --strict
 
 screenshots: $(INSTALLED) ## record the images in docs/pictures from a real group (needs Chromium)
-	@PYTHONPATH=tests/support $(BIN)/python tools/picture.py
+	@PYTHONPATH=tests/support $(BIN)/python tools/screenshots.py
 
 a11y-setup: $(INSTALLED) ## download axe-core for the dashboard's accessibility test (needs npm)
 	@cd .venv && npm pack --silent axe-core@4.14.1 >/dev/null \
@@ -73,10 +73,10 @@ chaos: $(INSTALLED) ## simulate random faults and check all invariants (ARGS="--
 	@nice -n 19 $(BIN)/python -m lab chaos $(ARGS)
 
 chaos-volumes: $(INSTALLED) ## simulate random faults and check that no acknowledged write is lost (ARGS="--count 20000")
-	@nice -n 19 $(BIN)/python -m lab data $(ARGS)
+	@nice -n 19 $(BIN)/python -m lab volumes $(ARGS)
 
 chaos-byzantine: $(INSTALLED) ## simulate a malicious node that attacks another member's service (SEEDS=1000)
-	@COLLA_BYZANTINE_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_changed_node.py $(ARGS)
+	@COLLA_BYZANTINE_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_byzantine_node.py $(ARGS)
 
 paper: $(INSTALLED) ## reproduce the paper's convergence experiment; takes hours (ARGS="--runs 50")
 	@nice -n 19 $(BIN)/python -m lab paper $(ARGS)
@@ -91,7 +91,7 @@ soak: $(INSTALLED) ## run real nodes under random faults for an hour (ARGS="--mi
 	@$(BIN)/python benchmarks/_soak.py $(ARGS)
 
 test-compose: $(INSTALLED) ## start each catalog app with stub images and check it against its Compose file (ARGS="ghost")
-	@PYTHONPATH=tests/support nice -n 19 $(BIN)/python tools/faithful.py $(ARGS)
+	@PYTHONPATH=tests/support nice -n 19 $(BIN)/python tools/compose_conformance.py $(ARGS)
 
 lock: $(INSTALLED) ## update requirements.lock after editing pyproject.toml (UPGRADE=1 picks the newest versions)
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)

@@ -1,9 +1,9 @@
-"""Run the benchmarks: all of them, or those named.
+"""Run all benchmarks, or the named ones.
 
     python -m benchmarks [--list] [--quick] [NAME ...]
 
-Each is a program of its own (`python benchmarks/NAME.py --help`) whose docstring says how it measures. They run one
-after another, never beside each other; run them on an otherwise idle computer.
+Each benchmark is a standalone program (`python benchmarks/NAME.py --help`) whose docstring describes its
+method. They run sequentially. Use an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ from pathlib import Path
 HERE = Path(__file__).parent
 
 
-def names() -> list[str]:
-    """All benchmarks, sorted."""
+def list_benchmarks() -> list[str]:
+    """Return the names of all benchmarks, sorted."""
     return sorted(path.stem for path in HERE.glob("*.py") if not path.stem.startswith("_"))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of: {', '.join(names())}")
-    parser.add_argument("--list", action="store_true", help="show what there is")
-    parser.add_argument("--quick", action="store_true", help="short runs of those that have them")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"one of: {', '.join(list_benchmarks())}")
+    parser.add_argument("--list", action="store_true", help="list the benchmarks")
+    parser.add_argument("--quick", action="store_true", help="use short runs where a benchmark supports them")
     options = parser.parse_args()
     if options.list:
-        for name in names():
+        for name in list_benchmarks():
             text = (HERE / f"{name}.py").read_text()
             print(f"{name:12} {text.removeprefix(chr(34) * 3).splitlines()[0]}")
         return 0
-    unknown = [name for name in options.names if name not in names()]
+    unknown = [name for name in options.names if name not in list_benchmarks()]
     if unknown:
-        parser.error(f"no benchmark {', '.join(unknown)}; there are: {', '.join(names())}")
+        parser.error(f"unknown benchmark {', '.join(unknown)}; choose from: {', '.join(list_benchmarks())}")
     failed = []
-    for name in options.names or names():
+    for name in options.names or list_benchmarks():
         print(f"\n=== {name}", flush=True)
         program = HERE / f"{name}.py"
         more = ["--quick"] if options.quick and '"--quick"' in program.read_text() else []

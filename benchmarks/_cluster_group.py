@@ -1,7 +1,7 @@
-"""The group that `cluster.py` measures: real computers on loopback, a client that asks always, and everybody's notices.
+"""The cluster that `cluster.py` measures: real nodes on loopback, a load generator and an event log.
 
-One clock (the monotonic one of this process) for everything: when a computer was killed, when a request was sent and
-answered, when a notice arrived here. Replicas are told apart by the `X-Colla-Replica` header of their answers.
+All times come from this process's monotonic clock: when a node was killed, when a request was sent and
+completed, and when a node event arrived. The `X-Colla-Replica` response header identifies replicas.
 """
 
 from __future__ import annotations
@@ -20,27 +20,28 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
-from computers import Computer
-from patience import eventually
+from real_nodes import RealNode
+from waiting import eventually
 
-from colla.client import Client, types
-from colla.model.contribution import GIVES_NOTHING, Contribution, gives_all
+from colla.api import types
+from colla.client import Client
+from colla.model.contribution import NO_CONTRIBUTION, Contribution, full_contribution
 from colla.model.errors import CollaError
-from colla.model.ids import short
+from colla.model.ids import short_id
 
 INTERVAL_S = 0.02
-LOOK_S = 0.03
+POLL_INTERVAL_S = 0.03
 LATE_S = 2.0
-"""A request that took longer counts as failed."""
+"""A request that takes longer counts as failed."""
 REQUEST_TIMEOUT_S = 10.0
 OPEN_MAX = 1000
 WAIT_S = 60.0
-NOTICES_AGAIN_S = 0.2
-DOOR = "laptop"
+RESUBSCRIBE_DELAY_S = 0.2
+GATEWAY_NODE = "laptop"
 
 
-class Asked(msgspec.Struct, frozen=True):
-    """One request: sent and ended when, what came."""
+class RequestResult(msgspec.Struct, frozen=True):
+    """The timing and outcome of one request."""
 
     sent_s: float
     ended_s: float
@@ -49,44 +50,44 @@ class Asked(msgspec.Struct, frozen=True):
     error: str = ""
 
     @property
-    def good(self) -> bool:
+    def succeeded(self) -> bool:
         return self.status == 200
 
     @property
     def failed(self) -> bool:
-        return not self.good or self.ended_s - self.sent_s > LATE_S
+        return not self.succeeded or self.ended_s - self.sent_s > LATE_S
 
 
-class Asker:
-    """Asks one service through the gateway every `interval_s`, whether or not earlier requests were answered."""
+class LoadGenerator:
+    """An open-loop client that requests one service through the gateway every `interval_s`."""
 
     def __init__(self, gateway: str, name: str, interval_s: float = INTERVAL_S) -> None:
         self._interval_s = interval_s
         self._url, self._headers = f"http://{gateway}/", {"Host": f"{name}.localhost"}
-        self.asked: list[Asked] = []
+        self.results: list[RequestResult] = []
         self.first_s: dict[str, float] = {}
-        """When each replica answered for the first time."""
+        """The time of each replica's first response."""
         self._open: dict[asyncio.Task[None], None] = {}
         self._changed = asyncio.Condition()
-        self._asking: asyncio.Task[None] | None = None
+        self._sender: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> Asker:
-        self._asking = asyncio.create_task(self._ask_always())
+    async def __aenter__(self) -> LoadGenerator:
+        self._sender = asyncio.create_task(self._send_periodically())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._asking is not None
-        self._asking.cancel()
-        await asyncio.gather(self._asking, *self._open, return_exceptions=True)
+        assert self._sender is not None
+        self._sender.cancel()
+        await asyncio.gather(self._sender, *self._open, return_exceptions=True)
 
-    async def _ask_always(self) -> None:
+    async def _send_periodically(self) -> None:
         timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
         session = aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0))
         try:
             due_s = time.monotonic()
             while True:
                 if len(self._open) < OPEN_MAX:
-                    one = asyncio.create_task(self._ask(session))
+                    one = asyncio.create_task(self._send_request(session))
                     self._open[one] = None
                     one.add_done_callback(lambda done: self._open.pop(done, None))
                 due_s = max(due_s + self._interval_s, time.monotonic() - 1.0)
@@ -95,7 +96,7 @@ class Asker:
             await asyncio.gather(*self._open, return_exceptions=True)
             await session.close()
 
-    async def _ask(self, session: aiohttp.ClientSession) -> None:
+    async def _send_request(self, session: aiohttp.ClientSession) -> None:
         sent_s, status, replica, error = time.monotonic(), 0, "", ""
         try:
             async with session.get(self._url, headers=self._headers) as answer:
@@ -105,46 +106,50 @@ class Asker:
         except (aiohttp.ClientError, TimeoutError, OSError) as failure:
             error = str(failure) or type(failure).__name__
         ended_s = time.monotonic()
-        self.asked.append(Asked(sent_s, ended_s, status, replica, error))
+        self.results.append(RequestResult(sent_s, ended_s, status, replica, error))
         if status == 200 and replica:
             self.first_s.setdefault(replica, ended_s)
         async with self._changed:
             self._changed.notify_all()
 
-    async def until(self, what: str, good: Callable[[], bool], within_s: float = WAIT_S) -> None:
-        """Wait until something holds, looked at after every answer."""
+    async def wait_until(self, what: str, good: Callable[[], bool], within_s: float = WAIT_S) -> None:
+        """Wait until the condition holds, checking it after every response."""
         try:
             async with asyncio.timeout(within_s), self._changed:
                 await self._changed.wait_for(good)
         except TimeoutError:
-            raise AssertionError(f"not within {within_s} s: {what} (last: {self.asked[-3:]})") from None
+            raise AssertionError(
+                f"timed out after {within_s} s waiting for: {what} (last requests: {self.results[-3:]})"
+            ) from None
 
-    async def replicas(self, count: int, without: Sequence[str] = (), within_s: float = WAIT_S) -> float:
-        """Wait until so many replicas, those of `without` not counted, have answered; returns when the last did."""
+    async def wait_for_replicas(
+        self, count: int, without: Sequence[str] = (), within_s: float = WAIT_S
+    ) -> float:
+        """Wait until `count` replicas outside `without` have responded, and return when the last one did."""
 
         def found() -> list[float]:
             return sorted(at_s for replica, at_s in self.first_s.items() if replica not in without)
 
-        await self.until(f"{count} replicas answered", lambda: len(found()) >= count, within_s)
+        await self.wait_until(f"{count} replicas responded", lambda: len(found()) >= count, within_s)
         return found()[count - 1]
 
-    def between(self, from_s: float, until_s: float) -> list[Asked]:
-        """The requests sent within."""
-        return [each for each in self.asked if from_s <= each.sent_s < until_s]
+    def between(self, from_s: float, until_s: float) -> list[RequestResult]:
+        """Return the requests that were sent in the given interval."""
+        return [each for each in self.results if from_s <= each.sent_s < until_s]
 
 
-class Moment(msgspec.Struct, frozen=True):
-    """A notice: when it arrived here, on which computer it was told."""
+class ReceivedEvent(msgspec.Struct, frozen=True):
+    """A node event, with its arrival time and the node that reported it."""
 
     at_s: float
-    told_by: str
+    reported_by: str
     kind: str
     text: str
     service: str
 
 
-class Offered(msgspec.Struct, frozen=True):
-    """A service: its id and name, what the answers call its replicas and where they run, its master's computer."""
+class DeployedService(msgspec.Struct, frozen=True):
+    """A deployed service, with the node of each replica (by short id) and the node of its master."""
 
     id: str
     name: str
@@ -152,227 +157,237 @@ class Offered(msgspec.Struct, frozen=True):
     master: str
 
 
-class Fleet:
-    """The computers of one group; those that give everything, and `DOOR`, which gives nothing and has the gateway."""
+class BenchmarkCluster:
+    """A group of worker nodes, plus `GATEWAY_NODE`, which contributes nothing and serves the client."""
 
-    def __init__(self, base: Path, election: str, givers: int) -> None:
+    def __init__(self, base: Path, election: str, workers: int) -> None:
         self.base, self.election = base, election
-        self.givers = [Computer(base, f"home{number}") for number in range(1, givers + 1)]
-        self.door = Computer(base, DOOR)
-        self.on: dict[str, Computer] = {}
-        self.moments: list[Moment] = []
+        self.workers = [RealNode(base, f"home{number}") for number in range(1, workers + 1)]
+        self.gateway_node = RealNode(base, GATEWAY_NODE)
+        self.online: dict[str, RealNode] = {}
+        self.events: list[ReceivedEvent] = []
         self.gateway = ""
-        self.object = types.PutAnswer("", 0, 0, 0)
+        self.object = types.ObjectPutResponse("", 0, 0, 0)
         self._listening: list[asyncio.Task[None]] = []
-        self._leaving: list[asyncio.Task[int]] = []
-        self._heard = asyncio.Condition()
+        self._stopping: list[asyncio.Task[int]] = []
+        self._event_received = asyncio.Condition()
         self._serial = 0
 
     @property
-    def all(self) -> list[Computer]:
-        return [*self.givers, self.door]
+    def all(self) -> list[RealNode]:
+        return [*self.workers, self.gateway_node]
 
-    def by_name(self, name: str) -> Computer:
+    def by_name(self, name: str) -> RealNode:
         return next(each for each in self.all if each.name == name)
 
-    # -- beginning and end ---------------------------------------------------------------------------------------
+    # -- startup and shutdown --
 
-    async def begin(self) -> None:
-        """Found the group and let everybody join."""
-        self.givers[0].found("bench", self.election, _gives())
-        await self.givers[0].up()
-        for computer in self.all[1:]:
-            answer = await self.givers[0].ask(lambda client: client.invite(types.InviteRequest()))
-            gives = GIVES_NOTHING if computer is self.door else _gives()
-            computer.prepare(answer.ticket, gives, member=f"member-of-{computer.name}")
-            await computer.up()
-        self.on = {each.name: each for each in self.all}
-        await self.everybody_sees_everybody()
-        self.gateway = await self.gateway_of(DOOR)
+    async def start(self) -> None:
+        """Create the group and join all nodes to it."""
+        self.workers[0].create_group("bench", self.election, _gives())
+        await self.workers[0].up()
+        for node in self.all[1:]:
+            answer = await self.workers[0].ask(lambda client: client.create_invite(types.InviteRequest()))
+            gives = NO_CONTRIBUTION if node is self.gateway_node else _gives()
+            node.prepare_to_join(answer.join_token, gives, member=f"member-of-{node.name}")
+            await node.up()
+        self.online = {each.name: each for each in self.all}
+        await self.wait_until_connected()
+        self.gateway = await self.gateway_of(GATEWAY_NODE)
         self._listening = [asyncio.create_task(self._listen(each)) for each in self.all]
         self.object = await self.store("the site of all runs")
-        # Every computer gets the object of all runs, so that repairs are measured with the object already there.
-        warm = await self.offer(len(self.givers))
-        await self.eliminate(warm)
+        # Copy the shared object to every node first, so that repair times exclude its transfer.
+        warm = await self.deploy(len(self.workers))
+        await self.remove_service(warm)
 
     async def gateway_of(self, name: str) -> str:
-        """Where the gateway of a computer listens now."""
-        return (await self.by_name(name).ask(lambda client: client.node())).gateway
+        """Return the current address of a node's gateway."""
+        return (await self.by_name(name).ask(lambda client: client.get_node())).gateway
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         for listening in self._listening:
             listening.cancel()
         await asyncio.gather(*self._listening, return_exceptions=True)
-        await asyncio.gather(*(asyncio.to_thread(each.unplug) for each in self.all))
+        await asyncio.gather(*(asyncio.to_thread(each.cut_power) for each in self.all))
 
-    async def everybody_sees_everybody(self) -> None:
-        count = len(self.on)
-        for computer in self.on.values():
-            await eventually(lambda one=computer: _sees(one, count), f"{computer.name} sees {count}")
+    async def wait_until_connected(self) -> None:
+        count = len(self.online)
+        for node in self.online.values():
+            await eventually(lambda one=node: _sees_nodes(one, count), f"{node.name} sees {count}")
 
-    # -- services ------------------------------------------------------------------------------------------------
+    # -- services
+    # ------------------------------------------------------------------------------------------------
 
-    def site(self, text: str) -> Path:
-        """A new folder with a small site."""
+    def create_site(self, text: str) -> Path:
+        """Create a directory that holds a small static site."""
         self._serial += 1
-        folder = self.base / f"site{self._serial}"
-        folder.mkdir()
-        (folder / "index.html").write_text(f"<h1>{text}</h1>" + "<p>A page of a few kilobytes.</p>" * 150)
-        return folder
+        directory = self.base / f"site{self._serial}"
+        directory.mkdir()
+        (directory / "index.html").write_text(f"<h1>{text}</h1>" + "<p>A page of a few kilobytes.</p>" * 150)
+        return directory
 
-    async def store(self, text: str) -> types.PutAnswer:
-        folder = self.site(text)
-        return await self.door.ask(lambda client: client.put(folder))
+    async def store(self, text: str) -> types.ObjectPutResponse:
+        directory = self.create_site(text)
+        return await self.gateway_node.ask(lambda client: client.put_object(directory))
 
     def new_name(self) -> str:
         self._serial += 1
         return f"web{self._serial}"
 
-    async def offer(self, replicas: int) -> Offered:
-        """Deploy a new service and wait until it is there in full number and mastered."""
+    async def deploy(self, replicas: int) -> DeployedService:
+        """Deploy a new service and wait until it has a master and all its replicas."""
         name = self.new_name()
         request = types.DeployRequest(
             types.Specification(name, "static"), self.object.object, self.object.size_bytes, replicas
         )
-        async with self.door.client() as client:
+        async with self.gateway_node.client() as client:
             await client.deploy(request)
 
-            async def ready() -> types.ServiceReport | None:
-                found = await client.service(name)
-                here = found.master in self.on and len(found.locations) == replicas
+            async def ready() -> types.ServiceInfo | None:
+                found = await client.get_service(name)
+                here = found.master in self.online and len(found.locations) == replicas
                 return found if here else None
 
             found = await eventually(ready, f"{replicas} replicas of {name}")
-        where = {short(bytes.fromhex(each.replica)): each.node_name for each in found.locations}
-        return Offered(found.id, name, where, found.master)
+        where = {short_id(bytes.fromhex(each.replica)): each.node_name for each in found.locations}
+        return DeployedService(found.id, name, where, found.master)
 
-    async def offer_that(self, replicas: int, fits: Callable[[Offered], bool]) -> Offered:
-        """Deploy new services until one lies as wanted."""
+    async def deploy_matching(
+        self, replicas: int, fits: Callable[[DeployedService], bool]
+    ) -> DeployedService:
+        """Deploy new services until the placement of one satisfies `fits`."""
         for _ in range(30):
-            offered = await self.offer(replicas)
-            if fits(offered):
-                return offered
-            await self.eliminate(offered)
-        raise AssertionError("no service came to lie as wanted")
+            deployed = await self.deploy(replicas)
+            if fits(deployed):
+                return deployed
+            await self.remove_service(deployed)
+        raise AssertionError("no service got the required placement")
 
-    async def eliminate(self, offered: Offered) -> None:
-        await self.door.ask(lambda client: client.eliminate(offered.name))
+    async def remove_service(self, deployed: DeployedService) -> None:
+        await self.gateway_node.ask(lambda client: client.remove_service(deployed.name))
 
-    async def full_number(self, name: str, count: int, known: Collection[str] = ()) -> float:
-        """Wait until the client's node knows so many replicas on living computers, and those not `known` have answered.
+    async def wait_until_replicated(self, name: str, count: int, known: Collection[str] = ()) -> float:
+        """Wait until the gateway node knows `count` replicas on live nodes and the new ones have responded.
 
-        A gateway prefers its own computer's replica, so each new one is asked through the gateway beside it. Returns when
-        the last one answered.
+        A gateway prefers its local replica, so each replica outside `known` is requested through its own
+        node's gateway.
+
+        Returns:
+            The monotonic time at which the last replica responded.
         """
-        async with self.door.client() as client:
+        async with self.gateway_node.client() as client:
             async with asyncio.timeout(WAIT_S):
                 while True:
                     with suppress(CollaError):
-                        found = await client.service(name)
-                        living = [each for each in found.locations if each.node_name in self.on]
+                        found = await client.get_service(name)
+                        living = [each for each in found.locations if each.node_name in self.online]
                         if len(living) >= count:
                             break
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         for each in living:
-            replica = short(bytes.fromhex(each.replica))
+            replica = short_id(bytes.fromhex(each.replica))
             if replica not in known:
-                async with Asker(await self.gateway_of(each.node_name), name) as asker:
-                    await asker.until(f"{replica} answered", lambda one=replica, at=asker: one in at.first_s)
+                async with LoadGenerator(await self.gateway_of(each.node_name), name) as asker:
+                    await asker.wait_until(
+                        f"{replica} responded", lambda one=replica, at=asker: one in at.first_s
+                    )
         return time.monotonic()
 
-    # -- blows ---------------------------------------------------------------------------------------------------
+    # -- faults --
 
     async def kill(self, names: Sequence[str]) -> float:
-        """Power failure of these computers at the same moment. Returns when."""
-        victims = [self.on.pop(name) for name in names]
+        """Kill all processes of these nodes at once, as in a power failure, and return the time."""
+        victims = [self.online.pop(name) for name in names]
         processes: list[psutil.Process] = []
         for victim in victims:
-            processes += await asyncio.to_thread(victim.marked)
-        # The nodes first: nothing of a dead computer may say a word about its own death.
+            processes += await asyncio.to_thread(victim.find_processes)
+        # Kill the node processes first, so that they cannot report the death of their other processes.
         pids = {victim.process.pid for victim in victims if victim.process is not None}
         at_s = time.monotonic()
         for process in sorted(processes, key=lambda each: each.pid not in pids):
             with suppress(psutil.Error):
                 process.send_signal(signal.SIGKILL)
         for victim in victims:
-            await asyncio.to_thread(victim.unplug)
+            await asyncio.to_thread(victim.cut_power)
         return at_s
 
     async def stop(self, name: str) -> float:
-        """Ask a computer's node politely to stop. Returns when."""
-        leaver = self.on.pop(name)
+        """Begin a graceful shutdown of a node and return the time."""
+        leaver = self.online.pop(name)
         at_s = time.monotonic()
-        self._leaving.append(asyncio.create_task(leaver.stop()))
+        self._stopping.append(asyncio.create_task(leaver.stop()))
         return at_s
 
-    async def stopped(self) -> None:
-        """Wait until whoever was asked to stop has done so."""
-        codes = await asyncio.gather(*self._leaving)
-        self._leaving.clear()
-        assert not any(codes), f"a node ended with {codes}"
+    async def wait_until_stopped(self) -> None:
+        """Wait until all graceful shutdowns have finished."""
+        codes = await asyncio.gather(*self._stopping)
+        self._stopping.clear()
+        assert not any(codes), f"nodes exited with codes {codes}"
 
     async def restart(self) -> None:
-        """Power again for all that are off, until everybody is seen by everybody."""
-        off = [each for each in self.all if each.name not in self.on]
+        """Restart all offline nodes and wait until all nodes see each other."""
+        off = [each for each in self.all if each.name not in self.online]
         for each in off:
-            await asyncio.to_thread(each.unplug)
-        self.on |= {each.name: each for each in off}
+            await asyncio.to_thread(each.cut_power)
+        self.online |= {each.name: each for each in off}
         await asyncio.gather(*(each.up() for each in off))
-        self.gateway = await self.gateway_of(DOOR)
-        await self.everybody_sees_everybody()
+        self.gateway = await self.gateway_of(GATEWAY_NODE)
+        await self.wait_until_connected()
 
-    # -- notices -------------------------------------------------------------------------------------------------
+    # -- node events --
 
-    async def _listen(self, computer: Computer) -> None:
-        heard_until_s = time.time()
+    async def _listen(self, node: RealNode) -> None:
+        last_event_s = time.time()
         while True:
             with suppress(CollaError, OSError, aiohttp.ClientError):
-                async with Client(computer.folder) as client:
-                    async for notice in client.notices():
-                        if notice.at_s > heard_until_s:
-                            heard_until_s = notice.at_s
-                            await self._hear(computer.name, notice)
-            await asyncio.sleep(NOTICES_AGAIN_S)
+                async with Client(node.directory) as client:
+                    async for notice in client.follow_node_events():
+                        if notice.at_s > last_event_s:
+                            last_event_s = notice.at_s
+                            await self._record_event(node.name, notice)
+            await asyncio.sleep(RESUBSCRIBE_DELAY_S)
 
-    async def _hear(self, name: str, notice: types.NoticeReport) -> None:
-        moment = Moment(time.monotonic(), name, notice.kind, notice.text, notice.service)
-        self.moments.append(moment)
-        async with self._heard:
-            self._heard.notify_all()
+    async def _record_event(self, name: str, notice: types.NodeEventInfo) -> None:
+        moment = ReceivedEvent(time.monotonic(), name, notice.kind, notice.text, notice.service)
+        self.events.append(moment)
+        async with self._event_received:
+            self._event_received.notify_all()
 
-    def first(self, kind: str, service: str, since_s: float) -> float | None:
-        """When this was first told of the service by a computer that is on."""
+    def first_event_time(self, kind: str, service: str, since_s: float) -> float | None:
+        """Return when an online node first reported this kind of event for the service, or None."""
         found = [
             each.at_s
-            for each in self.moments
+            for each in self.events
             if each.kind == kind
             and each.service == service
             and each.at_s >= since_s
-            and each.told_by in self.on
+            and each.reported_by in self.online
         ]
         return min(found, default=None)
 
-    async def told(self, kind: str, service: str, since_s: float) -> float:
-        """Wait for that."""
-        async with asyncio.timeout(WAIT_S), self._heard:
-            await self._heard.wait_for(lambda: self.first(kind, service, since_s) is not None)
-        at_s = self.first(kind, service, since_s)
+    async def wait_for_event(self, kind: str, service: str, since_s: float) -> float:
+        """Wait until an online node reports this kind of event for the service, and return the time."""
+        async with asyncio.timeout(WAIT_S), self._event_received:
+            await self._event_received.wait_for(
+                lambda: self.first_event_time(kind, service, since_s) is not None
+            )
+        at_s = self.first_event_time(kind, service, since_s)
         assert at_s is not None
         return at_s
 
     def timeline(self, since_s: float, until_s: float) -> list[str]:
-        """What was told in between, in words."""
+        """Return one line of text for each event in the interval."""
         return [
-            f"{each.at_s - since_s:7.2f} s  {each.told_by}: {each.kind}: {each.text}"
-            for each in self.moments
+            f"{each.at_s - since_s:7.2f} s  {each.reported_by}: {each.kind}: {each.text}"
+            for each in self.events
             if since_s <= each.at_s <= until_s
         ]
 
 
 def _gives() -> Contribution:
-    return gives_all(4.0, 2 * 1024**3, 4 * 1024**3, ("static", "process"))
+    return full_contribution(4.0, 2 * 1024**3, 4 * 1024**3, ("static", "process"))
 
 
-async def _sees(computer: Computer, count: int) -> bool:
-    reports = await computer.ask(lambda client: client.computers())
-    return sum(report.phase == "online" for report in reports) == count
+async def _sees_nodes(node: RealNode, count: int) -> bool:
+    reports = await node.ask(lambda client: client.list_nodes())
+    return sum(report.status == "online" for report in reports) == count

@@ -1,21 +1,22 @@
-"""Every environment beside the same program run bare: start to first answer, requests per second, memory.
+"""Startup time, throughput and memory of each environment, compared with the same program run directly.
 
     python benchmarks/environments.py [--seconds 2] [--clients 16] [--repeat 3] [--quick]
 
-Method. Each row is one program that answers 10 KB, once run bare, as somebody would in a terminal, once as a replica, in an
-environment program started as a node starts it, with the files already prepared. The two take turns, `--repeat` times, and each
-figure is the median, so that a change of the computer's load meets both; ratios are of the two medians, replica to bare.
+Method. Each row is a program that responds with 10 KB. It runs *bare*, as from a terminal, and as a replica
+with its files already prepared. The two alternate `--repeat` times, so that changes in machine load affect
+both. Figures are medians, and ratios are replica to bare.
 
-- *static*: nothing is executed; beside it, busybox's web server on the same file.
-- *process*: a program of a few lines in Python (asyncio). By *port* the bridge copies every byte into the sandbox; by
-  *LISTEN_FDS* the program accepts on the replica's own socket.
-- *wasm*: a module, an instance per request, one at a time; beside it the same library making the same instances in a loop, without HTTP.
-- *container*: busybox's web server in a container, beside the same without one. It makes a process per connection.
+- *static*: no program is executed. The baseline is busybox's web server with the same file.
+- *process*: a short asyncio program. With *port*, the shim proxies every byte into the sandbox. With
+  *LISTEN_FDS*, the program accepts on the replica's socket directly.
+- *wasm*: one module instance per request, one at a time. The baseline creates the same instances in a loop,
+  without HTTP.
+- *container*: busybox's web server, which forks for each connection, inside and outside a container.
 
-*Start* is from the command, or the call, until the first whole answer. *Requests/s* is a closed loop of `--clients` connections,
-kept where the program keeps them. *Memory* is what belongs to it (proportional set size), after the load: bare the program, as a
-replica all its processes, those of bridge and runner included; for *static* what the environment's program grew by. What
-there is once per kind and node is listed apart: the environments' programs, and what serves Podman's API.
+*Start* runs from the command or call until the first complete response. *Requests/s* uses a closed loop of
+`--clients` connections, with keep-alive where the program supports it. *Memory* is the proportional set size
+after the load. For a replica it includes the shim and the runner; for *static* it is the growth of the
+environment process. Per-node processes (the environments and Podman's API service) are listed separately.
 """
 
 from __future__ import annotations
@@ -43,15 +44,15 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import oci
 
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.executor_side import EnvironmentClient
-from colla.environments.protocol import ReplicaReady, ReplicaSpec, UnixEndpoint
+from colla.environments.client import EnvironmentClient
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.protocol import ReplicaReadyEvent, ReplicaSpec, ReplicaUnixEndpoint
 from colla.environments.sandbox import Bubblewrap
-from colla.model.service import HealthCheck, Limits
+from colla.model.service import HealthCheck, ResourceLimits
 
 BODY_BYTES = 10_240
 REQUEST = b"GET /page.txt HTTP/1.1\r\nHost: site.localhost\r\nConnection: keep-alive\r\n\r\n"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 RETRY_S = 0.002
 APP = f"""
 import asyncio, os, socket
@@ -98,35 +99,35 @@ print(count / (time.monotonic() - began), flush=True)
 sys.stdin.read()
 """
 Address = str | int
-"""The path of a Unix socket, or a port of the loopback."""
+"""The path of a Unix socket, or a loopback port."""
 
 
-class Figures(NamedTuple):
-    """Of one run: seconds, answers per second, bytes."""
+class Measurement(NamedTuple):
+    """The result of one run, in seconds, responses per second and bytes."""
 
     start_s: float
     rate: float
     memory_bytes: float
 
 
-class Row(NamedTuple):
-    """One line of the table: how to measure the program bare, and as a replica."""
+class EnvironmentCase(NamedTuple):
+    """One table row, with the functions that measure the program bare and as a replica."""
 
     name: str
     bare: Callable[[], Any]
     replica: Callable[[], Any]
 
 
-# -- asking ---------------------------------------------------------------------------------------------------
+# -- load generation --
 
 
-class Asker(asyncio.Protocol):
-    """Asks again as soon as an answer is whole, on a new connection where the old one was closed."""
+class ReconnectingConnection(asyncio.Protocol):
+    """A closed-loop connection that reconnects when the server closes it."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
         self.answers = 0
-        self.going = True
+        self.running = True
         self._head = b""
         self._left = -1
         self._transport: asyncio.Transport
@@ -155,11 +156,11 @@ class Asker(asyncio.Protocol):
         if self._left == 0:
             self.answers += 1
             self._head, self._left = b"", -1
-            if self.going:
+            if self.running:
                 self._transport.write(REQUEST)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        if self.going:
+        if self.running:
             self._again = asyncio.ensure_future(self._reconnect())
 
     async def _reconnect(self) -> None:
@@ -167,13 +168,13 @@ class Asker(asyncio.Protocol):
             await self.connect()
 
     def stop(self) -> None:
-        self.going = False
+        self.running = False
         self._transport.abort()
 
 
-async def until_answered(address: Address, began_s: float) -> float:
-    """Seconds from `began_s` until somebody has answered the request whole."""
-    async with asyncio.timeout(PATIENCE_S):
+async def time_first_response(address: Address, began_s: float) -> float:
+    """Return the seconds from `began_s` until the first complete response."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with contextlib.suppress(OSError, asyncio.IncompleteReadError):
                 reader, writer = await (
@@ -192,9 +193,9 @@ async def until_answered(address: Address, began_s: float) -> float:
             await asyncio.sleep(RETRY_S)
 
 
-async def rate_of(address: Address, clients: int, seconds: float) -> float:
-    """Whole answers per second."""
-    askers = [Asker(address) for _ in range(clients)]
+async def measure_rate(address: Address, clients: int, seconds: float) -> float:
+    """Return the number of complete responses per second."""
+    askers = [ReconnectingConnection(address) for _ in range(clients)]
     for asker in askers:
         await asker.connect()
     await asyncio.sleep(0.2)
@@ -207,7 +208,7 @@ async def rate_of(address: Address, clients: int, seconds: float) -> float:
 
 
 def memory_of(processes: list[psutil.Process]) -> float:
-    """What belongs to them alone, and their share of the rest."""
+    """Return the total proportional set size of the processes, in bytes."""
     total = 0
     for process in processes:
         with contextlib.suppress(psutil.Error):
@@ -215,55 +216,56 @@ def memory_of(processes: list[psutil.Process]) -> float:
     return float(total)
 
 
-def tree(pid: int) -> list[psutil.Process]:
-    """The process and all below it."""
+def process_tree(pid: int) -> list[psutil.Process]:
+    """Return the process and all its descendants."""
     top = psutil.Process(pid)
     return [top, *top.children(recursive=True)]
 
 
-# -- bare -----------------------------------------------------------------------------------------------------
+# -- bare
+# -----------------------------------------------------------------------------------------------------
 
 
-class Bench:
-    """The folders, the settings and the environment programs of one run."""
+class BenchmarkRun:
+    """The directories, options and environment processes of one run."""
 
-    def __init__(self, folder: Path, options: argparse.Namespace) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, options: argparse.Namespace) -> None:
+        self.directory = directory
         self.options = options
         self.clients: dict[str, EnvironmentClient] = {}
-        self.site = folder / "site"
+        self.site = directory / "site"
         self.site.mkdir()
         (self.site / "page.txt").write_bytes(b"x" * BODY_BYTES)
-        self.app = folder / "app"
+        self.app = directory / "app"
         self.app.mkdir()
         (self.app / "app.py").write_text(APP)
 
-    async def bare(self, command: list[str], port: int) -> Figures:
-        """A program that answers on a port, started and ended."""
+    async def bare(self, command: list[str], port: int) -> Measurement:
+        """Start, measure and kill a program that listens on `port`."""
         began_s = time.monotonic()
         process = await asyncio.create_subprocess_exec(
             *command, env=dict(os.environ, PORT=str(port)), stderr=asyncio.subprocess.DEVNULL
         )
         try:
-            start_s = await until_answered(port, began_s)
-            rate = await rate_of(port, self.options.clients, self.options.seconds)
-            return Figures(start_s, rate, memory_of([psutil.Process(process.pid)]))
+            start_s = await time_first_response(port, began_s)
+            rate = await measure_rate(port, self.options.clients, self.options.seconds)
+            return Measurement(start_s, rate, memory_of([psutil.Process(process.pid)]))
         finally:
             process.kill()
             await process.wait()
 
-    async def bare_httpd(self) -> Figures:
+    async def bare_httpd(self) -> Measurement:
         port = free_port()
         return await self.bare(
             [str(oci.BUSYBOX), "httpd", "-f", "-p", f"127.0.0.1:{port}", "-h", str(self.site)], port
         )
 
-    async def bare_python(self) -> Figures:
+    async def bare_python(self) -> Measurement:
         return await self.bare([sys.executable, str(self.app / "app.py")], free_port())
 
-    async def bare_module(self) -> Figures:
-        (compiled,) = (self.folder / "wasm" / "compiled").glob("*.cwasm")
-        arguments = [str(compiled), str(self.folder), str(self.options.seconds)]
+    async def bare_module(self) -> Measurement:
+        (compiled,) = (self.directory / "wasm" / "compiled").glob("*.cwasm")
+        arguments = [str(compiled), str(self.directory), str(self.options.seconds)]
         began_s = time.monotonic()
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -278,49 +280,50 @@ class Bench:
             assert await process.stdout.readline() == b"answered\n"
             start_s = time.monotonic() - began_s
             rate = float(await process.stdout.readline())
-            return Figures(start_s, rate, memory_of([psutil.Process(process.pid)]))
+            return Measurement(start_s, rate, memory_of([psutil.Process(process.pid)]))
         finally:
             process.kill()
             await process.wait()
 
-    # -- as a replica -----------------------------------------------------------------------------------------
+    # -- as a replica
+    # -----------------------------------------------------------------------------------------
 
     async def environment(self, kind: str) -> EnvironmentClient:
         if kind not in self.clients:
             self.clients[kind] = await EnvironmentClient.launch(
-                kind, self.folder / kind, allow_unsandboxed=True
+                kind, self.directory / kind, allow_unsandboxed=True
             )
         return self.clients[kind]
 
-    async def replica(self, kind: str, artifact: Path, **more: Any) -> Figures:
+    async def replica(self, kind: str, artifact: Path, **more: Any) -> Measurement:
         client = await self.environment(kind)
         await client.prepare(artifact)
         limits = (
-            Limits(memory_bytes=32 << 20, cpus=1.0, processes=64)
+            ResourceLimits(memory_bytes=32 << 20, cpus=1.0, processes=64)
             if kind in ("wasm", "container")
-            else Limits()
+            else ResourceLimits()
         )
-        spec = replica_spec(
+        spec = make_replica_spec(
             artifact,
             name="site",
             replica=secrets.token_hex(16),
             limits=limits,
-            health=HealthCheck(start_period_s=PATIENCE_S),
+            health=HealthCheck(start_period_s=TIMEOUT_S),
             **more,
         )
         before, program_bytes = all_pids(), memory_of([psutil.Process(client.pid)])
         began_s = time.monotonic()
         endpoint = (await client.start(spec)).endpoint
-        assert isinstance(endpoint, UnixEndpoint)
+        assert isinstance(endpoint, ReplicaUnixEndpoint)
         try:
-            start_s = await until_answered(endpoint.path, began_s)
+            start_s = await time_first_response(endpoint.path, began_s)
             await until_ready(client, spec)
-            rate = await rate_of(endpoint.path, self.options.clients, self.options.seconds)
+            rate = await measure_rate(endpoint.path, self.options.clients, self.options.seconds)
             if kind == "static":
                 memory_bytes = memory_of([psutil.Process(client.pid)]) - program_bytes
             else:
                 memory_bytes = memory_of(self._processes_of(client, spec, before))
-            return Figures(start_s, rate, memory_bytes)
+            return Measurement(start_s, rate, memory_bytes)
         finally:
             await client.stop(spec.replica_id, 0.2)
             await client.delete(spec.replica_id)
@@ -328,11 +331,11 @@ class Bench:
     def _processes_of(
         self, client: EnvironmentClient, spec: ReplicaSpec, before: set[int]
     ) -> list[psutil.Process]:
-        """Those below the environment's program, and what an engine started for it outside of them."""
-        own = {process.pid: process for process in tree(client.pid)[1:] if process.pid not in before}
+        """Return the replica's processes, both below the environment and started by a container engine."""
+        own = {process.pid: process for process in process_tree(client.pid)[1:] if process.pid not in before}
         for process in psutil.process_iter(["cmdline"]):
             if f"colla-{spec.replica}" in (process.info["cmdline"] or []):
-                own |= {one.pid: one for one in tree(process.pid)}
+                own |= {one.pid: one for one in process_tree(process.pid)}
         return list(own.values())
 
     async def close(self) -> None:
@@ -345,10 +348,10 @@ def all_pids() -> set[int]:
 
 
 async def until_ready(client: EnvironmentClient, spec: ReplicaSpec) -> None:
-    """What happens until then would disturb the figures."""
-    async with asyncio.timeout(PATIENCE_S), contextlib.aclosing(client.events()) as events:
+    """Wait until the replica is ready, so that its startup does not affect the measurement."""
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(client.events()) as events:
         async for event in events:
-            if isinstance(event, ReplicaReady) and event.replica == spec.replica:
+            if isinstance(event, ReplicaReadyEvent) and event.replica == spec.replica:
                 return
 
 
@@ -358,44 +361,47 @@ def free_port() -> int:
         return int(sock.getsockname()[1])
 
 
-# -- the table ------------------------------------------------------------------------------------------------
+# -- the table
+# ------------------------------------------------------------------------------------------------
 
 
-async def rows_of(bench: Bench) -> AsyncIterator[Row]:
-    """All that this computer can run; says what it cannot."""
+async def rows_of(bench: BenchmarkRun) -> AsyncIterator[EnvironmentCase]:
+    """Yield the rows that this machine can run, and print why others are skipped."""
     if oci.BUSYBOX.exists():
-        yield Row("static", bench.bare_httpd, partial(bench.replica, "static", bench.site))
-    found = Bubblewrap.find(bench.folder)
+        yield EnvironmentCase("static", bench.bare_httpd, partial(bench.replica, "static", bench.site))
+    found = Bubblewrap.find(bench.directory)
     how = "bubblewrap" if isinstance(found, Bubblewrap) else "no sandbox"
     for listen, name in (("port", "port"), ("fds", "LISTEN_FDS")):
         wanted = {"command": ("python3", "app.py"), "listen": listen}
         replica = partial(bench.replica, "process", bench.app, **wanted)
-        yield Row(f"process ({how}), {name}", bench.bare_python, replica)
+        yield EnvironmentCase(f"process ({how}), {name}", bench.bare_python, replica)
     try:
         from wasmtime import wat2wasm
 
-        bundle = bench.folder / "module"
+        bundle = bench.directory / "module"
         bundle.mkdir()
         (bundle / "app.wasm").write_bytes(bytes(wat2wasm(WAT)))
         await (await bench.environment("wasm")).prepare(bundle)
-        yield Row("wasm", bench.bare_module, partial(bench.replica, "wasm", bundle))
+        yield EnvironmentCase("wasm", bench.bare_module, partial(bench.replica, "wasm", bundle))
     except ImportError as error:
-        print(f"wasm is left out: {error}")
+        print(f"wasm is skipped: {error}")
     if problem := oci.problem():
-        print(f"container is left out: {problem}")
+        print(f"container is skipped: {problem}")
         return
-    os.environ.update(oci.podman_settings(bench.folder / "podman"))
+    os.environ.update(oci.podman_settings(bench.directory / "podman"))
     command = ["/bin/busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", "/www"]
-    image = oci.write_folder(bench.folder / "image", oci.image(command, {"www/page.txt": b"x" * BODY_BYTES}))
-    yield Row("container", bench.bare_httpd, partial(bench.replica, "container", image))
+    image = oci.write_directory(
+        bench.directory / "image", oci.image(command, {"www/page.txt": b"x" * BODY_BYTES})
+    )
+    yield EnvironmentCase("container", bench.bare_httpd, partial(bench.replica, "container", image))
 
 
-def median(runs: list[Figures]) -> Figures:
-    return Figures(*(statistics.median(column) for column in zip(*runs, strict=True)))
+def median(runs: list[Measurement]) -> Measurement:
+    return Measurement(*(statistics.median(column) for column in zip(*runs, strict=True)))
 
 
-async def measure(row: Row, repeat: int) -> tuple[Figures, Figures]:
-    """The medians, bare and as a replica; the two take turns."""
+async def measure(row: EnvironmentCase, repeat: int) -> tuple[Measurement, Measurement]:
+    """Alternate between bare and replica runs, and return the medians of each."""
     bare, replica = [], []
     for _ in range(repeat):
         bare.append(await row.bare())
@@ -403,8 +409,8 @@ async def measure(row: Row, repeat: int) -> tuple[Figures, Figures]:
     return median(bare), median(replica)
 
 
-def shown(row: Row, bare: Figures, replica: Figures) -> list[str]:
-    """One line: for each figure bare, replica, ratio."""
+def format_row(row: EnvironmentCase, bare: Measurement, replica: Measurement) -> list[str]:
+    """Return a row's cells: the bare value, the replica value and their ratio for each figure."""
     mb = 1e6
     return [
         row.name,
@@ -430,16 +436,16 @@ async def main() -> None:
         options.seconds, options.repeat = 0.5, 1
     table = Table("bare → replica", "start ms", "ratio", "requests/s", "ratio", "memory MB", "ratio")
     with tempfile.TemporaryDirectory(prefix="colla-bench-") as name:
-        bench = Bench(Path(name), options)
+        bench = BenchmarkRun(Path(name), options)
         try:
             async for row in rows_of(bench):
-                table.add_row(*shown(row, *await measure(row, options.repeat)))
-            programs = {kind: memory_of(tree(client.pid)) for kind, client in bench.clients.items()}
+                table.add_row(*format_row(row, *await measure(row, options.repeat)))
+            programs = {kind: memory_of(process_tree(client.pid)) for kind, client in bench.clients.items()}
         finally:
             await bench.close()
     Console(width=120).print(table)
     print(
-        "environment programs, MB:", ", ".join(f"{kind} {size / 1e6:.0f}" for kind, size in programs.items())
+        "environment processes, MB:", ", ".join(f"{kind} {size / 1e6:.0f}" for kind, size in programs.items())
     )
 
 

@@ -1,20 +1,19 @@
-"""Requests per second and latency through the gateway, against direct access to the same program.
+"""Throughput and latency through the gateway, compared with direct access to the same program.
 
     python benchmarks/gateway.py [--requests 6000] [--clients 32] [--repeat 3]
 
-Method. One computer, one process per role, all on loopback: the program (aiohttp, on a Unix socket and a TCP port), the
-gateway in front of it, and a client that keeps its connections and sends the next request when the answer is whole
-(closed loop). Three ways are compared:
+Method. The program (aiohttp, on a Unix socket and a TCP port), the gateway and a closed-loop keep-alive
+client each run in their own process, on loopback. Three routes are compared:
 
-- *direct*: the client asks the program over TCP;
-- *gateway*: over the gateway, the replica on the same computer (it is reached over its Unix socket);
-- *tunnel*: over the gateway and a tunnel served by one more process over a socket, as between two nodes but
-  without the link's encryption, whose cost belongs to the link's own benchmark.
+- *direct*: the client connects to the program over TCP.
+- *gateway*: through the gateway to a local replica, over its Unix socket.
+- *tunnel*: through the gateway and a tunnel served by another process, as between two nodes. Link encryption
+  is left to the links benchmark.
 
-Each way is run once to warm up, then `--repeat` times, the ways taking turns so that a change of the computer's load
-meets them all; the median of the runs is shown. With one client the latency is that of an unloaded gateway; with many,
-the rate is what everything together can do. *ms of CPU* is what the gateway's own process used per request (user and
-system), whatever else ran: 1000 divided by it is what one core can do.
+After one warm-up, the routes alternate `--repeat` times, so that changes in machine load affect them all. The
+table shows medians. One client gives the latency of an unloaded gateway, and many clients give the total
+throughput. *CPU ms* is the gateway process's user and system time per request, so one core can serve 1000
+divided by that many requests per second.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ import msgspec
 import psutil
 from aiohttp import web
 
-from colla.access.gateway import Door, Gateway
-from colla.access.interface import Asks, ByteStream, ListedService, Located, ReplicaLocation
-from colla.access.reception import Reception
-from colla.access.tunnels import SocketStream, TunnelHeader, UnixEndpoint, connect, open_tunnel, serve_tunnel
+from colla.gateway.identity_proxy import IdentityProxyStream
+from colla.gateway.interface import ByteStream, CallerClaim, ListedService, ResolvedService, UpstreamLocation
+from colla.gateway.server import Gateway, ListenerConfig
+from colla.gateway.tunnels import SocketStream, TunnelHeader, UnixEndpoint, connect, open_tunnel, serve_tunnel
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
 SIZES = (200, 100 * 1024)
 SERVICE = ServiceId(b"s" * 16)
-LOCATED = Located(
-    SERVICE, "bench", "friends", (ReplicaLocation(ReplicaId(b"r" * 16), NodeId(b"n" * 32), "node", 0.0),)
+LOCATED = ResolvedService(
+    SERVICE, "bench", "friends", (UpstreamLocation(ReplicaId(b"r" * 16), NodeId(b"n" * 32), "node", 0.0),)
 )
 REQUEST = (
     "GET /{size}?page=1 HTTP/1.1\r\nHost: bench.localhost\r\n"
@@ -58,42 +57,47 @@ REQUEST = (
 
 
 class OneService:
-    """A resolver and tunnels that know one service with one replica."""
+    """A resolver and tunnel provider for one service with one replica."""
 
     def __init__(self, program: str, far_node: str) -> None:
         self.program, self.far_node = program, far_node
 
-    def locate(self, host_name: str) -> Located | None:
+    def locate(self, host_name: str) -> ResolvedService | None:
         return LOCATED
 
-    def locate_domain(self, domain: str) -> Located | None:
+    def locate_domain(self, domain: str) -> ResolvedService | None:
         return None
 
-    async def locate_fresh(self, host_name: str, timeout_s: float) -> Located | None:
+    async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return LOCATED
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         print("a request failed", file=sys.stderr)
 
-    def services(self) -> Sequence[ListedService]:
+    def list_services(self) -> Sequence[ListedService]:
         return ()
 
     async def open(
-        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+        self,
+        node: NodeId,
+        service: ServiceId,
+        replica: ReplicaId,
+        caller: CallerClaim,
+        port: int | None = None,
     ) -> ByteStream:
         if not self.far_node:
-            return await received(self.program)
+            return await connect_with_identity(self.program)
         stream = await connect(UnixEndpoint(self.far_node), 1.0)
-        await open_tunnel(stream, TunnelHeader(service, replica, asks))
+        await open_tunnel(stream, TunnelHeader(service, replica, caller))
         return stream
 
 
-async def received(path: str) -> ByteStream:
+async def connect_with_identity(path: str) -> ByteStream:
     again = functools.partial(connect, UnixEndpoint(path), 1.0)
-    return Reception(await again(), lambda head: head + b"\r\nX-Colla-Member: ada", again)
+    return IdentityProxyStream(await again(), lambda head: head + b"\r\nX-Colla-Member: ada", again)
 
 
-async def program(folder: str, ready: Connection) -> None:
+async def program(directory: str, ready: Connection) -> None:
     bodies = {str(size): bytes(size) for size in SIZES}
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -101,36 +105,38 @@ async def program(folder: str, ready: Connection) -> None:
 
     loop = asyncio.get_running_loop()
     serving = web.Server(answer, access_log=None)
-    await loop.create_unix_server(serving, f"{folder}/program")
+    await loop.create_unix_server(serving, f"{directory}/program")
     listening = await loop.create_server(serving, "127.0.0.1", 0)
     ready.send(listening.sockets[0].getsockname()[1])
     await asyncio.Event().wait()
 
 
-async def far_node(folder: str, ready: Connection) -> None:
+async def far_node(directory: str, ready: Connection) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await serve_tunnel(SocketStream(reader, writer), lambda _: received(f"{folder}/program"))
+        await serve_tunnel(
+            SocketStream(reader, writer), lambda _: connect_with_identity(f"{directory}/program")
+        )
 
-    await asyncio.start_unix_server(serve, f"{folder}/node")
+    await asyncio.start_unix_server(serve, f"{directory}/node")
     ready.send(0)
     await asyncio.Event().wait()
 
 
-async def gateway(folder: str, ready: Connection) -> None:
-    await _gateway(OneService(f"{folder}/program", ""), ready)
+async def gateway(directory: str, ready: Connection) -> None:
+    await _gateway(OneService(f"{directory}/program", ""), ready)
 
 
-async def gateway_and_tunnel(folder: str, ready: Connection) -> None:
-    await _gateway(OneService(f"{folder}/program", f"{folder}/node"), ready)
+async def gateway_and_tunnel(directory: str, ready: Connection) -> None:
+    await _gateway(OneService(f"{directory}/program", f"{directory}/node"), ready)
 
 
 async def _gateway(one: OneService, ready: Connection) -> None:
-    ready.send(await Gateway(one, one, Random(1)).listen(Door(port=0)))
+    ready.send(await Gateway(one, one, Random(1)).listen(ListenerConfig(port=0)))
     await asyncio.Event().wait()
 
 
-class Client(asyncio.Protocol):
-    """One connection in a closed loop; `times` are the seconds that each request took."""
+class TimedConnection(asyncio.Protocol):
+    """One closed-loop connection. `times` holds the duration of each request, in seconds."""
 
     def __init__(self, size: int, requests: int) -> None:
         self.request = REQUEST.format(size=size).encode()
@@ -141,9 +147,9 @@ class Client(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self.ask()
+        self.send_request()
 
-    def ask(self) -> None:
+    def send_request(self) -> None:
         self.missing, self.head = -1, b""
         self.sent_at = time.perf_counter()
         self.transport.write(self.request)
@@ -164,7 +170,7 @@ class Client(asyncio.Protocol):
         self.times.append(time.perf_counter() - self.sent_at)
         self.left -= 1
         if self.left:
-            self.ask()
+            self.send_request()
         else:
             self.transport.close()
             self.done.set_result(None)
@@ -185,7 +191,9 @@ async def measure(port: int, size: int, requests: int, clients: int, process: ps
     loop = asyncio.get_running_loop()
     before, started = sum(process.cpu_times()[:2]), time.perf_counter()
     made = [
-        await loop.create_connection(lambda: Client(size, max(1, requests // clients)), "127.0.0.1", port)
+        await loop.create_connection(
+            lambda: TimedConnection(size, max(1, requests // clients)), "127.0.0.1", port
+        )
         for _ in range(clients)
     ]
     await asyncio.gather(*(client.done for _, client in made))
@@ -196,77 +204,82 @@ async def measure(port: int, size: int, requests: int, clients: int, process: ps
     return Run(count / took, times[count // 2] * 1e3, times[int(count * 0.99)] * 1e3, cpu / count * 1e3)
 
 
-def role(main, folder: str, ready: Connection) -> None:
-    asyncio.run(main(folder, ready))
+def run_role(main, directory: str, ready: Connection) -> None:
+    asyncio.run(main(directory, ready))
 
 
-def start(main, folder: str) -> tuple[multiprocessing.Process, int]:
+def start(main, directory: str) -> tuple[multiprocessing.Process, int]:
     ours, theirs = multiprocessing.Pipe()
-    process = multiprocessing.Process(target=role, args=(main, folder, theirs), daemon=True)
+    process = multiprocessing.Process(target=run_role, args=(main, directory, theirs), daemon=True)
     process.start()
     return process, ours.recv()
 
 
-def report(options: argparse.Namespace, ways: dict[str, tuple[int, psutil.Process]]) -> None:
+def report(options: argparse.Namespace, routes: dict[str, tuple[int, psutil.Process]]) -> None:
     print(
-        f"{'size':>8} {'clients':>7}  {'way':<8} {'requests/s':>10} {'p50 ms':>8} {'p99 ms':>8} {'CPU ms':>7}  against direct"
+        f"{'size':>8} {'clients':>7}  {'route':<8} {'requests/s':>10} {'p50 ms':>8} {'p99 ms':>8} "
+        f"{'CPU ms':>7}  against direct"
     )
     for size in SIZES:
         for clients in (1, options.clients):
-            runs: dict[str, list[Run]] = {way: [] for way in ways}
+            runs: dict[str, list[Run]] = {route: [] for route in routes}
             for turn in range(options.repeat + 1):
-                for way, (port, process) in ways.items():
+                for route, (port, process) in routes.items():
                     run = asyncio.run(measure(port, size, options.requests, clients, process))
                     if turn:
-                        runs[way].append(run)
+                        runs[route].append(run)
             middle = {
-                way: Run(
+                route: Run(
                     *(
                         statistics.median(getattr(one, name) for one in several)
                         for name in Run.__struct_fields__
                     )
                 )
-                for way, several in runs.items()
+                for route, several in runs.items()
             }
             direct = middle["direct"]
-            for way, run in middle.items():
-                ratios = f"{run.rate / direct.rate:.2f} × rate, {run.p50_ms / direct.p50_ms:.1f} × p50, {run.p99_ms / direct.p99_ms:.1f} × p99"
+            for route, run in middle.items():
+                ratios = (
+                    f"{run.rate / direct.rate:.2f} × rate, {run.p50_ms / direct.p50_ms:.1f} × p50, "
+                    f"{run.p99_ms / direct.p99_ms:.1f} × p99"
+                )
                 print(
-                    f"{size:>8} {clients:>7}  {way:<8} {run.rate:>10.0f} {run.p50_ms:>8.2f} {run.p99_ms:>8.2f}"
-                    f" {run.cpu_ms:>7.3f}  {ratios if way != 'direct' else ''}"
+                    f"{size:>8} {clients:>7}  {route:<8} {run.rate:>10.0f} {run.p50_ms:>8.2f} "
+                    f"{run.p99_ms:>8.2f}"
+                    f" {run.cpu_ms:>7.3f}  {ratios if route != 'direct' else ''}"
                 )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Measure the gateway against direct access.")
-    parser.add_argument("--requests", type=int, default=6000, help="per run")
+    parser.add_argument("--requests", type=int, default=6000, help="requests per run")
     parser.add_argument("--clients", type=int, default=32, help="connections of the loaded runs")
     parser.add_argument("--repeat", type=int, default=3, help="runs per cell")
     options = parser.parse_args()
     multiprocessing.set_start_method("fork")
-    with tempfile.TemporaryDirectory(prefix="cb") as folder:
+    with tempfile.TemporaryDirectory(prefix="cb") as directory:
         processes = []
-        ways: dict[str, tuple[int, psutil.Process]] = {}
-        for way, entry in (
+        routes: dict[str, tuple[int, psutil.Process]] = {}
+        for route, entry in (
             ("direct", program),
             ("far", far_node),
             ("gateway", gateway),
             ("tunnel", gateway_and_tunnel),
         ):
-            process, port = start(entry, folder)
+            process, port = start(entry, directory)
             processes.append(process)
-            if way != "far":
-                ways[way] = (port, psutil.Process(process.pid))
+            if route != "far":
+                routes[route] = (port, psutil.Process(process.pid))
         try:
             print(
                 f"{os.cpu_count()} cores, Python {sys.version.split()[0]}, medians of {options.repeat} runs\n"
             )
-            report(options, ways)
+            report(options, routes)
         finally:
             for process in processes:
                 process.terminate()
                 process.join()
-        assert Path(folder).exists()
+        assert Path(directory).exists()
 
 
 if __name__ == "__main__":

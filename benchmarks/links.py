@@ -1,9 +1,12 @@
-"""Measures the links between two processes on this computer: `python benchmarks/links.py [--bulk-mb N]`.
+"""Latency and throughput of a link between two local processes.
 
-Method: a second process is started and linked over loopback. Frames: echoes of 64 bytes with 512 under way at
-once, counted over some seconds; one alone for the round trip, as a reliable frame and as a datagram. Bulk: N
-megabytes (10^6 bytes) on one stream, and the same over plain TCP with asyncio streams, each sent in 256 KiB
-writes and counted by the receiver; the best and median of three. The memory is the second process's, with one link.
+    python benchmarks/links.py [--bulk-mb N]
+
+Method. A second process is linked over loopback. *Frames*: 64-byte echoes with 512 in flight are counted for
+a few seconds. Round trips use one frame at a time, sent reliably and as a datagram. *Bulk*: N megabytes (10^6
+bytes) are sent in 256 KiB writes over one stream, and over plain TCP with asyncio streams, and the receiver
+counts them. The table shows the best and the median of three runs. Memory is that of the second process, with
+one link.
 """
 
 from __future__ import annotations
@@ -32,33 +35,33 @@ ROUND_TRIPS = 1000
 RUNS = 3
 
 
-class Ear:
-    """Echoes frames when asked to; swallows bulk and answers with its size."""
+class EchoListener:
+    """A link listener that optionally echoes frames, and replies to each stream with its size."""
 
     def __init__(self, echo: bool) -> None:
         self.echo = echo
         self.links: IrohLinks
-        self.got = 0
+        self.received = 0
         self.arrived = asyncio.Event()
         self.jobs: list[asyncio.Task[None]] = []
 
-    def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         pass
 
-    def link_closed(self, peer: NodeId, reason: str) -> None:
+    def on_link_closed(self, peer: NodeId, reason: str) -> None:
         pass
 
-    def frame_received(self, peer: NodeId, frame: bytes) -> None:
-        self.got += 1
+    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
+        self.received += 1
         if self.echo:
             self.links.send(peer, frame, datagram=frame[:1] == b"d")
         else:
             self.arrived.set()
 
-    def stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
-        self.jobs.append(asyncio.create_task(self._swallow(stream)))
+    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+        self.jobs.append(asyncio.create_task(self._discard(stream)))
 
-    async def _swallow(self, stream: LinkStream) -> None:
+    async def _discard(self, stream: LinkStream) -> None:
         size = 0
         while data := await stream.read(1 << 20):
             size += len(data)
@@ -66,19 +69,21 @@ class Ear:
         await stream.finish()
 
 
-async def bind(seed: int, peer: int, echo: bool) -> tuple[IrohLinks, Ear, NodeId]:
-    ear = Ear(echo)
-    ear.links = await IrohLinks.bind(SecretKey(bytes([seed]) * 32), 0, ALPN, ear, bind_host="127.0.0.1")
+async def bind(seed: int, peer: int, echo: bool) -> tuple[IrohLinks, EchoListener, NodeId]:
+    listener = EchoListener(echo)
+    listener.links = await IrohLinks.bind(
+        SecretKey(bytes([seed]) * 32), 0, ALPN, listener, bind_host="127.0.0.1"
+    )
     other = NodeId(SecretKey(bytes([peer]) * 32).public)
-    ear.links.set_accepted(other, True)
-    return ear.links, ear, other
+    listener.links.set_accepted(other, True)
+    return listener.links, listener, other
 
 
-async def far(pipe: Connection) -> None:
-    """The second process: echo, swallow, and the same over TCP."""
+async def serve_peer(pipe: Connection) -> None:
+    """Run the second process, which echoes frames and discards bulk data from the link and from TCP."""
     links, _, _ = await bind(2, 1, echo=True)
 
-    async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def discard(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         size = 0
         while data := await reader.read(1 << 20):
             size += len(data)
@@ -86,7 +91,7 @@ async def far(pipe: Connection) -> None:
         writer.close()
         await writer.wait_closed()
 
-    tcp = await asyncio.start_server(swallow, "127.0.0.1", 0, limit=1 << 20)
+    tcp = await asyncio.start_server(discard, "127.0.0.1", 0, limit=1 << 20)
     pipe.send((links.port, tcp.sockets[0].getsockname()[1]))
     await asyncio.to_thread(pipe.recv)
     pipe.send(psutil.Process().memory_info().rss)
@@ -94,30 +99,32 @@ async def far(pipe: Connection) -> None:
     tcp.close()
 
 
-def run_far(pipe: Connection) -> None:
-    asyncio.run(far(pipe))
+def run_peer(pipe: Connection) -> None:
+    asyncio.run(serve_peer(pipe))
 
 
-async def echoes_per_s(links: IrohLinks, ear: Ear, peer: NodeId, seconds: float) -> float:
-    sent = ear.got = 0
+async def echoes_per_s(links: IrohLinks, listener: EchoListener, peer: NodeId, seconds: float) -> float:
+    sent = listener.received = 0
     begun = time.perf_counter()
     while (passed := time.perf_counter() - begun) < seconds:
-        while sent - ear.got < WINDOW:
+        while sent - listener.received < WINDOW:
             links.send(peer, FRAME, datagram=False)
             sent += 1
-        ear.arrived.clear()
-        await ear.arrived.wait()
-    return ear.got / passed
+        listener.arrived.clear()
+        await listener.arrived.wait()
+    return listener.received / passed
 
 
-async def round_trips_ms(links: IrohLinks, ear: Ear, peer: NodeId, *, datagram: bool) -> list[float]:
+async def round_trips_ms(
+    links: IrohLinks, listener: EchoListener, peer: NodeId, *, datagram: bool
+) -> list[float]:
     frame = (b"d" if datagram else b"r") + FRAME[1:]
     found: list[float] = []
     for _ in range(ROUND_TRIPS):
-        ear.arrived.clear()
+        listener.arrived.clear()
         begun = time.perf_counter()
         links.send(peer, frame, datagram=datagram)
-        await ear.arrived.wait()
+        await listener.arrived.wait()
         found.append((time.perf_counter() - begun) * 1000)
     return sorted(found)
 
@@ -151,17 +158,17 @@ async def bulk_over_tcp(port: int, size: int) -> float:
 
 async def measure(size: int, seconds: float) -> None:
     here, there = multiprocessing.get_context("spawn").Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=run_far, args=(there,))
+    process = multiprocessing.get_context("spawn").Process(target=run_peer, args=(there,))
     process.start()
     port, tcp_port = await asyncio.to_thread(here.recv)
-    links, ear, peer = await bind(1, 2, echo=False)
+    links, listener, peer = await bind(1, 2, echo=False)
     assert await links.dial(peer, (f"127.0.0.1:{port}",))
     table = Table("what", "result", title="links over loopback, two processes")
-    rate = await echoes_per_s(links, ear, peer, seconds)
+    rate = await echoes_per_s(links, listener, peer, seconds)
     assert links.counters().frames_in >= rate * seconds and not links.counters().drops
-    table.add_row(f"echoes of {len(FRAME)} bytes, {WINDOW} under way", f"{rate:,.0f} /s")
+    table.add_row(f"echoes of {len(FRAME)} bytes, {WINDOW} in flight", f"{rate:,.0f} /s")
     for name, datagram in (("reliable frame", False), ("datagram", True)):
-        took = await round_trips_ms(links, ear, peer, datagram=datagram)
+        took = await round_trips_ms(links, listener, peer, datagram=datagram)
         p50, p99 = took[len(took) // 2], took[len(took) * 99 // 100]
         table.add_row(f"round trip, {name}", f"p50 {p50:.2f} ms, p99 {p99:.2f} ms")
     over_link = [await bulk_over_link(links, peer, size) for _ in range(RUNS)]

@@ -1,22 +1,21 @@
-"""Objects: putting, materialising and transferring, against copying the same bytes without any of it.
+"""Time to store, materialize and transfer objects, compared with plain copies of the same bytes.
 
     python benchmarks/objects.py [--mebibytes 256] [--repeat 5] [--quick]
 
-Method. One computer, one disk, the median of `--repeat` runs after one to warm up; the two sides of a row take turns.
-What is compared never hashes and never verifies:
+Method. Everything runs on one machine and one disk. The two sides of a row alternate, and the table shows the
+median of `--repeat` runs after one warm-up. The baselines neither hash nor verify.
 
-- *large file*: one file of random bytes. Putting ends when every chunk is synchronised to the disk, so it is shown
-  against `cp` (which leaves that to later) and against `cp` followed by one `fsync`.
-- *sealed*: the same file encrypted under a key of its own on the way; compared likewise.
-- *site*: 300 small files (10 KB on average) in 12 folders, against `cp -r`, and against `cp -r` with every file
-  synchronised.
-- *materialise*: the site back into a folder, against `cp -r`; once more when it is there already.
-- *transfer*: the large file's object and the site's from another process over loopback TCP into an empty store, until it
-  is durable there, against `sendfile` in that process and one `recv`/`write` loop and `fsync` here (for the site: of one
-  file as long as all its files). No encryption: that belongs to the links' benchmark.
-- *get*: the same transfer and then the file written where a person wants it, every chunk verified a second time.
+- *large file*: one file of random bytes. A put ends when every chunk is synced, so it is compared with `cp`
+  alone and with `cp` followed by `fsync`.
+- *encrypted*: the same file, encrypted with its own key while it is stored.
+- *site*: 300 files of 10 KB on average in 12 directories, against `cp -r` with and without syncing each file.
+- *materialize*: writing the site back into a directory, against `cp -r`, and again when it already exists.
+- *transfer*: fetching each object from another process over loopback TCP until it is durable in an empty
+  store. The baseline is `sendfile`, a `recv`/`write` loop and `fsync` of one file of the same total size.
+  Link encryption is left to the links benchmark.
+- *get*: the same transfer, followed by writing the file to its destination, which verifies every chunk again.
 
-A ratio above 1 means that colla takes longer.
+A ratio above 1 means that colla is slower.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ BLOCK = 1024 * 1024
 SITE_FILES = 300
 QUOTA_BYTES = 1 << 40
 Timed = Callable[[], Awaitable[float]]
-"""Runs one side of a row once and says how many seconds the part that counts took."""
+"""A function that runs one side of a row once and returns the measured seconds."""
 
 
 class TcpStream:
@@ -55,9 +54,9 @@ class TcpStream:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
-    async def read(self, at_most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         try:
-            return await self._reader.read(at_most)
+            return await self._reader.read(max_bytes)
         except OSError as error:
             raise LinkError(str(error)) from None
 
@@ -76,16 +75,16 @@ class TcpStream:
         self._writer.close()
 
 
-# The holder: a process of its own
+# The source of transfers, in a separate process
 
 
-def hold(folder: Path, plain: Path, ports: Connection) -> None:
-    """Serve the store in `folder` on one port and the plain file on another, until the process is ended."""
-    asyncio.run(_hold(folder, plain, ports))
+def serve_source(directory: Path, plain: Path, ports: Connection) -> None:
+    """Serve the object store on one port and the plain file on another, until the process is terminated."""
+    asyncio.run(_serve_source(directory, plain, ports))
 
 
-async def _hold(folder: Path, plain: Path, ports: Connection) -> None:
-    store = await ObjectStore.open(folder, QUOTA_BYTES, print)
+async def _serve_source(directory: Path, plain: Path, ports: Connection) -> None:
+    store = await ObjectStore.open(directory, QUOTA_BYTES, print)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await serve_objects(TcpStream(reader, writer), store)
@@ -104,11 +103,11 @@ async def _hold(folder: Path, plain: Path, ports: Connection) -> None:
     await asyncio.to_thread(send_plain, listener)
 
 
-# The sides of the rows
+# The measured operations
 
 
 def copy(source: Path, place: Path, *, sync: bool) -> Timed:
-    """`cp` to a new place; then perhaps `fsync` of every file."""
+    """Time `cp` to a new path, followed by `fsync` of every file if `sync` is set."""
 
     def run() -> float:
         start = time.perf_counter()
@@ -125,13 +124,13 @@ def copy(source: Path, place: Path, *, sync: bool) -> Timed:
     return lambda: asyncio.to_thread(run)
 
 
-def put(source: Path, place: Path, *, sealed: bool = False) -> Timed:
-    """Put into an empty store, as `colla object put` does: so that it can go on when it is interrupted."""
+def put(source: Path, place: Path, *, encrypted: bool = False) -> Timed:
+    """Time a resumable put into an empty store, as `colla object put` does it."""
 
     async def run() -> float:
         store = await ObjectStore.open(place, QUOTA_BYTES, print)
         start = time.perf_counter()
-        await store.put(source, sealed=sealed)
+        await store.put(source, encrypted=encrypted)
         took = time.perf_counter() - start
         await store.close()
         _remove(place)
@@ -140,23 +139,23 @@ def put(source: Path, place: Path, *, sealed: bool = False) -> Timed:
     return run
 
 
-def materialise(store: ObjectStore, object_id: ObjectId, place: Path, again: bool) -> Timed:
-    """Write the object as a folder; or find that it is there."""
+def materialize(store: ObjectStore, object_id: ObjectId, place: Path, again: bool) -> Timed:
+    """Time writing the object to a directory. With `again`, the directory already exists."""
 
     async def run() -> float:
         if again:
-            await store.materialise(object_id, place)
+            await store.materialize(object_id, place)
         start = time.perf_counter()
-        await store.materialise(object_id, place)
+        await store.materialize(object_id, place)
         took = time.perf_counter() - start
-        await store.remove_materialised(place)
+        await store.remove_materialized(place)
         return took
 
     return run
 
 
 def fetch(port: int, object_id: ObjectId, place: Path, target: Path | None = None) -> Timed:
-    """Fetch into an empty store over TCP; perhaps write it to `target` as well."""
+    """Time a fetch over TCP into an empty store, including the write to `target` if it is given."""
 
     async def open_stream(node: NodeId) -> TcpStream:
         return TcpStream(*await asyncio.open_connection("127.0.0.1", port, limit=BLOCK))
@@ -166,7 +165,7 @@ def fetch(port: int, object_id: ObjectId, place: Path, target: Path | None = Non
         start = time.perf_counter()
         await fetch_object(object_id, [HOLDER], open_stream, store)
         if target is not None:
-            await store.give(object_id, target)
+            await store.export(object_id, target)
         took = time.perf_counter() - start
         await store.close()
         _remove(place)
@@ -178,7 +177,7 @@ def fetch(port: int, object_id: ObjectId, place: Path, target: Path | None = Non
 
 
 def receive(port: int, size: int, place: Path) -> Timed:
-    """Receive as many bytes over TCP into one file."""
+    """Time receiving `size` bytes over TCP into one file."""
 
     def run() -> float:
         buffer = memoryview(bytearray(BLOCK))
@@ -206,8 +205,8 @@ def _remove(path: Path) -> None:
 # The rows
 
 
-async def row(name: str, size: int, ours: Timed, other_name: str, other: Timed, repeat: int) -> None:
-    """Measure both sides, taking turns, and print the row."""
+async def measure_row(name: str, size: int, ours: Timed, other_name: str, other: Timed, repeat: int) -> None:
+    """Measure both sides alternately and print the row."""
     times: tuple[list[float], list[float]] = ([], [])
     for turn in range(repeat + 1):
         for taken, side in zip(times, (ours, other), strict=True):
@@ -224,46 +223,57 @@ async def row(name: str, size: int, ours: Timed, other_name: str, other: Timed, 
     )
 
 
-async def measure(folder: Path, mebibytes: int, repeat: int) -> None:
-    """Make the files, start the holder, print the table."""
+async def measure(directory: Path, mebibytes: int, repeat: int) -> None:
+    """Create the files, start the source process and print the table."""
     random = Random(1)
-    large = folder / "large"
+    large = directory / "large"
     with large.open("wb") as file:
         for _ in range(mebibytes):
             file.write(random.randbytes(BLOCK))
-    site, site_size = _make_site(folder / "site", random)
-    store = await ObjectStore.open(folder / "holder", QUOTA_BYTES, print)
+    site, site_size = _make_site(directory / "site", random)
+    store = await ObjectStore.open(directory / "holder", QUOTA_BYTES, print)
     large_object = (await store.put(large)).object
     site_object = (await store.put(site)).object
     near, far = multiprocessing.Pipe()
-    holder = multiprocessing.get_context("spawn").Process(target=hold, args=(folder / "holder", large, far))
+    holder = multiprocessing.get_context("spawn").Process(
+        target=serve_source, args=(directory / "holder", large, far)
+    )
     holder.start()
     try:
         objects_port, plain_port = near.recv()
-        size, place = mebibytes * BLOCK, folder / "place"
+        size, place = mebibytes * BLOCK, directory / "place"
         print("| what | ms (median) | ms (range) | MB/s | against | ms | ratio |")
         print("| --- | --- | --- | --- | --- | --- | --- |")
         what = f"put {mebibytes} MiB file"
-        await row(what, size, put(large, place), "`cp`", copy(large, place, sync=False), repeat)
-        await row(what, size, put(large, place), "`cp`, `fsync`", copy(large, place, sync=True), repeat)
-        what, ours = f"put {mebibytes} MiB file sealed", put(large, place, sealed=True)
-        await row(what, size, ours, "`cp`, `fsync`", copy(large, place, sync=True), repeat)
+        await measure_row(what, size, put(large, place), "`cp`", copy(large, place, sync=False), repeat)
+        await measure_row(
+            what, size, put(large, place), "`cp`, `fsync`", copy(large, place, sync=True), repeat
+        )
+        what, ours = f"put {mebibytes} MiB file, encrypted", put(large, place, encrypted=True)
+        await measure_row(what, size, ours, "`cp`, `fsync`", copy(large, place, sync=True), repeat)
         what = f"put site of {SITE_FILES} files, {site_size / 1e6:.1f} MB"
-        await row(what, site_size, put(site, place), "`cp -r`", copy(site, place, sync=False), repeat)
+        await measure_row(what, site_size, put(site, place), "`cp -r`", copy(site, place, sync=False), repeat)
         each = "`cp -r`, `fsync` of each"
-        await row(what, site_size, put(site, place), each, copy(site, place, sync=True), repeat)
-        first, again = (materialise(store, site_object, place, again) for again in (False, True))
-        await row("materialise site", site_size, first, "`cp -r`", copy(site, place, sync=False), repeat)
-        await row(
-            "the same, there already", site_size, again, "`cp -r`", copy(site, place, sync=False), repeat
+        await measure_row(what, site_size, put(site, place), each, copy(site, place, sync=True), repeat)
+        first, again = (materialize(store, site_object, place, again) for again in (False, True))
+        await measure_row(
+            "materialize site", site_size, first, "`cp -r`", copy(site, place, sync=False), repeat
+        )
+        await measure_row(
+            "materialize site, already present",
+            site_size,
+            again,
+            "`cp -r`",
+            copy(site, place, sync=False),
+            repeat,
         )
         plain = "TCP, `fsync`"
         ours, other = fetch(objects_port, large_object, place), receive(plain_port, size, place)
-        await row(f"transfer {mebibytes} MiB file", size, ours, plain, other, repeat)
-        ours = fetch(objects_port, large_object, place, folder / "got")
-        await row(f"get {mebibytes} MiB file", size, ours, plain, other, repeat)
+        await measure_row(f"transfer {mebibytes} MiB file", size, ours, plain, other, repeat)
+        ours = fetch(objects_port, large_object, place, directory / "got")
+        await measure_row(f"get {mebibytes} MiB file", size, ours, plain, other, repeat)
         ours, other = fetch(objects_port, site_object, place), receive(plain_port, site_size, place)
-        await row("transfer site", site_size, ours, plain, other, repeat)
+        await measure_row("transfer site", site_size, ours, plain, other, repeat)
     finally:
         holder.terminate()
         holder.join()
@@ -281,15 +291,15 @@ def _make_site(site: Path, random: Random) -> tuple[Path, int]:
 
 
 def main(arguments: list[str]) -> None:
-    """Run from the command line."""
+    """Run the benchmark with the given command-line arguments."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--mebibytes", type=int, default=256, help="length of the large file")
     parser.add_argument("--repeat", type=int, default=5, help="measured runs of each side")
     parser.add_argument("--quick", action="store_true", help="a small file, few runs")
     options = parser.parse_args(arguments)
     mebibytes, repeat = (32, 3) if options.quick else (options.mebibytes, options.repeat)
-    with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(measure(Path(folder), mebibytes, repeat))
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(measure(Path(directory), mebibytes, repeat))
 
 
 if __name__ == "__main__":

@@ -1,21 +1,23 @@
-"""How long repair, succession and deployment take, simulated, over many seeds, with both elections.
+"""Simulated times of repair, master failover and deployment, over many seeds and both elections.
 
     python benchmarks/repair.py [--seeds 200] [--nodes 6] [--first 0] [--jobs N]
 
-Method. The agents of real nodes run in virtual time (`colla.sim`): messages pass the codec over home lines (one way 16 ms and
-4 ms of jitter on average), disks flush in 4 ms (sometimes 250), clocks drift, environments prepare a replica in 50–75 ms and
-make it ready in 250–375 ms more. A group of `--nodes` computers of one member each, all carrying all agents, is founded and
-joined; one service with three replicas runs, its object on three repositories. At a random moment plugs are pulled:
+Method. The real agents run in virtual time in the simulator. Messages are encoded and cross residential links
+(16 ms one way, 4 ms mean jitter). Disks flush in 4 ms (occasionally 250 ms) and clocks drift. Environments
+prepare a replica in 50–75 ms and make it ready in another 250–375 ms. The group has `--nodes` nodes, each
+with its own member and all agents. One service runs with three replicas, and its object is on three
+repositories. Nodes crash at a random moment:
 
-- *replica lost*: of a computer with a replica that is not the master's, until three replicas answer;
-- *master dies*: of the master's computer, until another dispatcher acts as master;
-- *both at once*: of the master's computer and of another one with a replica, until three replicas answer;
-- *one replica*: of the computer with the only replica of a service, until it answers again;
-- *one replica, on its master*: likewise, where that computer mastered the service as well;
-- *deploy*: nothing dies; from the request to create and activate until three replicas answer, the object's copies being made.
+- *replica lost*: a node with a replica but not the master, until three replicas respond.
+- *master dies*: the master's node, until another dispatcher is master.
+- *both at once*: the master's node and another node with a replica, until three replicas respond.
+- *one replica*: the node with a service's only replica, until the service responds again.
+- *one replica, on its master*: the same, when that node is also the master.
+- *deploy*: no crash. From the request to create and activate until three replicas respond, including copying
+  the object.
 
-A computer counts as settled after 5 s here rather than 60, so that a group that just formed behaves like an old one. Each
-run is a world of its own with its own seed; the same seed gives the same figure everywhere. p99 is the nearest rank.
+A node counts as stable after 5 s instead of 60 s, so that a new group behaves like an old one. Each run has
+its own seed and is deterministic. p99 uses the nearest rank.
 """
 
 from __future__ import annotations
@@ -30,17 +32,17 @@ from concurrent.futures import ProcessPoolExecutor
 from rich.console import Console
 from rich.table import Table
 
-from colla.core.contract.bounds import Config, ElectionConfig
-from colla.core.contract.views import Election
+from colla.core.contract.config import CoreConfig, ElectionConfig
+from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import PlaceObject
 from colla.model.ids import ServiceId
-from colla.sim.computer import Computer
-from colla.sim.group import SimGroup
+from sim.group import SimGroup
+from sim.host import SimHost
 
-CONFIG = Config(election=ElectionConfig(settled_s=5.0))
-MEETING_S = 5.0
+CONFIG = CoreConfig(election=ElectionConfig(settled_s=5.0))
+DISCOVERY_S = 5.0
 QUIET_S = 10.0
-GIVE_UP_S = 120.0
+TIMEOUT_S = 120.0
 
 TARGETS = {
     "replica lost": (3.0, 6.0, "Swarm 17.9 s, tuned 3.6–8.4 s; Nomad 10–30 s; Kubernetes ≈ 350 s"),
@@ -52,78 +54,78 @@ TARGETS = {
 }
 
 
-def formed(seed: int, election: Election, nodes: int) -> SimGroup:
-    """A group whose computers know each other."""
+def create_group(seed: int, election: ElectionKind, nodes: int) -> SimGroup:
+    """Return a group whose nodes know each other."""
     group = SimGroup(seed, election, config=CONFIG)
     group.grow(nodes)
-    group.run(MEETING_S)
+    group.run(DISCOVERY_S)
     return group
 
 
-def serving(group: SimGroup, replicas: int) -> ServiceId:
-    """A service that runs, and a random moment later."""
+def deploy_and_settle(group: SimGroup, replicas: int) -> ServiceId:
+    """Deploy a service and run the simulation until a random later moment."""
     web = group.deploy("web", replicas)
-    group.until(lambda: group.running(web) == replicas, 30.0, "the service runs")
+    group.run_until(lambda: group.count_serving(web) == replicas, 30.0, "the service runs")
     group.run(QUIET_S + group.world.random("moment").uniform(0.0, 3.0))
     return web
 
 
-def until(group: SimGroup, condition: Callable[[], bool]) -> float:
-    """How long it took; infinite when it did not happen."""
-    took_s = group.world.run_until(condition, GIVE_UP_S, look_every_s=0.01)
+def time_until(group: SimGroup, condition: Callable[[], bool]) -> float:
+    """Return the seconds until the condition holds, or infinity on timeout."""
+    took_s = group.world.run_until(condition, TIMEOUT_S, poll_interval_s=0.01)
     return float("inf") if took_s is None else took_s
 
 
-def others(group: SimGroup, web: ServiceId) -> list[Computer]:
-    """The computers with a replica whose dispatcher does not master it."""
-    masters = group.masters(web)
-    return [computer for computer in group.running_on(web) if computer not in masters]
+def non_master_nodes(group: SimGroup, web: ServiceId) -> list[SimHost]:
+    """Return the nodes that run a replica of the service but are not its master."""
+    masters = group.get_masters(web)
+    return [node for node in group.get_serving_hosts(web) if node not in masters]
 
 
 def replica_lost(group: SimGroup) -> float:
-    web = serving(group, 3)
-    group.crash(group.world.random("victim").choice(others(group, web)))
-    return until(group, lambda: group.running(web) == 3)
+    web = deploy_and_settle(group, 3)
+    group.crash(group.world.random("victim").choice(non_master_nodes(group, web)))
+    return time_until(group, lambda: group.count_serving(web) == 3)
 
 
 def master_dies(group: SimGroup) -> float:
-    web = serving(group, 3)
-    group.crash(group.master_of(web))
-    return until(group, lambda: bool(group.masters(web)))
+    web = deploy_and_settle(group, 3)
+    group.crash(group.get_master(web))
+    return time_until(group, lambda: bool(group.get_masters(web)))
 
 
 def both_at_once(group: SimGroup) -> float:
-    web = serving(group, 3)
-    group.crash(group.master_of(web), group.world.random("victim").choice(others(group, web)))
-    return until(group, lambda: group.running(web) == 3)
+    web = deploy_and_settle(group, 3)
+    group.crash(group.get_master(web), group.world.random("victim").choice(non_master_nodes(group, web)))
+    return time_until(group, lambda: group.count_serving(web) == 3)
 
 
 def one_replica(group: SimGroup) -> float:
-    web = serving(group, 1)
-    if not others(group, web):
+    web = deploy_and_settle(group, 1)
+    if not non_master_nodes(group, web):
         return float("nan")
-    group.crash(group.running_on(web)[0])
-    return until(group, lambda: group.running(web) == 1)
+    group.crash(group.get_serving_hosts(web)[0])
+    return time_until(group, lambda: group.count_serving(web) == 1)
 
 
 def one_replica_on_its_master(group: SimGroup) -> float:
-    web = serving(group, 1)
-    if others(group, web):
+    web = deploy_and_settle(group, 1)
+    if non_master_nodes(group, web):
         return float("nan")
-    group.crash(group.running_on(web)[0])
-    return until(group, lambda: group.running(web) == 1)
+    group.crash(group.get_serving_hosts(web)[0])
+    return time_until(group, lambda: group.count_serving(web) == 1)
 
 
 def deploy(group: SimGroup) -> float:
     began_s = group.world.now_s
-    creation = group.creation("web", group[0], replicas=3)
+    creation = group.make_create_request("web", group[0], replicas=3)
     specification = creation.specification
     group[0].put_object(specification.object, specification.object_bytes)
-    placed = group[0].ask(PlaceObject(specification.object, specification.object_bytes))
-    until(group, lambda: placed.answered)
-    created = group[0].ask(creation)
-    until(group, lambda: created.answered)
-    until(group, lambda: group.running(created.result.service) == 3)
+    placed = group[0].submit(PlaceObject(specification.object, specification.object_bytes))
+    time_until(group, lambda: placed.answered)
+    created = group[0].submit(creation)
+    time_until(group, lambda: created.answered)
+    time_until(group, lambda: group.count_serving(created.result.service) == 3)
     return group.world.now_s - began_s
 
 
@@ -138,13 +140,13 @@ MEASURES: dict[str, Callable[[SimGroup], float]] = {
 
 
 def measure(job: tuple[str, str, int, int]) -> tuple[str, str, int, float]:
-    """One run: what, which election, how many nodes, which seed. Returns its seconds (nan: does not apply)."""
+    """Run one job (measurement, election, nodes, seed). The seconds are NaN if the case does not apply."""
     name, election, nodes, seed = job
-    return name, election, seed, MEASURES[name](formed(seed, Election(election), nodes))
+    return name, election, seed, MEASURES[name](create_group(seed, ElectionKind(election), nodes))
 
 
 def rank(values: list[float], share: float) -> float:
-    """The nearest-rank quantile of sorted values."""
+    """Return the nearest-rank quantile of sorted values."""
     return values[min(len(values) - 1, max(0, -(-int(share * 100) * len(values) // 100) - 1))]
 
 
@@ -159,7 +161,7 @@ def main() -> int:
     jobs = [
         (name, election.value, options.nodes, seed)
         for name in MEASURES
-        for election in Election
+        for election in ElectionKind
         for seed in seeds
     ]
     began_s = time.monotonic()
@@ -170,8 +172,8 @@ def main() -> int:
     )
     missed = 0
     for name in MEASURES:
-        p50_max, p99_max, elsewhere = TARGETS[name]
-        for election in Election:
+        p50_max, p99_max, comparison = TARGETS[name]
+        for election in ElectionKind:
             found = [(s, seed) for what, which, seed, s in results if (what, which) == (name, election.value)]
             found = sorted((seconds, seed) for seconds, seed in found if seconds == seconds)
             values = [seconds for seconds, _ in found]
@@ -180,7 +182,7 @@ def main() -> int:
             shown = [f"{p50:.2f}", f"{p99:.2f}", f"{values[-1]:.2f}"]
             target = f"{p50_max:g} / {p99_max:g}"
             table.add_row(
-                name, election.value, str(len(values)), *shown, str(found[-1][1]), target, elsewhere
+                name, election.value, str(len(values)), *shown, str(found[-1][1]), target, comparison
             )
     Console(width=None if sys.stdout.isatty() else 150).print(table)
     print(f"{len(jobs)} runs in {time.monotonic() - began_s:.0f} s; {missed} rows miss their target")

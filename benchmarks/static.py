@@ -1,12 +1,12 @@
-"""How fast the static environment answers: requests per second and CPU time per request, from memory and from disk.
+"""Requests per second and CPU time per request of the static environment, from memory and from disk.
 
     python benchmarks/static.py [--seconds 4] [--clients 32] [--repeat 3]
 
-Method. One environment program, started as a node starts it, serves a folder on the Unix socket of a replica; this
-process asks over `--clients` connections that it keeps, each sending the next request when the answer is whole (closed
-loop). Where the computer has two processors, the program is bound to the first and this process to the second, so
-that *requests/s* is what one core serves. *ms of CPU* is what the program used per request (user and system), whatever
-else ran: 1000 divided by it is what one idle core could do. The median of `--repeat` runs is shown.
+Method. One environment process, started as a node starts it, serves a directory on a replica's Unix socket.
+This process sends requests in a closed loop over `--clients` keep-alive connections. On a machine with two or
+more cores, the two processes are pinned to different cores, so *requests/s* is the rate of one core. *ms of
+CPU* is the environment's user and system time per request, so one idle core can serve 1000 divided by that
+many requests per second. The table shows the median of `--repeat` runs.
 """
 
 from __future__ import annotations
@@ -24,24 +24,27 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.executor_side import EnvironmentClient
-from colla.environments.protocol import UnixEndpoint
+from colla.environments.client import EnvironmentClient
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.protocol import ReplicaUnixEndpoint
 from colla.environments.static import CACHED_FILE_BYTES_MAX
 
-WAYS = {
+CASES = {
     "10 KB of text, from memory": ("/text.txt", "identity"),
     "the same, compressed": ("/text.txt", "gzip"),
     "not modified (304)": ("/text.txt", "identity"),
-    "10 KB, no text": ("/picture.png", "gzip"),
+    "10 KB, binary": ("/picture.png", "gzip"),
     "256 KiB, from disk": ("/film.mp4", "identity"),
     "missing (404)": ("/nothing", "identity"),
 }
-REQUEST = "GET {path} HTTP/1.1\r\nHost: site.localhost\r\nUser-Agent: benchmark\r\nAccept: */*\r\nAccept-Encoding: {encoding}\r\n"
+REQUEST = (
+    "GET {path} HTTP/1.1\r\nHost: site.localhost\r\nUser-Agent: benchmark\r\nAccept: */*\r\n"
+    "Accept-Encoding: {encoding}\r\n"
+)
 
 
-class Asker(asyncio.Protocol):
-    """One connection that asks again as soon as an answer is whole."""
+class LoadConnection(asyncio.Protocol):
+    """One closed-loop connection."""
 
     def __init__(self, request: bytes) -> None:
         self.request = request
@@ -77,24 +80,24 @@ class Asker(asyncio.Protocol):
 
 
 async def run(socket: str, request: bytes, clients: int, seconds: float, pid: int) -> tuple[float, float]:
-    """Answers per second, and milliseconds of the program's CPU per answer."""
+    """Return the responses per second and the server's CPU milliseconds per response."""
     program = psutil.Process(pid)
     loop = asyncio.get_running_loop()
-    askers = [Asker(request) for _ in range(clients)]
-    for asker in askers:
-        await loop.create_unix_connection(lambda asker=asker: asker, socket)
+    connections = [LoadConnection(request) for _ in range(clients)]
+    for connection in connections:
+        await loop.create_unix_connection(lambda connection=connection: connection, socket)
     await asyncio.sleep(0.2)
-    before, began, first = sum(program.cpu_times()[:2]), time.monotonic(), sum(a.answers for a in askers)
+    before, began, first = sum(program.cpu_times()[:2]), time.monotonic(), sum(a.answers for a in connections)
     await asyncio.sleep(seconds)
     used, took = sum(program.cpu_times()[:2]) - before, time.monotonic() - began
-    answers = sum(asker.answers for asker in askers) - first
-    for asker in askers:
-        asker.close()
+    answers = sum(connection.answers for connection in connections) - first
+    for connection in connections:
+        connection.close()
     return answers / took, 1000 * used / max(answers, 1)
 
 
-def make_site(folder: Path) -> Path:
-    site = folder / "site"
+def make_site(directory: Path) -> Path:
+    site = directory / "site"
     site.mkdir()
     words = [secrets.token_hex(3) for _ in range(300)]
     (site / "text.txt").write_text(" ".join(secrets.choice(words) for _ in range(1463))[:10_240])
@@ -115,23 +118,23 @@ async def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         client = await EnvironmentClient.launch("static", Path(name) / "runtime")
         try:
-            spec = replica_spec(make_site(Path(name)), name="site", replica=secrets.token_hex(16))
+            spec = make_replica_spec(make_site(Path(name)), name="site", replica=secrets.token_hex(16))
             endpoint = (await client.start(spec)).endpoint
-            assert isinstance(endpoint, UnixEndpoint)
+            assert isinstance(endpoint, ReplicaUnixEndpoint)
             pid = client.pid
             cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
             if len(cores) > 1:
                 os.sched_setaffinity(pid, {cores[0]})
                 os.sched_setaffinity(0, {cores[1]})
-            for way, (path, encoding) in WAYS.items():
+            for case, (path, encoding) in CASES.items():
                 request = REQUEST.format(path=path, encoding=encoding)
-                request += "If-None-Match: *\r\n\r\n" if "304" in way else "\r\n"
+                request += "If-None-Match: *\r\n\r\n" if "304" in case else "\r\n"
                 runs = [
                     await run(endpoint.path, request.encode(), options.clients, options.seconds, pid)
                     for _ in range(options.repeat)
                 ]
                 rate, cpu_ms = (statistics.median(column) for column in zip(*runs, strict=True))
-                table.add_row(way, f"{rate:,.0f}", f"{cpu_ms:.3f}", f"{1000 / cpu_ms:,.0f}")
+                table.add_row(case, f"{rate:,.0f}", f"{cpu_ms:.3f}", f"{1000 / cpu_ms:,.0f}")
         finally:
             await client.shut_down(grace_s=0.2)
     Console().print(table)

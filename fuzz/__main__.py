@@ -1,12 +1,11 @@
-"""Feed hostile bytes to everything that reads bytes from others, guided by coverage.
+"""Run coverage-guided fuzzing on every parser of untrusted bytes.
 
     python -m fuzz [--list] [--inputs N] [--seconds S] [TARGET ...]
 
-Needs `atheris` beside what `make` installs: `.venv/bin/pip install atheris` (wheels for Linux on x86-64 only, and each version for
-some versions of Python, so the lock does not name it). What a target learns is kept in `fuzz/corpus/TARGET`:
-`tests/properties/test_fuzz.py` feeds it again in every run of the tests. An input that breaks something is written to
-`fuzz/found/` and named; feed it again with `python -m fuzz TARGET --again FILE`. The run fails too when the process grows by more
-than 50 MiB after its first inputs.
+This needs `.venv/bin/pip install atheris`. It is not in the lock file, because its wheels exist only for
+Linux on x86-64 and for some Python versions. Each target's corpus is kept in `fuzz/corpus/TARGET`, and the
+test suite replays it. A failing input is written to `fuzz/found/`; replay it with `python -m fuzz TARGET
+--again FILE`. A run also fails if the process grows by more than 50 MiB after warming up.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ from pathlib import Path
 HERE = Path(__file__).parent
 CORPUS, FOUND = HERE / "corpus", HERE / "found"
 BYTES_MAX = 4096
-STUCK_AFTER_S = 120
-"""By the clock on the wall: on a busy machine making a new victim takes a while."""
+INPUT_TIMEOUT_S = 120
+"""In wall-clock seconds. It is generous because rebuilding the simulated group is slow on a busy machine."""
 
 
 def main() -> int:
@@ -29,22 +28,22 @@ def main() -> int:
 
     parser = argparse.ArgumentParser(prog="python -m fuzz", description=__doc__.splitlines()[0])
     parser.add_argument(
-        "targets", nargs="*", metavar="TARGET", help=f"of: {', '.join(TARGETS)}; all without one"
+        "targets", nargs="*", metavar="TARGET", help=f"one of: {', '.join(TARGETS)} (default: all)"
     )
-    parser.add_argument("--list", action="store_true", help="show what there is")
+    parser.add_argument("--list", action="store_true", help="list the targets")
     parser.add_argument(
-        "--inputs", type=int, default=100_000, help="how many inputs for each (default: 100000)"
+        "--inputs", type=int, default=100_000, help="the number of inputs per target (default: 100000)"
     )
-    parser.add_argument("--seconds", type=int, default=0, help="stop each after so long (default: no limit)")
-    parser.add_argument("--seed", type=int, default=1, help="of the fuzzer's randomness (default: 1)")
-    parser.add_argument("--again", type=Path, help="feed this one file to the target, and nothing else")
+    parser.add_argument("--seconds", type=int, default=0, help="the time limit per target (default: none)")
+    parser.add_argument("--seed", type=int, default=1, help="the fuzzer's random seed (default: 1)")
+    parser.add_argument("--again", type=Path, help="replay only this input file")
     options = parser.parse_args()
     unknown = [name for name in options.targets if name not in TARGETS]
     if unknown:
-        parser.error(f"no target {', '.join(unknown)}; there are: {', '.join(TARGETS)}")
+        parser.error(f"unknown target {', '.join(unknown)}; choose from: {', '.join(TARGETS)}")
     if options.list:
         for name, target in TARGETS.items():
-            print(f"{name:10} {target.what}")
+            print(f"{name:10} {target.description}")
         return 0
     if options.again is not None:
         if len(options.targets) != 1:
@@ -58,14 +57,14 @@ def main() -> int:
 
 
 def run(name: str, options: argparse.Namespace) -> bool:
-    """Fuzz one target in a process of its own: libFuzzer ends the process that it runs in."""
+    """Fuzz one target and return whether it passed. It runs in a subprocess because libFuzzer exits."""
     corpus = CORPUS / name
     corpus.mkdir(parents=True, exist_ok=True)
     FOUND.mkdir(exist_ok=True)
     command = [sys.executable, str(HERE / "_run.py"), name, str(corpus), f"-runs={options.inputs}"]
     command += [f"-max_len={BYTES_MAX}", f"-seed={options.seed}", f"-artifact_prefix={FOUND}/{name}-"]
     command += [f"-max_total_time={options.seconds}"] if options.seconds else []
-    command += ["-reduce_inputs=1", "-print_final_stats=1", f"-timeout={STUCK_AFTER_S}", "-verbosity=0"]
+    command += ["-reduce_inputs=1", "-print_final_stats=1", f"-timeout={INPUT_TIMEOUT_S}", "-verbosity=0"]
     print(f"=== {name}", flush=True)
     return subprocess.run(command).returncode == 0
 

@@ -1,4 +1,4 @@
-"""One target under atheris: `_run.py TARGET CORPUS [libFuzzer's options]`. Started by `python -m fuzz`."""
+"""Run one target under atheris: `_run.py TARGET CORPUS [libFuzzer options]`. `python -m fuzz` calls this."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ try:
 except ImportError:
     sys.exit("fuzzing needs atheris (Linux on x86-64): .venv/bin/pip install atheris")
 
-with atheris.instrument_imports(include=["colla.model", "colla.core", "colla.access", "colla.node"]):
-    # Victims are simulated, and a simulation remembers answers, as a real node does not: with few remembered, what
-    # grows is the program's own.
-    from colla.model import sharing
+with atheris.instrument_imports(include=["colla.model", "colla.core", "colla.gateway", "colla.node"]):
+    # The simulator memoizes results and a real node does not. A small cache keeps it from looking like a
+    # leak.
+    from colla.model import memoize
 
-    sharing.ANSWERS_MAX = 256
+    memoize.RESULTS_MAX = 256
 
     sys.path.insert(0, str(Path(__file__).parent))
     from _targets import TARGETS
@@ -26,35 +26,35 @@ with atheris.instrument_imports(include=["colla.model", "colla.core", "colla.acc
 import psutil
 
 WARM_UP_INPUTS = 20_000
-LOOK_EVERY_INPUTS = 20_000
-TELL_EVERY_INPUTS = 100_000
+CHECK_EVERY_INPUTS = 20_000
+REPORT_EVERY_INPUTS = 100_000
 GROWTH_BYTES_MAX = 50 * 2**20
 
 
-class Grew(Exception):
-    """The process holds on to memory that inputs made it take."""
+class MemoryLeakError(Exception):
+    """The process retains memory that the inputs made it allocate."""
 
 
 def main() -> None:
     name = sys.argv[1]
     target = TARGETS[name].make()
     process = psutil.Process()
-    fed, resident_bytes = 0, 0
+    input_count, resident_bytes = 0, 0
 
     def one_input(data: bytes) -> None:
-        nonlocal fed, resident_bytes
+        nonlocal input_count, resident_bytes
         target(data)
-        fed += 1
-        if fed % LOOK_EVERY_INPUTS == 0:
-            gc.collect()  # Simulations collect rarely; victims of before are no growth.
-        if fed == WARM_UP_INPUTS:
+        input_count += 1
+        if input_count % CHECK_EVERY_INPUTS == 0:
+            gc.collect()  # Simulations rarely collect garbage, and discarded groups are not a leak.
+        if input_count == WARM_UP_INPUTS:
             resident_bytes = process.memory_info().rss
-        elif fed > WARM_UP_INPUTS and fed % LOOK_EVERY_INPUTS == 0:
+        elif input_count > WARM_UP_INPUTS and input_count % CHECK_EVERY_INPUTS == 0:
             growth = process.memory_info().rss - resident_bytes
-            if fed % TELL_EVERY_INPUTS == 0:
-                print(f"{name}: {fed} inputs, {growth / 2**20:.1f} MiB more", flush=True)
+            if input_count % REPORT_EVERY_INPUTS == 0:
+                print(f"{name}: {input_count} inputs, memory grew by {growth / 2**20:.1f} MiB", flush=True)
             if growth > GROWTH_BYTES_MAX:
-                raise Grew(f"{growth / 2**20:.0f} MiB more after {fed} inputs")
+                raise MemoryLeakError(f"memory grew by {growth / 2**20:.0f} MiB after {input_count} inputs")
 
     for number, seed in enumerate(TARGETS[name].seeds()):
         path = Path(sys.argv[2]) / f"seed-{number:03}"

@@ -1,7 +1,7 @@
-"""What is fuzzed: everything that reads bytes from other nodes, from people's paste buffers, or from programs.
+"""The fuzz targets: every parser of bytes from other nodes, from pasted text or from programs.
 
-A target takes any bytes and raises only when something is wrong with us. Where bytes are accepted, what was read is written
-again and must be read as the same.
+A target accepts any bytes and raises only if colla has a bug. Accepted input must survive a round trip
+through the encoder.
 """
 
 from __future__ import annotations
@@ -10,29 +10,36 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
-from _victim import Victim, recorded_frames, talk
+from _victim import Victim, generate_activity, recorded_frames
 
-from colla.access.http1 import BrokenAnswer, ChunkedBody, parse_head
-from colla.core.contract.codec import UnknownMessage
-from colla.core.members.tickets import read_ticket, write_ticket
+from colla.core.contract.codec import UnknownMessageError
+from colla.core.members.join_tokens import decode_join_token, encode_join_token
+from colla.gateway.http1 import BadResponseError, ChunkedDecoder, parse_head
 from colla.http_head import MalformedHeadError, encode_head, parse_request_head
-from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import GroupId
 from colla.model.manifest import (
-    BadManifest,
-    FolderManifest,
+    BadManifestError,
+    DirectoryManifest,
+    build_directory,
     build_file,
-    build_folder,
     content_size,
     decode_manifest,
     encode_manifest,
     file_count,
     file_slices,
 )
-from colla.model.record import Key, SignedRecord, open_record, parse_record
-from colla.node.links.iroh_links import Agreement, Hello, Reply, Verdict, decode_hello, decode_reply
-from colla.node.links.link import FrameCutter, TooLong, pack
-from colla.sim.group import SimGroup
+from colla.model.record import RecordKey, SignedRecord, parse_record, verify_record
+from colla.node.links.iroh_links import (
+    LinkHello,
+    LinkNegotiation,
+    LinkReply,
+    LinkVerdict,
+    decode_hello,
+    decode_reply,
+)
+from colla.node.links.link import FrameSplitter, FrameTooLongError, encode_frames
+from sim.group import SimGroup
 
 Feed = Callable[[bytes], None]
 FRAME_BYTES_MAX = 1 << 20
@@ -40,34 +47,36 @@ BYTES_PER_FRAME_MAX = 64
 GROUP = GroupId(b"g" * 32)
 
 
-class Target(NamedTuple):
-    """`make` prepares it; `seeds` are inputs to begin with."""
+class FuzzTarget(NamedTuple):
+    """A fuzz target. `make` returns the function that takes one input, and `seeds` yields the initial
+    corpus.
+    """
 
-    what: str
+    description: str
     make: Callable[[], Feed]
     seeds: Callable[[], Iterator[bytes]]
 
 
-def recorded() -> dict[str, bytes]:
-    """One frame of each kind that nodes of a group send each other in a minute full of events."""
+def record_sample_frames() -> dict[str, bytes]:
+    """Return one frame of each message type that nodes exchange during a short, eventful simulation."""
     kinds: dict[str, bytes] = {}
     with recorded_frames(kinds):
         group = SimGroup(5)
         group.grow(4)
         service = group.deploy("web", replicas=2, at=group[1])
-        talk(group)
+        generate_activity(group)
         group.run(5.0)
         group.crash(group[2])
         group.run(8.0)
         group.restart(group[2])
         group.run(10.0)
-        group.eliminate(service, group[1])
+        group.remove_service(service, group[1])
         group.run(5.0)
     return dict(sorted(kinds.items()))
 
 
 def frames_of_nodes() -> Iterator[bytes]:
-    yield from recorded().values()
+    yield from record_sample_frames().values()
 
 
 def make_wire() -> Feed:
@@ -76,9 +85,9 @@ def make_wire() -> Feed:
     def feed(data: bytes) -> None:
         try:
             message = codec.decode(data)
-        except (UnknownMessage, ValueError):
+        except (UnknownMessageError, ValueError):
             return
-        assert codec.decode(codec.encode(message)) == message, "what was read is not what is written"
+        assert codec.decode(codec.encode(message)) == message, "the message does not round-trip"
 
     return feed
 
@@ -90,14 +99,14 @@ def make_record() -> Feed:
         try:
             signed = decoder.decode(data)
             record = parse_record(signed)
-        except (*UNDECODABLE, ValueError):
+        except (*DECODE_ERRORS, ValueError):
             return
         assert record.signed == signed
         try:
-            open_record(GROUP, signed)
+            verify_record(GROUP, signed)
         except ValueError:
             return
-        raise AssertionError("a record that nobody signed was accepted")
+        raise AssertionError("a record without a valid signature was accepted")
 
     return feed
 
@@ -106,44 +115,44 @@ def seeds_of_records() -> Iterator[bytes]:
     group = SimGroup(3)
     group.grow(2)
     group.deploy("web", replicas=1)
-    talk(group)
-    book = group[0].core.book
+    generate_activity(group)
+    book = group[0].core.record_set
     for topic in book.topics:
         for record in book.all_records(topic):
             yield msgspec.msgpack.encode(record.signed)
 
 
-def make_ticket() -> Feed:
+def make_join_token() -> Feed:
     def feed(data: bytes) -> None:
         try:
             text = data.decode("utf-8", "surrogateescape")
-            ticket = read_ticket(text)
+            join_token = decode_join_token(text)
         except CollaError as error:
-            assert error.message, "the error says nothing"
+            assert error.message, "the error has no message"
             return
-        assert read_ticket(write_ticket(ticket)) == ticket
+        assert decode_join_token(encode_join_token(join_token)) == join_token
 
     return feed
 
 
-def seeds_of_tickets() -> Iterator[bytes]:
+def seeds_of_join_tokens() -> Iterator[bytes]:
     group = SimGroup(3)
     yield group.invite(group[0]).encode()
     yield b"colla1"
 
 
 def make_hello() -> Feed:
-    """Any hello or reply of a peer, to either side of a pair: the numbers of links never go back."""
+    """Feed any handshake hello or reply to both sides of a link, and check the link's serial number."""
 
     def feed(data: bytes) -> None:
         for mine, other in ((b"a", b"b"), (b"b", b"a")):
-            agreement = Agreement(mine, other, b"i" * 8, iter(range(1, 1 << 20)).__next__)
-            agreement.hello(forced=False)
+            agreement = LinkNegotiation(mine, other, b"i" * 8, iter(range(1, 1 << 20)).__next__)
+            agreement.make_hello(forced=False)
             try:
                 if len(data) % 2:
-                    agreement.concluded(decode_reply(data[1:]))
+                    agreement.on_reply(decode_reply(data[1:]))
                 else:
-                    agreement.answer(decode_hello(data))
+                    agreement.on_hello(decode_hello(data))
             except ValueError:
                 continue
             assert agreement.serial >= 0
@@ -152,14 +161,14 @@ def make_hello() -> Feed:
 
 
 def seeds_of_hellos() -> Iterator[bytes]:
-    hello = Hello(b"i" * 8, b"j" * 8, 7, False).encode()
-    reply = Reply(Verdict.GRANTED, b"i" * 8, 7, "192.0.2.1:7000").encode()
+    hello = LinkHello(b"i" * 8, b"j" * 8, 7, False).encode()
+    reply = LinkReply(LinkVerdict.GRANTED, b"i" * 8, 7, "192.0.2.1:7000").encode()
     yield hello if len(hello) % 2 == 0 else hello + b"\0"
     yield b"\1" + reply if len(reply) % 2 == 0 else reply
 
 
 def in_pieces(data: bytes) -> Iterator[bytes]:
-    """The same bytes as a network might bring them: in pieces of 1, 2, 3… bytes."""
+    """Yield the data in pieces of 1, 2, 3, ... bytes, as a network might deliver it."""
     at, size = 0, 1
     while at < len(data):
         yield data[at : at + size]
@@ -167,55 +176,57 @@ def in_pieces(data: bytes) -> Iterator[bytes]:
 
 
 def make_stream() -> Feed:
-    """Frames cut out of a stream: the same however the bytes arrive."""
+    """Check that a stream yields the same frames however its bytes are split."""
 
     def frames(pieces: Iterable[bytes]) -> tuple[list[bytes], bool]:
-        reader = FrameCutter()
+        reader = FrameSplitter()
         found: list[bytes] = []
         try:
             for piece in pieces:
                 for frame in reader.feed(piece, BYTES_PER_FRAME_MAX):
-                    found.append(frame)  # Those before one too long count.
-        except TooLong:
+                    found.append(frame)  # Frames before an oversized one still count.
+        except FrameTooLongError:
             return found, True
         return found, False
 
     def feed(data: bytes) -> None:
         whole, too_long = frames([data])
-        assert (whole, too_long) == frames(in_pieces(data)), "the pieces make a difference"
-        assert data.startswith(pack(whole))
+        assert (whole, too_long) == frames(in_pieces(data)), "the result depends on how the bytes are split"
+        assert data.startswith(encode_frames(whole))
 
     return feed
 
 
 def seeds_of_streams() -> Iterator[bytes]:
-    yield pack([b"", b"a", b"bc" * 9])
+    yield encode_frames([b"", b"a", b"bc" * 9])
 
 
-def make_answer() -> Feed:
-    """What a replica answers: a head, or a chunked body that is the same however its bytes arrive."""
+def make_response() -> Feed:
+    """Check a replica's response head, and that a chunked body decodes the same however it is split."""
 
     def decoded(pieces: Iterable[bytes]) -> bytes | None:
-        body = ChunkedBody()
+        body = ChunkedDecoder()
         try:
             return b"".join([body.feed(piece) for piece in pieces])
-        except BrokenAnswer:
+        except BadResponseError:
             return None
 
     def feed(data: bytes) -> None:
         try:
             head = parse_head(data, "GET")
-        except BrokenAnswer:
+        except BadResponseError:
             pass
         else:
             for name, value in head.headers:
-                assert not {"\r", "\n", "\0"}.intersection(name + value), "a header smuggles a line"
-        assert decoded([data]) == decoded(in_pieces(data)), "the pieces make a difference"
+                assert not {"\r", "\n", "\0"}.intersection(name + value), (
+                    "a header contains a line break or NUL"
+                )
+        assert decoded([data]) == decoded(in_pieces(data)), "the result depends on how the bytes are split"
 
     return feed
 
 
-def seeds_of_answers() -> Iterator[bytes]:
+def seeds_of_responses() -> Iterator[bytes]:
     yield b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nTransfer-Encoding: chunked\r\nConnection: close"
     yield b"HTTP/1.0 304 Not Modified\r\nContent-Length: 5\r\nKeep-Alive: timeout=5"
     yield b"5;name=value\r\nhello\r\n10\r\n0123456789abcdef\r\n0\r\nTrailer: x\r\n\r\n"
@@ -245,12 +256,12 @@ def make_manifest() -> Feed:
     def feed(data: bytes) -> None:
         try:
             manifest = decode_manifest(data)
-        except BadManifest:
+        except BadManifestError:
             return
         assert encode_manifest(manifest) == data
         assert content_size(manifest) >= 0
         assert file_count(manifest) >= 0
-        if isinstance(manifest, FolderManifest):
+        if isinstance(manifest, DirectoryManifest):
             sizes = sum(piece.end - piece.start for _, slices in file_slices(manifest) for piece in slices)
             assert sizes == content_size(manifest)
 
@@ -258,8 +269,10 @@ def make_manifest() -> Feed:
 
 
 def seeds_of_manifests() -> Iterator[bytes]:
-    folder, _ = build_folder({"index.html": (b"<h1>hello</h1>", False), "bin/run": (b"#!/bin/sh", True)})
-    yield folder.manifests[-1].data
+    directory, _ = build_directory(
+        {"index.html": (b"<h1>hello</h1>", False), "bin/run": (b"#!/bin/sh", True)}
+    )
+    yield directory.manifests[-1].data
     file, _ = build_file(b"hello" * 100)
     yield file.manifests[-1].data
 
@@ -269,7 +282,7 @@ def make_frames() -> Feed:
 
 
 def make_member() -> Feed:
-    """Records of any content, signed as they must be, by a member's node that means harm."""
+    """Feed a node correctly signed records with arbitrary content from a Byzantine member."""
     victim = Victim()
     subjects = victim.subjects()
 
@@ -278,11 +291,11 @@ def make_member() -> Feed:
             return
         key = subjects[data[1] % len(subjects)]
         if data[0] & 2:
-            key = Key(data[2:8].decode("latin-1"), key.subject)
+            key = RecordKey(data[2:8].decode("latin-1"), key.subject)
         if data[0] & 4:
-            key = Key(key.kind, data[-16:])
+            key = RecordKey(key.kind, data[-16:])
         topic = (data[0] & 1) + (data[0] >> 2 & 14)
-        topics = victim.me.core.book.topics
+        topics = victim.target.core.record_set.topics
         victim.write(topics[topic % len(topics)], key, data[2:])
 
     return feed
@@ -292,24 +305,28 @@ def seeds_of_members() -> Iterator[bytes]:
     group = SimGroup(1)
     group.grow(4)
     group.deploy("web", replicas=2, at=group[1])
-    talk(group)
-    book = group[0].core.book
+    generate_activity(group)
+    book = group[0].core.record_set
     for number, topic in enumerate(book.topics):
         for place, record in enumerate(book.all_records(topic)):
             yield bytes([(number & 1) + ((number & 14) << 2), place]) + record.body
 
 
 TARGETS = {
-    "wire": Target("the codec of all messages between nodes", make_wire, frames_of_nodes),
-    "record": Target("signed records as they travel", make_record, seeds_of_records),
-    "ticket": Target("tickets as people paste them", make_ticket, seeds_of_tickets),
-    "hello": Target("the handshake of links", make_hello, seeds_of_hellos),
-    "stream": Target("frames on a stream between nodes", make_stream, seeds_of_streams),
-    "manifest": Target("manifests of objects", make_manifest, seeds_of_manifests),
-    "answer": Target("what a replica answers over HTTP", make_answer, seeds_of_answers),
-    "request": Target("the head of an HTTP request", make_request, seeds_of_requests),
-    "frames": Target("a node's agents, fed by a hostile member's node", make_frames, frames_of_nodes),
-    "member": Target(
-        "a node's agents, fed with well-signed records of any content", make_member, seeds_of_members
+    "wire": FuzzTarget("the codec of all messages between nodes", make_wire, frames_of_nodes),
+    "record": FuzzTarget("encoded signed records", make_record, seeds_of_records),
+    "ticket": FuzzTarget("pasted join tokens", make_join_token, seeds_of_join_tokens),
+    "hello": FuzzTarget("the handshake of links", make_hello, seeds_of_hellos),
+    "stream": FuzzTarget("frames on a stream between nodes", make_stream, seeds_of_streams),
+    "manifest": FuzzTarget("manifests of objects", make_manifest, seeds_of_manifests),
+    "answer": FuzzTarget("the HTTP response of a replica", make_response, seeds_of_responses),
+    "request": FuzzTarget("the head of an HTTP request", make_request, seeds_of_requests),
+    "frames": FuzzTarget(
+        "a node's agents, receiving arbitrary frames from a member's node", make_frames, frames_of_nodes
+    ),
+    "member": FuzzTarget(
+        "a node's agents, receiving correctly signed records with arbitrary content",
+        make_member,
+        seeds_of_members,
     ),
 }

@@ -1,7 +1,7 @@
-"""A node that hears whatever a member's broken or hostile node sends: the simulator's, with its real agents.
+"""A simulated node with real agents that receives arbitrary input from a faulty or Byzantine member.
 
-A small group is made and then all nodes but the victim fall silent, so that only what is fed arrives. It is made anew after
-`INPUTS_PER_LIFE` inputs: links between silent nodes do not live long.
+All other nodes of a small group are frozen, so only the fuzzer's input arrives. The group is rebuilt after
+`INPUTS_PER_GROUP` inputs, because links to frozen nodes time out.
 """
 
 from __future__ import annotations
@@ -9,132 +9,134 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from colla.core.contract.codec import UnknownMessage
+from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.events import MessageReceived
-from colla.core.objects.names import Named, Sealing
+from colla.core.messaging.group_events import ListEvents, PublishEvent
+from colla.core.messaging.mailbox import ListMessages, MarkRead, SendMessage
+from colla.core.objects.names import ObjectEncryption, ObjectNameBody
 from colla.core.objects.requests import NameObject, RemoveName
-from colla.core.records.spreading import RecordsNews
-from colla.core.talk.happenings import FindEvents, PublishEvent
-from colla.core.talk.letters import FindMessages, MarkRead, SendMessage
+from colla.core.records.gossip import RecordsPush
 from colla.model.ids import LogId, ObjectId, digest
-from colla.model.record import Key, Log, Payload, Stamp, sign_record
+from colla.model.record import LogName, RecordKey, RecordPayload, Stamp, sign_record
 from colla.model.service import WrappedKey
-from colla.sim.computer import Computer
-from colla.sim.group import SimGroup
+from sim.group import SimGroup
+from sim.host import SimHost
 
-INPUTS_PER_LIFE = 500
+INPUTS_PER_GROUP = 500
 BETWEEN_INPUTS_S = 0.02
 READ_EVERY_INPUTS = 25
-"""The member reads what came, as a program would."""
+"""How often the received messages and events are read, as a program would read them."""
 
 
 class Victim:
-    """See the module's docstring."""
+    """The simulated node under attack, with its group."""
 
     def __init__(self, seed: int = 1) -> None:
         self._seed = seed
-        self._left = 0
+        self._inputs_left = 0
         self._number = 0
         self.group: SimGroup
-        self.me: Computer
-        self.peer: Computer
+        self.target: SimHost
+        self.peer: SimHost
 
     def feed(self, frame: bytes) -> None:
-        """A frame arrives from a member's node. What the agents do with it may be anything but an exception."""
-        self._live()
+        """Deliver a frame from a member's node. The agents may do anything with it except raise."""
+        self._renew_group_if_due()
         try:
-            message = self.me.core.codec.decode(frame)
-        except (UnknownMessage, ValueError):
-            return  # The link drops it and counts it.
-        self.me.post(MessageReceived(self.peer.node, message))
-        self._go_on()
+            message = self.target.core.codec.decode(frame)
+        except (UnknownMessageError, ValueError):
+            return  # A real link drops and counts such a frame.
+        self.target.post(MessageReceived(self.peer.node, message))
+        self._run_and_check()
 
-    def write(self, topic: str, key: Key, body: bytes) -> None:
-        """A member's node signs a record of any content, and it arrives."""
-        self._live()
+    def write(self, topic: str, key: RecordKey, body: bytes) -> None:
+        """Deliver a record with arbitrary content, signed by a member's node."""
+        self._renew_group_if_due()
         self._number += 1
-        log = Log(self.peer.node, LogId(b"fuzz" * 4), topic)
+        log = LogName(self.peer.node, LogId(b"fuzz" * 4), topic)
         stamp = Stamp(self._number)
-        payload = Payload(log, self._number, key, stamp, (), body)
+        payload = RecordPayload(log, self._number, key, stamp, (), body)
         identity = self.peer.settings.identity
         record = sign_record(identity.group, identity.secret, payload)
-        frame = self.me.core.codec.encode(RecordsNews((record.signed,), True))
-        self.me.post(MessageReceived(self.peer.node, self.me.core.codec.decode(frame)))
-        self._go_on()
+        frame = self.target.core.codec.encode(RecordsPush((record.signed,), True))
+        self.target.post(MessageReceived(self.peer.node, self.target.core.codec.decode(frame)))
+        self._run_and_check()
 
-    def subjects(self) -> list[Key]:
-        """Keys that exist, sorted: what a hostile record may be about."""
-        self._live()
-        book = self.me.core.book
+    def subjects(self) -> list[RecordKey]:
+        """Return the existing record keys, sorted, as subjects for malicious records."""
+        self._renew_group_if_due()
+        book = self.target.core.record_set
         records = [record for topic in book.topics for record in book.all_records(topic)]
         return sorted({record.key: None for record in records})
 
-    def _go_on(self) -> None:
+    def _run_and_check(self) -> None:
         self.group.run(BETWEEN_INPUTS_S)
-        core = self.me.core
-        for service in core.catalogue.services():
-            core.shown_name(service)
-            core.catalogue.by_name(service.name)
-        core.catalogue.fingerprint()
+        core = self.target.core
+        for service in core.catalog.services():
+            core.display_name(service)
+            core.catalog.by_name(service.name)
+        core.catalog.fingerprint()
         core.membership.fingerprint()
         for info in core.membership.nodes():
             core.node_name(info.id)
-        unread = [notice.text for _, notice in self.me.notices if notice.kind == "record_quarantined"]
-        assert not unread, unread
-        if self._left % READ_EVERY_INPUTS == 0:
-            self.me.ask(FindMessages())
-            self.me.ask(FindMessages(sent=True))
-            self.me.ask(FindEvents())
+        quarantined = [
+            notice.text for _, notice in self.target.notices if notice.kind == "record_quarantined"
+        ]
+        assert not quarantined, quarantined
+        if self._inputs_left % READ_EVERY_INPUTS == 0:
+            self.target.submit(ListMessages())
+            self.target.submit(ListMessages(sent=True))
+            self.target.submit(ListEvents())
             for entry in core.names.entries():
                 core.names.find(entry.path)
 
-    def _live(self) -> None:
-        if self._left > 0:
-            self._left -= 1
+    def _renew_group_if_due(self) -> None:
+        if self._inputs_left > 0:
+            self._inputs_left -= 1
             return
-        self._left = INPUTS_PER_LIFE
+        self._inputs_left = INPUTS_PER_GROUP
         self._number = 0
         group = self.group = SimGroup(self._seed)
         group.grow(4)
         group.deploy("web", replicas=2, at=group[1])
-        talk(group)
+        generate_activity(group)
         group.run(5.0)
-        self.me, self.peer = group[0], group[1]
-        for other in group.computers[1:]:
+        self.target, self.peer = group[0], group[1]
+        for other in group.hosts[1:]:
             assert other.process is not None
-            other.process.stand_still()
+            other.process.pause()
 
 
-def talk(group: SimGroup) -> None:
-    """Messages with their receipts, events, and named objects: of each kind of record one at least."""
+def generate_activity(group: SimGroup) -> None:
+    """Create at least one record of each kind for messages, receipts, events and named objects."""
     writer, reader = group[1], group[0]
-    sent = group.answer(writer, SendMessage((group.owner(reader).id,), "hello"))
-    group.answer(writer, SendMessage((), "to all", sent.message))
+    sent = group.call(writer, SendMessage((group.get_owner(reader).id,), "hello"))
+    group.call(writer, SendMessage((), "to all", sent.message))
     group.run(2.0)
-    group.answer(reader, MarkRead((sent.message,)))
-    group.answer(writer, PublishEvent("shop.orders", b'{"order": 1}'))
+    group.call(reader, MarkRead((sent.message,)))
+    group.call(writer, PublishEvent("shop.orders", b'{"order": 1}'))
     object_id = ObjectId(digest(b"notes"))
     writer.put_object(object_id, 100)
-    sealing = Sealing(True, (group.owner(reader).id,), (WrappedKey(reader.node, bytes(80)),))
+    sealing = ObjectEncryption(True, (group.get_owner(reader).id,), (WrappedKey(reader.node, bytes(80)),))
     for path, how in (("notes/one.txt", None), ("notes/two.txt", sealing), ("notes/old.txt", None)):
-        group.answer(writer, NameObject(Named(path, object_id, 100, 90, 1, False, how)))
-    group.answer(writer, RemoveName("notes/old.txt"))
+        group.call(writer, NameObject(ObjectNameBody(path, object_id, 100, 90, 1, False, how)))
+    group.call(writer, RemoveName("notes/old.txt"))
 
 
 @contextlib.contextmanager
 def recorded_frames(kinds: dict[str, bytes]) -> Iterator[None]:
-    """Keep one frame of each kind of message that any node sends meanwhile."""
-    from colla.core.contract.codec import Codec
+    """Store one frame of each message type that any node encodes inside the block."""
+    from colla.core.contract.codec import MessageCodec
 
-    encode = Codec.encode
+    encode = MessageCodec.encode
 
-    def listening(self: Codec, message: object) -> bytes:
+    def listening(self: MessageCodec, message: object) -> bytes:
         frame = encode(self, message)  # type: ignore[arg-type]
         kinds.setdefault(type(message).__name__, frame)
         return frame
 
-    Codec.encode = listening  # type: ignore[assignment, method-assign]
+    MessageCodec.encode = listening  # type: ignore[assignment, method-assign]
     try:
         yield
     finally:
-        Codec.encode = encode  # type: ignore[method-assign]
+        MessageCodec.encode = encode  # type: ignore[method-assign]

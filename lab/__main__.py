@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import typer
 
-from lab import chaos, data, membership, paper, presence, scale
+from lab import chaos, membership, paper, presence, scale, volumes
 
-HELP = "Try colla in virtual time: random faults, the paper's validation, large groups, bad lines, divided opinions."
+HELP = (
+    "Try colla in virtual time: random faults, the paper's validation, large groups, bad lines, "
+    "divided opinions."
+)
 
 app = typer.Typer(
     help=HELP,
@@ -15,7 +18,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["--help", "-h"]},
 )
-for experiment in (chaos, data, paper, scale, presence, membership):
+for experiment in (chaos, volumes, paper, scale, presence, membership):
     experiment.add(app)
 
 if __name__ == "__main__":

@@ -19,51 +19,58 @@ import typer
 
 from colla.cli.command import Here
 from colla.core.contract.roles import Role
-from colla.core.contract.views import Election
+from colla.core.contract.views import ElectionKind
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
-from colla.sim import scenario_acts as acts
-from colla.sim.network import HOME, LAN, Line
-from colla.sim.scenario import (
-    FirstService,
-    NodeGives,
-    Outcome,
-    Play,
+from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment
+from lab.results import ResultTable, quantile, write_csv
+from sim import scenario_actions as actions
+from sim.network import BROADBAND, LAN, NetworkProfile
+from sim.scenario import (
+    InitialContribution,
+    InitialService,
     PresencePattern,
     Scenario,
-    SharedHome,
+    ScenarioResult,
+    ScenarioRun,
+    SiteSpec,
+    execute_run,
+    find_scenario_errors,
+    format_scenario,
     load_scenario,
-    play_out,
-    problems_of,
     run_scenario,
-    write_scenario,
 )
-from colla.sim.scenario_acts import Act
-from lab.experiment import Options, carry_out, declare, heading, show
-from lab.results import Table, quantile, write_csv
+from sim.scenario_actions import Action
 
-NODES = (2, 3, 4, 5, 6, 7, 8)
-NODES_WEIGHTS = (2, 6, 6, 4, 2, 1, 1)
-NODES_IN_ALL_MAX = 8
+NODE_COUNTS = (2, 3, 4, 5, 6, 7, 8)
+NODE_COUNT_WEIGHTS = (2, 6, 6, 4, 2, 1, 1)
+TOTAL_NODES_MAX = 8
 ENDS_S_MIN, ENDS_S_MAX = 8.0, 40.0
-STAYS_S = 3.0
+STABLE_FOR_S = 3.0
 KINDS_MIN, KINDS_MAX = 2, 9
-ACTS_MIN, ACTS_MAX = 3, 18
+ACTIONS_MIN, ACTIONS_MAX = 3, 18
 SERVICES_WEIGHTS = (3, 2, 1)
 REPLICAS_MAX = 4
-CROWD_MAX = 3
+CONCURRENT_JOINS_MAX = 3
 """The most nodes that one draw lets join at about the same time."""
-PATTERN_SHARE = 0.12
+PRESENCE_PATTERN_PROBABILITY = 0.12
 """The fraction of scenarios in which nodes go online and offline on a daily schedule."""
-HOMES_SHARE = 0.12
-LINES = (HOME, HOME, HOME, LAN, Line(loss=0.01), Line(delay_s=0.06, jitter_s=0.02, loss=0.02))
-PERIODS: tuple[tuple[tuple[tuple[float, float], ...], tuple[tuple[float, float], ...]], ...] = (
+NAT_PROBABILITY = 0.12
+NETWORK_PROFILES = (
+    BROADBAND,
+    BROADBAND,
+    BROADBAND,
+    LAN,
+    NetworkProfile(loss=0.01),
+    NetworkProfile(delay_s=0.06, jitter_s=0.02, loss=0.02),
+)
+ONLINE_HOURS: tuple[tuple[tuple[tuple[float, float], ...], tuple[tuple[float, float], ...]], ...] = (
     (((18.0, 23.0),), ((10.0, 24.0),)),
     (((8.0, 17.0),), ()),
     (((7.0, 8.5), (17.0, 23.5)), ((9.0, 13.0), (15.0, 23.0))),
 )
 
-RARELY = (50_000, 20, 50)
+GC_THRESHOLDS = (50_000, 20, 50)
 """Garbage collector thresholds.
 
 Most simulation objects are short-lived and acyclic, so collecting cycles rarely saves about 5 % of the run
@@ -73,17 +80,17 @@ time.
 SEEDS_TRIED = 3
 """The shrinker rejects a smaller scenario if it reproduces the failure with none of this many seeds."""
 RUNS_MAX = 600
-LATER_S = 3.0
+TAIL_S = 3.0
 """In a shrunk scenario, all faults end this many seconds after the last action."""
 ROUNDS_MAX = 6
 
-RUN = "python -m lab run"
+RUN_COMMAND = "python -m lab run"
 
-S = TypeVar("S", PresencePattern, SharedHome)
-Progress = Callable[[int, Scenario], None]
+S = TypeVar("S", PresencePattern, SiteSpec)
+ShrinkProgress = Callable[[int, Scenario], None]
 
 
-class Composer:
+class ChaosScenarioGenerator:
     """Generates one random scenario from a seed: its nodes, services and actions.
 
     Each scenario uses only a few kinds of actions, and different ones each time, because faults of all kinds
@@ -95,16 +102,16 @@ class Composer:
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"chaos/{seed}")
-        self._election = list(Election)[seed % 2]
+        self._election = list(ElectionKind)[seed % 2]
         self._ends_s = round(self._rng.uniform(ENDS_S_MIN, ENDS_S_MAX), 1)
-        self._count = self._rng.choices(NODES, NODES_WEIGHTS)[0]
+        self._count = self._rng.choices(NODE_COUNTS, NODE_COUNT_WEIGHTS)[0]
         self._nodes = [f"n{number}" for number in range(self._count)]
         self._services: list[str] = []
         self._joiners: list[str] = []
         self._disks_lost = 0
-        self._mover = self._node()
-        self._homes = self._draw_homes()
-        self._draws: dict[str, tuple[int, Callable[[float], list[Act]]]] = {
+        self._moving_node = self._pick_node()
+        self._sites = self._draw_sites()
+        self._generators: dict[str, tuple[int, Callable[[float], list[Action]]]] = {
             "power-off": (4, self._power_off),
             "kill": (4, self._kill),
             "crash-at-effect": (5, self._crash_at_effect),
@@ -116,14 +123,14 @@ class Composer:
             "lost disk": (2, self._lost_disk),
             "full-disk": (2, self._full_disk),
             "slow-disk": (2, self._slow_disk),
-            "damage-objects": (1, self._damage),
+            "damage-objects": (1, self._corrupt_objects),
             "clocks": (2, self._clock),
             "move": (1, self._move),
-            "cut-in-two": (4, self._cut),
-            "bridge": (3, self._bridge),
+            "cut-in-two": (4, self._partition),
+            "bridge": (3, self._partial_partition),
             "one-way": (3, self._one_way),
-            "disturb": (2, self._disturb),
-            "bad-line": (3, self._bad_line),
+            "disturb": (2, self._duplicate_and_delay),
+            "bad-line": (3, self._degrade_network),
             "break-links": (2, self._break_links),
             "replicas": (3, self._replicas),
             "bad-environment": (3, self._bad_environment),
@@ -136,61 +143,64 @@ class Composer:
             "administer": (2, self._administer),
         }
 
-    def compose(self) -> Scenario:
+    def generate(self) -> Scenario:
         """Return the scenario for this generator's seed. Call it only once per generator."""
         rng = self._rng
         services = tuple(
-            self._first_service(number) for number in range(rng.choices((1, 2, 3), SERVICES_WEIGHTS)[0])
+            self._draw_initial_service(number)
+            for number in range(rng.choices((1, 2, 3), SERVICES_WEIGHTS)[0])
         )
-        names = list(self._draws)
-        chosen = {name: self._draws[name][0] for name in rng.sample(names, rng.randint(KINDS_MIN, KINDS_MAX))}
-        drawn: list[Act] = []
+        names = list(self._generators)
+        chosen = {
+            name: self._generators[name][0] for name in rng.sample(names, rng.randint(KINDS_MIN, KINDS_MAX))
+        }
+        drawn: list[Action] = []
         times = sorted(
-            round(rng.uniform(0.0, self._ends_s), 2) for _ in range(rng.randint(ACTS_MIN, ACTS_MAX))
+            round(rng.uniform(0.0, self._ends_s), 2) for _ in range(rng.randint(ACTIONS_MIN, ACTIONS_MAX))
         )
         for at_s in times:
             kind = rng.choices(list(chosen), list(chosen.values()))[0]
-            drawn += self._draws[kind][1](at_s)
+            drawn += self._generators[kind][1](at_s)
         return Scenario(
             nodes=self._count,
             election=self._election,
-            line=rng.choice(LINES),
-            homes=self._homes,
-            contributions=self._contributions(),
+            network_profile=rng.choice(NETWORK_PROFILES),
+            sites=self._sites,
+            contributions=self._draw_contributions(),
             services=services,
-            presence=self._patterns(),
-            acts=tuple(sorted(drawn, key=lambda act: act.at_s)),  # type: ignore[arg-type]
+            presence=self._draw_presence_patterns(),
+            actions=tuple(sorted(drawn, key=lambda action: action.at_s)),  # type: ignore[arg-type]
             ends_s=self._ends_s,
-            stays_s=STAYS_S,
+            stable_for_s=STABLE_FOR_S,
         )
 
     # -- initial state --------------------------------------------------------------------------------------
 
-    def _first_service(self, number: int) -> FirstService:
+    def _draw_initial_service(self, number: int) -> InitialService:
         name = f"s{number}"
         self._services.append(name)
-        return FirstService(name=name, replicas=self._rng.randint(1, REPLICAS_MAX), node=self._node())
+        return InitialService(name=name, replicas=self._rng.randint(1, REPLICAS_MAX), node=self._pick_node())
 
-    def _draw_homes(self) -> tuple[SharedHome, ...]:
+    def _draw_sites(self) -> tuple[SiteSpec, ...]:
         """Occasionally put some nodes behind NAT routers that allow hole punching.
 
         The founder stays public.
         """
-        if self._rng.random() >= HOMES_SHARE or self._count < 3:
+        if self._rng.random() >= NAT_PROBABILITY or self._count < 3:
             return ()
-        inside = self._some(self._nodes[1:])
+        inside = self._pick_subset(self._nodes[1:])
         cut = self._rng.randint(1, len(inside))
-        return tuple(SharedHome(nodes=tuple(names)) for names in (inside[:cut], inside[cut:]) if names)
+        return tuple(SiteSpec(nodes=tuple(names)) for names in (inside[:cut], inside[cut:]) if names)
 
-    def _contributions(self) -> tuple[NodeGives, ...]:
+    def _draw_contributions(self) -> tuple[InitialContribution, ...]:
         """Occasionally limit a node's contribution. The first node always contributes everything."""
         return tuple(
-            NodeGives(node=name, gives=self._gives_less())
+            InitialContribution(node=name, contribution=self._draw_limited_contribution())
             for name in self._nodes[1:]
             if self._rng.random() < 0.15
         )
 
-    def _gives_less(self) -> acts.Gives:
+    def _draw_limited_contribution(self) -> actions.ContributionOverrides:
         agents = [
             (AgentKind.USER,),
             (AgentKind.USER, AgentKind.EXECUTOR),
@@ -199,16 +209,16 @@ class Composer:
             (AgentKind.EXECUTOR, AgentKind.REPOSITORY),
         ]
         if self._rng.random() < 0.7:
-            return acts.Gives(agents=self._rng.choice(agents))
-        return acts.Gives(replicas_max=1, own_only=self._rng.random() < 0.3)
+            return actions.ContributionOverrides(agents=self._rng.choice(agents))
+        return actions.ContributionOverrides(replicas_max=1, own_only=self._rng.random() < 0.3)
 
-    def _patterns(self) -> tuple[PresencePattern, ...]:
-        if self._rng.random() >= PATTERN_SHARE:
+    def _draw_presence_patterns(self) -> tuple[PresencePattern, ...]:
+        if self._rng.random() >= PRESENCE_PATTERN_PROBABILITY:
             return ()
-        weekdays, weekend = self._rng.choice(PERIODS)
+        weekdays, weekend = self._rng.choice(ONLINE_HOURS)
         return (
             PresencePattern(
-                nodes=tuple(self._some(self._nodes[1:] or self._nodes)),
+                nodes=tuple(self._pick_subset(self._nodes[1:] or self._nodes)),
                 weekdays=weekdays,
                 weekend=weekend,
                 day_s=float(self._rng.randint(8, 24)),
@@ -218,18 +228,18 @@ class Composer:
 
     # -- random choices -------------------------------------------------------------------------------------
 
-    def _node(self) -> str:
+    def _pick_node(self) -> str:
         return self._rng.choice(self._nodes)
 
-    def _any_node(self) -> str:
+    def _pick_any_node(self) -> str:
         return self._rng.choice(self._nodes + self._joiners)
 
-    def _some(self, names: list[str]) -> list[str]:
+    def _pick_subset(self, names: list[str]) -> list[str]:
         """Return a random non-empty subset of `names`, in their original order."""
         chosen = self._rng.sample(names, self._rng.randint(1, len(names)))
         return [name for name in names if name in chosen]
 
-    def _lasts_s(self, mean_s: float = 8.0) -> float | None:
+    def _draw_duration_s(self, mean_s: float = 8.0) -> float | None:
         """Return a random fault duration in seconds, or occasionally None for a fault that lasts to
         the end.
         """
@@ -239,162 +249,186 @@ class Composer:
 
     # -- hosts ----------------------------------------------------------------------------------------------
 
-    def _power_off(self, at_s: float) -> list[Act]:
-        return [acts.PowerOff(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s())]
+    def _power_off(self, at_s: float) -> list[Action]:
+        return [actions.PowerOff(at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s())]
 
-    def _kill(self, at_s: float) -> list[Act]:
-        return [acts.Kill(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s(4.0))]
+    def _kill(self, at_s: float) -> list[Action]:
+        return [actions.Kill(at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s(4.0))]
 
-    def _crash_at_effect(self, at_s: float) -> list[Act]:
-        effects: tuple[acts.EffectKind, ...] = ("any", "any", "persist", "persist", "launch", "send")
+    def _crash_at_effect(self, at_s: float) -> list[Action]:
+        effects: tuple[actions.EffectKind, ...] = ("any", "any", "persist", "persist", "launch", "send")
         effect = self._rng.choice(effects)
         number = 0 if effect == "launch" else int(self._rng.expovariate(1 / 12.0))
-        crash = acts.CrashAtEffect(
+        crash = actions.CrashAtEffect(
             at_s=at_s,
-            node=self._any_node(),
+            node=self._pick_any_node(),
             number=number,
             effect=effect,
             power=self._rng.random() < 0.5,
-            lasts_s=self._lasts_s(3.0),
+            lasts_s=self._draw_duration_s(3.0),
         )
         return [crash]
 
-    def _stop(self, at_s: float) -> list[Act]:
+    def _stop(self, at_s: float) -> list[Action]:
         keep = self._rng.random() < 0.3
-        return [acts.Stop(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s(), keep_replicas=keep)]
-
-    def _blackout(self, at_s: float) -> list[Act]:
-        """Cut the power of several hosts at once, and restart each after a different delay."""
         return [
-            acts.PowerOff(at_s=at_s, node=name, lasts_s=round(self._rng.uniform(1.0, 15.0), 2))
-            for name in self._some(self._nodes)
-        ]
-
-    def _suspend(self, at_s: float) -> list[Act]:
-        return [acts.Suspend(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s())]
-
-    def _stall(self, at_s: float) -> list[Act]:
-        seconds = round(min(self._rng.expovariate(1 / 2.5) + 0.1, 15.0), 2)
-        return [acts.Stall(at_s=at_s, node=self._any_node(), seconds=seconds)]
-
-    def _slow(self, at_s: float) -> list[Act]:
-        return [
-            acts.Slow(
-                at_s=at_s,
-                node=self._any_node(),
-                stall_s=round(self._rng.uniform(0.1, 2.0), 2),
-                between_s=round(self._rng.uniform(0.1, 1.0), 2),
-                lasts_s=self._lasts_s(),
+            actions.Stop(
+                at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s(), keep_replicas=keep
             )
         ]
 
-    def _lost_disk(self, at_s: float) -> list[Act]:
+    def _blackout(self, at_s: float) -> list[Action]:
+        """Cut the power of several hosts at once, and restart each after a different delay."""
+        return [
+            actions.PowerOff(at_s=at_s, node=name, lasts_s=round(self._rng.uniform(1.0, 15.0), 2))
+            for name in self._pick_subset(self._nodes)
+        ]
+
+    def _suspend(self, at_s: float) -> list[Action]:
+        return [actions.Suspend(at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s())]
+
+    def _stall(self, at_s: float) -> list[Action]:
+        seconds = round(min(self._rng.expovariate(1 / 2.5) + 0.1, 15.0), 2)
+        return [actions.Stall(at_s=at_s, node=self._pick_any_node(), seconds=seconds)]
+
+    def _slow(self, at_s: float) -> list[Action]:
+        return [
+            actions.StarveCpu(
+                at_s=at_s,
+                node=self._pick_any_node(),
+                stall_s=round(self._rng.uniform(0.1, 2.0), 2),
+                between_s=round(self._rng.uniform(0.1, 1.0), 2),
+                lasts_s=self._draw_duration_s(),
+            )
+        ]
+
+    def _lost_disk(self, at_s: float) -> list[Action]:
         if self._disks_lost:
             return self._kill(at_s)
         self._disks_lost += 1
         if self._rng.random() < 0.3:
-            node, lies_s = self._node(), round(self._rng.uniform(0.2, 8.0), 1)
-            crash = acts.PowerOff(
+            node, window_s = self._pick_node(), round(self._rng.uniform(0.2, 8.0), 1)
+            crash = actions.PowerOff(
                 at_s=min(round(at_s + self._rng.uniform(0.5, 8.0), 2), self._ends_s), node=node, lasts_s=2.0
             )
-            return [acts.LyingDisk(at_s=at_s, node=node, lies_s=lies_s), crash]
+            return [actions.VolatileDisk(at_s=at_s, node=node, window_s=window_s), crash]
         if self._rng.random() < 0.5:
-            return [acts.Wipe(at_s=at_s, node=self._node(), lasts_s=self._lasts_s())]
-        returns_s = round(self._rng.uniform(0.5, max(1.0, self._ends_s - at_s)), 2)
-        return [acts.OldDisk(at_s=at_s, node=self._node(), returns_s=returns_s)]
+            return [actions.Wipe(at_s=at_s, node=self._pick_node(), lasts_s=self._draw_duration_s())]
+        restore_after_s = round(self._rng.uniform(0.5, max(1.0, self._ends_s - at_s)), 2)
+        return [actions.RestoreOldDisk(at_s=at_s, node=self._pick_node(), restore_after_s=restore_after_s)]
 
-    def _full_disk(self, at_s: float) -> list[Act]:
-        return [acts.FullDisk(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s())]
+    def _full_disk(self, at_s: float) -> list[Action]:
+        return [actions.FullDisk(at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s())]
 
-    def _slow_disk(self, at_s: float) -> list[Act]:
+    def _slow_disk(self, at_s: float) -> list[Action]:
         flush_s = round(self._rng.uniform(0.02, 1.5), 2)
-        return [acts.SlowDisk(at_s=at_s, node=self._any_node(), flush_s=flush_s, lasts_s=self._lasts_s(12.0))]
-
-    def _damage(self, at_s: float) -> list[Act]:
-        return [acts.DamageObjects(at_s=at_s, node=self._node())]
-
-    def _clock(self, at_s: float) -> list[Act]:
-        node = self._any_node()
-        if self._rng.random() < 0.5:
-            return [acts.Drift(at_s=at_s, node=node, ppm=round(self._rng.uniform(-500.0, 500.0), 1))]
-        seconds = round(self._rng.choice((1.0, -1.0)) * 10 ** self._rng.uniform(-1.0, 7.0), 2)
-        return [acts.Jump(at_s=at_s, node=node, seconds=seconds)]
-
-    def _move(self, at_s: float) -> list[Act]:
-        """Change one node's address, always the same node's: two nodes that move while offline cannot find
-        each other.
-        """
-        if self._homes:
-            return self._break_links(
-                at_s
-            )  # A node behind NAT might know no public peer but the moving one.
-        address = f"10.9.{self._rng.randint(0, 255)}.{self._rng.randint(1, 254)}:4000"
-        return [acts.Move(at_s=at_s, node=self._mover, address=address)]
-
-    # -- network --------------------------------------------------------------------------------------------
-
-    def _cut(self, at_s: float) -> list[Act]:
-        side = tuple(self._some(self._nodes + self._joiners))
-        return [acts.CutInTwo(at_s=at_s, side=side, lasts_s=self._lasts_s(10.0))]
-
-    def _bridge(self, at_s: float) -> list[Act]:
-        names = self._rng.sample(self._nodes, len(self._nodes))
-        if len(names) < 3:
-            return self._cut(at_s)
-        middle = self._rng.randint(1, len(names) - 2)
-        cut = self._rng.randint(1, len(names) - middle - 1)
-        one, other = names[middle : middle + cut], names[middle + cut :]
-        return [acts.Bridge(at_s=at_s, one=tuple(one), other=tuple(other), lasts_s=self._lasts_s(10.0))]
-
-    def _one_way(self, at_s: float) -> list[Act]:
-        if self._rng.random() < 0.4:
-            return [acts.Deaf(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s(10.0))]
-        sources = self._some(self._nodes)
-        others = [name for name in self._nodes if name not in sources]
-        targets = tuple(self._some(others)) if others and self._rng.random() < 0.6 else ()
-        return [acts.OneWay(at_s=at_s, sources=tuple(sources), targets=targets, lasts_s=self._lasts_s(10.0))]
-
-    def _disturb(self, at_s: float) -> list[Act]:
         return [
-            acts.Disturb(
-                at_s=at_s,
-                repeated=round(self._rng.uniform(0.0, 0.3), 2),
-                late=round(self._rng.uniform(0.0, 0.4), 2),
-                late_s=round(self._rng.uniform(0.05, 3.0), 2),
-                in_order=self._rng.random() < 0.5,
-                lasts_s=self._lasts_s(15.0),
+            actions.SlowDisk(
+                at_s=at_s, node=self._pick_any_node(), flush_s=flush_s, lasts_s=self._draw_duration_s(12.0)
             )
         ]
 
-    def _bad_line(self, at_s: float) -> list[Act]:
+    def _corrupt_objects(self, at_s: float) -> list[Action]:
+        return [actions.CorruptObjects(at_s=at_s, node=self._pick_node())]
+
+    def _clock(self, at_s: float) -> list[Action]:
+        node = self._pick_any_node()
+        if self._rng.random() < 0.5:
+            return [actions.ClockDrift(at_s=at_s, node=node, ppm=round(self._rng.uniform(-500.0, 500.0), 1))]
+        seconds = round(self._rng.choice((1.0, -1.0)) * 10 ** self._rng.uniform(-1.0, 7.0), 2)
+        return [actions.ClockJump(at_s=at_s, node=node, seconds=seconds)]
+
+    def _move(self, at_s: float) -> list[Action]:
+        """Change one node's address, always the same node's: two nodes that move while offline cannot find
+        each other.
+        """
+        if self._sites:
+            return self._break_links(at_s)  # A node behind NAT might know no public peer but the moving one.
+        address = f"10.9.{self._rng.randint(0, 255)}.{self._rng.randint(1, 254)}:4000"
+        return [actions.ChangeAddress(at_s=at_s, node=self._moving_node, address=address)]
+
+    # -- network --------------------------------------------------------------------------------------------
+
+    def _partition(self, at_s: float) -> list[Action]:
+        side = tuple(self._pick_subset(self._nodes + self._joiners))
+        return [actions.Partition(at_s=at_s, side=side, lasts_s=self._draw_duration_s(10.0))]
+
+    def _partial_partition(self, at_s: float) -> list[Action]:
+        names = self._rng.sample(self._nodes, len(self._nodes))
+        if len(names) < 3:
+            return self._partition(at_s)
+        middle = self._rng.randint(1, len(names) - 2)
+        cut = self._rng.randint(1, len(names) - middle - 1)
+        one, other = names[middle : middle + cut], names[middle + cut :]
+        return [
+            actions.PartialPartition(
+                at_s=at_s, one=tuple(one), other=tuple(other), lasts_s=self._draw_duration_s(10.0)
+            )
+        ]
+
+    def _one_way(self, at_s: float) -> list[Action]:
+        if self._rng.random() < 0.4:
+            return [
+                actions.BlockInbound(
+                    at_s=at_s, node=self._pick_any_node(), lasts_s=self._draw_duration_s(10.0)
+                )
+            ]
+        sources = self._pick_subset(self._nodes)
+        others = [name for name in self._nodes if name not in sources]
+        targets = tuple(self._pick_subset(others)) if others and self._rng.random() < 0.6 else ()
+        return [
+            actions.OneWayPartition(
+                at_s=at_s, sources=tuple(sources), targets=targets, lasts_s=self._draw_duration_s(10.0)
+            )
+        ]
+
+    def _duplicate_and_delay(self, at_s: float) -> list[Action]:
+        return [
+            actions.DuplicateAndDelay(
+                at_s=at_s,
+                duplicated=round(self._rng.uniform(0.0, 0.3), 2),
+                late=round(self._rng.uniform(0.0, 0.4), 2),
+                late_s=round(self._rng.uniform(0.05, 3.0), 2),
+                in_order=self._rng.random() < 0.5,
+                lasts_s=self._draw_duration_s(15.0),
+            )
+        ]
+
+    def _degrade_network(self, at_s: float) -> list[Action]:
         rng = self._rng
         return [
-            acts.BadLine(
+            actions.DegradeNetwork(
                 at_s=at_s,
-                node=self._any_node(),
+                node=self._pick_any_node(),
                 loss=round(rng.uniform(0.02, 0.3), 2) if rng.random() < 0.7 else None,
                 delay_s=round(rng.uniform(0.05, 1.0), 3) if rng.random() < 0.4 else None,
                 jitter_s=round(rng.uniform(0.01, 0.5), 3) if rng.random() < 0.4 else None,
                 upload_bytes_s=round(10 ** rng.uniform(3.5, 6.0), 0) if rng.random() < 0.3 else None,
-                lasts_s=self._lasts_s(12.0),
+                lasts_s=self._draw_duration_s(12.0),
             )
         ]
 
-    def _break_links(self, at_s: float) -> list[Act]:
-        return [acts.BreakLinks(at_s=at_s, node=self._any_node())]
+    def _break_links(self, at_s: float) -> list[Action]:
+        return [actions.BreakLinks(at_s=at_s, node=self._pick_any_node())]
 
     # -- environments ---------------------------------------------------------------------------------------
 
-    def _replicas(self, at_s: float) -> list[Act]:
+    def _replicas(self, at_s: float) -> list[Action]:
         service = self._rng.choice(self._services)
-        node = self._any_node() if self._rng.random() < 0.4 else None
+        node = self._pick_any_node() if self._rng.random() < 0.4 else None
         if self._rng.random() < 0.5:
-            return [acts.CrashReplicas(at_s=at_s, service=service, node=node)]
-        return [acts.HangReplicas(at_s=at_s, service=service, node=node, lasts_s=self._lasts_s(12.0))]
+            return [actions.CrashReplicas(at_s=at_s, service=service, node=node)]
+        return [
+            actions.HangReplicas(at_s=at_s, service=service, node=node, lasts_s=self._draw_duration_s(12.0))
+        ]
 
-    def _bad_environment(self, at_s: float) -> list[Act]:
-        rng, bad = self._rng, acts.BadEnvironment
-        when: dict[str, Any] = {"at_s": at_s, "node": self._any_node(), "lasts_s": self._lasts_s(12.0)}
+    def _bad_environment(self, at_s: float) -> list[Action]:
+        rng, bad = self._rng, actions.BadEnvironment
+        when: dict[str, Any] = {
+            "at_s": at_s,
+            "node": self._pick_any_node(),
+            "lasts_s": self._draw_duration_s(12.0),
+        }
         match rng.randrange(8):
             case 0:
                 ready_s, prepare_s = round(rng.uniform(0.5, 20.0), 1), round(rng.expovariate(0.3), 1)
@@ -413,112 +447,127 @@ class Composer:
                 ]
             case 6:
                 share = round(rng.uniform(0.3, 1.0), 1)
-                return [bad(**when, fails_to_launch="there is no such program", fails_share=share)]
+                return [bad(**when, launch_error="there is no such program", launch_error_probability=share)]
             case _:
                 seconds = round(rng.uniform(0.1, 8.0), 1)
-                return [acts.DetachEnvironments(at_s=at_s, node=when["node"], seconds=seconds)]
+                return [actions.DetachEnvironments(at_s=at_s, node=when["node"], seconds=seconds)]
 
     # -- member operations ----------------------------------------------------------------------------------
 
-    def _create(self, at_s: float) -> list[Act]:
+    def _create(self, at_s: float) -> list[Action]:
         name = f"s{len(self._services)}"
         self._services.append(name)
         return [
-            acts.Create(
+            actions.Create(
                 at_s=at_s,
-                node=self._any_node(),
+                node=self._pick_any_node(),
                 service=name,
                 replicas=self._rng.randint(1, REPLICAS_MAX),
                 active=self._rng.random() < 0.85,
             )
         ]
 
-    def _change(self, at_s: float) -> list[Act]:
+    def _change(self, at_s: float) -> list[Action]:
         service, node = self._rng.choice(self._services), None
         if self._rng.random() < 0.3:
-            node = self._any_node()
+            node = self._pick_any_node()
         match self._rng.choices(range(5), (3, 3, 3, 2, 1))[0]:
             case 0:
-                return [acts.Modify(at_s=at_s, service=service, node=node)]
+                return [actions.Modify(at_s=at_s, service=service, node=node)]
             case 1:
                 replicas = self._rng.randint(0, REPLICAS_MAX)
-                return [acts.Scale(at_s=at_s, service=service, node=node, replicas=replicas)]
+                return [actions.Scale(at_s=at_s, service=service, node=node, replicas=replicas)]
             case 2:
-                return [acts.Deactivate(at_s=at_s, service=service, node=node)]
+                return [actions.Deactivate(at_s=at_s, service=service, node=node)]
             case 3:
-                return [acts.Activate(at_s=at_s, service=service, node=node)]
+                return [actions.Activate(at_s=at_s, service=service, node=node)]
             case _:
-                return [acts.Eliminate(at_s=at_s, service=service, node=node)]
+                return [actions.DeleteService(at_s=at_s, service=service, node=node)]
 
-    def _contribute(self, at_s: float) -> list[Act]:
+    def _contribute(self, at_s: float) -> list[Action]:
         kind = self._rng.randrange(4)
-        gives = (acts.Gives(paused=True), acts.Gives(draining=True), acts.Gives(environments=()))
-        chosen = gives[kind] if kind < len(gives) else self._gives_less()
-        return [acts.Contribute(at_s=at_s, node=self._any_node(), gives=chosen, lasts_s=self._lasts_s(10.0))]
+        choices = (
+            actions.ContributionOverrides(paused=True),
+            actions.ContributionOverrides(draining=True),
+            actions.ContributionOverrides(environments=()),
+        )
+        chosen = choices[kind] if kind < len(choices) else self._draw_limited_contribution()
+        return [
+            actions.ChangeContribution(
+                at_s=at_s,
+                node=self._pick_any_node(),
+                contribution=chosen,
+                lasts_s=self._draw_duration_s(10.0),
+            )
+        ]
 
-    def _leave(self, at_s: float) -> list[Act]:
+    def _leave(self, at_s: float) -> list[Action]:
         if self._disks_lost or len(self._nodes) < 3:
             return self._stop(at_s)
         self._disks_lost += 1
         drain_s = round(self._rng.uniform(0.0, 8.0), 1)
-        return [acts.Leave(at_s=at_s, node=self._rng.choice(self._nodes[1:]), drain_s=drain_s)]
+        return [actions.Leave(at_s=at_s, node=self._rng.choice(self._nodes[1:]), drain_s=drain_s)]
 
-    def _join(self, at_s: float) -> list[Act]:
+    def _join(self, at_s: float) -> list[Action]:
         """Let one node join, or several within one second."""
-        room = NODES_IN_ALL_MAX - len(self._nodes) - len(self._joiners)
-        joining: list[Act] = []
-        for _ in range(min(room, self._rng.randint(1, CROWD_MAX))):
+        free_slots = TOTAL_NODES_MAX - len(self._nodes) - len(self._joiners)
+        joining: list[Action] = []
+        for _ in range(min(free_slots, self._rng.randint(1, CONCURRENT_JOINS_MAX))):
             name = f"x{len(self._joiners)}"
             self._joiners.append(name)
             later_s = min(round(at_s + self._rng.random(), 2), self._ends_s)
-            gives = self._gives_less() if self._rng.random() < 0.2 else acts.Gives()
+            contribution = (
+                self._draw_limited_contribution()
+                if self._rng.random() < 0.2
+                else actions.ContributionOverrides()
+            )
             own = self._rng.random() < 0.2
             # A join token contains the inviter's address, so it is useless if the inviter has moved.
-            via = self._rng.choice([node for node in self._nodes if node != self._mover])
-            joining.append(acts.Join(at_s=later_s, node=name, via=via, own=own, gives=gives))
+            via = self._rng.choice([node for node in self._nodes if node != self._moving_node])
+            joining.append(actions.Join(at_s=later_s, node=name, via=via, own=own, contribution=contribution))
         return joining
 
-    def _communicate(self, at_s: float) -> list[Act]:
-        node = self._any_node()
+    def _communicate(self, at_s: float) -> list[Action]:
+        node = self._pick_any_node()
         match self._rng.randrange(3):
             case 0:
-                to = tuple(self._some(self._nodes)) if self._rng.random() < 0.5 else ()
-                return [acts.Say(at_s=at_s, node=node, to=to)]
+                to = tuple(self._pick_subset(self._nodes)) if self._rng.random() < 0.5 else ()
+                return [actions.PostMessage(at_s=at_s, node=node, to=to)]
             case 1:
-                return [acts.Publish(at_s=at_s, node=node)]
+                return [actions.Publish(at_s=at_s, node=node)]
             case _:
-                return [acts.NameAnObject(at_s=at_s, node=node, path=f"f{self._rng.randrange(4)}")]
+                return [actions.PutNamedObject(at_s=at_s, node=node, path=f"f{self._rng.randrange(4)}")]
 
-    def _administer(self, at_s: float) -> list[Act]:
+    def _administer(self, at_s: float) -> list[Action]:
         """Draw a rename, role change or removal. A removal counts toward the limit of one lost disk."""
-        node, by, kind = self._any_node(), self._node(), self._rng.randrange(5)
+        node, by, kind = self._pick_any_node(), self._pick_node(), self._rng.randrange(5)
         out = kind >= 3 and not self._disks_lost and len(self._nodes) > 2 and node != "n0"
         match kind:
             case 0 | 1:
-                return [acts.Rename(at_s=at_s, node=node, by=by, name=f"c{self._rng.randrange(3)}")]
+                return [actions.Rename(at_s=at_s, node=node, by=by, name=f"c{self._rng.randrange(3)}")]
             case 3 if out:
                 self._disks_lost += 1
-                return [acts.Retire(at_s=at_s, node=node, by=by)]
+                return [actions.ExpelNode(at_s=at_s, node=node, by=by)]
             case 4 if out:
                 self._disks_lost += 1
-                return [acts.Remove(at_s=at_s, node=node, by=by)]
+                return [actions.ExpelMember(at_s=at_s, node=node, by=by)]
             case _:
-                return [acts.Appoint(at_s=at_s, node=node, by=by, role=self._rng.choice(list(Role)))]
+                return [actions.AssignRole(at_s=at_s, node=node, by=by, role=self._rng.choice(list(Role)))]
 
 
-def compose(seed: int) -> Scenario:
+def generate_chaos_scenario(seed: int) -> Scenario:
     """Return the random scenario for a seed.
 
     Even seeds use the hashing election, and odd seeds use contention.
     """
-    return Composer(seed).compose()
+    return ChaosScenarioGenerator(seed).generate()
 
 
 # -- running many seeds
 # ---------------------------------------------------------------------------------------
 
 
-class Seed(msgspec.Struct, frozen=True):
+class SeedCase(msgspec.Struct, frozen=True):
     """An experiment case that generates a scenario from `seed` and runs it with the same seed."""
 
     seed: int
@@ -528,28 +577,30 @@ class Seed(msgspec.Struct, frozen=True):
         return str(self.seed)
 
 
-def run_seed(case: Seed) -> Outcome:
+def run_seed(case: SeedCase) -> ScenarioResult:
     """Generate and run the chaos scenario for the case's seed, and return its result."""
     before = gc.get_threshold()
-    gc.set_threshold(*RARELY)
+    gc.set_threshold(*GC_THRESHOLDS)
     try:
-        return run_scenario(compose(case.seed), case.seed, replay_command(case.seed))
+        return run_scenario(generate_chaos_scenario(case.seed), case.seed, make_replay_command(case.seed))
     finally:
         gc.set_threshold(*before)
 
 
-def replay_command(seed: int) -> str:
+def make_replay_command(seed: int) -> str:
     """Return the shell command that reruns the chaos scenario of this seed."""
-    return f"{RUN} --seed {seed}"
+    return f"{RUN_COMMAND} --seed {seed}"
 
 
-def summary(outcomes: Sequence[Outcome]) -> Table:
+def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     """Return run totals, violation counts and convergence times (virtual seconds), per election and
     overall.
     """
-    elections = list(Election)
+    elections = list(ElectionKind)
     rows = [
-        _row(election.value, [one for one in outcomes if elections[one.seed % len(elections)] is election])
+        _make_row(
+            election.value, [one for one in outcomes if elections[one.seed % len(elections)] is election]
+        )
         for election in elections
     ]
     columns = (
@@ -559,16 +610,16 @@ def summary(outcomes: Sequence[Outcome]) -> Table:
         "messages",
         "steps checked",
         "writes checked",
-        "acts",
+        "actions",
         "violations",
         "consistent after s, p50",
         "p99",
         "max",
     )
-    return Table("Chaos", columns, (*rows, _row("both", list(outcomes))))
+    return ResultTable("Chaos", columns, (*rows, _make_row("both", list(outcomes))))
 
 
-def _row(name: str, outcomes: list[Outcome]) -> tuple[str | int | float | None, ...]:
+def _make_row(name: str, outcomes: list[ScenarioResult]) -> tuple[str | int | float | None, ...]:
     took_s = sorted(one.consistent_s for one in outcomes if one.consistent_s is not None)
     return (
         name,
@@ -577,41 +628,44 @@ def _row(name: str, outcomes: list[Outcome]) -> tuple[str | int | float | None, 
         sum(one.messages for one in outcomes),
         sum(one.steps for one in outcomes),
         sum(one.writes for one in outcomes),
-        sum(sum(one.acts.values()) for one in outcomes),
+        sum(sum(one.actions.values()) for one in outcomes),
         sum(one.failed for one in outcomes),
         *((quantile(took_s, at) if took_s else None) for at in (0.5, 0.99, 1.0)),
     )
 
 
-def acts_table(outcomes: Sequence[Outcome]) -> Table:
+def make_actions_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     """Return how many times, and in how many scenarios, each kind of action had an effect."""
     counts: dict[str, int] = {}
     scenarios: dict[str, int] = {}
     for outcome in outcomes:
-        for kind, count in outcome.acts.items():
+        for kind, count in outcome.actions.items():
             counts[kind] = counts.get(kind, 0) + count
             scenarios[kind] = scenarios.get(kind, 0) + 1
     rows = tuple((kind, counts[kind], scenarios[kind]) for kind in sorted(counts))
-    return Table("Acts", ("act", "times", "scenarios"), rows)
+    return ResultTable("Acts", ("act", "times", "scenarios"), rows)
 
 
-def failures_table(outcomes: Sequence[Outcome]) -> Table:
+def make_failures_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     """Return the failures grouped by signature, each with its count and up to eight seeds that
     reproduce it.
     """
-    sorts: dict[str, list[int]] = {}
+    seeds_by_signature: dict[str, list[int]] = {}
     for outcome in outcomes:
         if outcome.failed:
-            sorts.setdefault(outcome.sort, []).append(outcome.seed)
-    rows = tuple((sort, len(seeds), ", ".join(map(str, seeds[:8]))) for sort, seeds in sorted(sorts.items()))
-    return Table("Failures", ("what", "times", "seeds"), rows)
+            seeds_by_signature.setdefault(outcome.failure_signature, []).append(outcome.seed)
+    rows = tuple(
+        (failure_signature, len(seeds), ", ".join(map(str, seeds[:8])))
+        for failure_signature, seeds in sorted(seeds_by_signature.items())
+    )
+    return ResultTable("Failures", ("what", "times", "seeds"), rows)
 
 
 # -- shrinking a failure
 # --------------------------------------------------------------------------------------
 
 
-class Shrinking:
+class ScenarioShrinker:
     """Shrinks a failing scenario to a small one that fails in the same way, using delta debugging.
 
     It removes actions, presence patterns, sites, contributions, services, nodes and configuration overrides,
@@ -625,9 +679,9 @@ class Shrinking:
     def __init__(
         self,
         scenario: Scenario,
-        outcome: Outcome,
+        outcome: ScenarioResult,
         runs_max: int = RUNS_MAX,
-        progress: Progress = lambda runs, scenario: None,
+        progress: ShrinkProgress = lambda runs, scenario: None,
     ) -> None:
         """Prepare to shrink `scenario`, which failed with `outcome`, in at most `runs_max` runs.
 
@@ -643,7 +697,7 @@ class Shrinking:
         self.runs = 0
         self._runs_max = runs_max
         self._progress = progress
-        self._wanted = signature(outcome)
+        self._target_signature = get_failure_key(outcome)
 
     def run(self) -> Scenario:
         """Shrink until nothing more can be removed or the run limit is reached, and return the smallest
@@ -651,28 +705,28 @@ class Shrinking:
         """
         for _ in range(ROUNDS_MAX):
             before = self.scenario
-            for name in ("acts", "presence", "homes", "contributions"):
+            for name in ("actions", "presence", "sites", "contributions"):
                 self._reduce_tuple(name)
             self._drop_services()
             self._drop_nodes()
-            for simpler in simplifications(self.scenario):
-                self._try(simpler)
-            for index in range(len(self.scenario.acts)):
-                self._simplify_act(index)
+            for simpler in iter_simplifications(self.scenario):
+                self._try_candidate(simpler)
+            for index in range(len(self.scenario.actions)):
+                self._simplify_action(index)
             if self.scenario == before or self.runs >= self._runs_max:
                 break
         return self.scenario
 
-    def _try(self, smaller: Scenario) -> bool:
+    def _try_candidate(self, smaller: Scenario) -> bool:
         """Adopt `smaller` and return True if it fails in the same way as the original."""
-        if smaller == self.scenario or next(problems_of(smaller), None) is not None:
+        if smaller == self.scenario or next(find_scenario_errors(smaller), None) is not None:
             return False
         for seed in range(self.outcome.seed, self.outcome.seed + SEEDS_TRIED):
             if self.runs >= self._runs_max:
                 return False
             self.runs += 1
             outcome = run_scenario(smaller, seed)
-            if signature(outcome) == self._wanted:
+            if get_failure_key(outcome) == self._target_signature:
                 self.scenario, self.outcome = smaller, outcome
                 self._progress(self.runs, smaller)
                 return True
@@ -685,96 +739,102 @@ class Shrinking:
             begin = 0
             while begin < len(items := getattr(self.scenario, name)):
                 rest = items[:begin] + items[begin + size :]
-                if not self._try(replaced(self.scenario, **{name: rest})):
+                if not self._try_candidate(replace_fields(self.scenario, **{name: rest})):
                     begin += size
             size = min(size // 2, len(getattr(self.scenario, name)))
 
     def _drop_services(self) -> None:
         for service in reversed(self.scenario.services):
-            acts = [act for act in self.scenario.acts if service.name not in act.services()]
+            actions = [action for action in self.scenario.actions if service.name not in action.services()]
             services = [one for one in self.scenario.services if one is not service]
-            self._try(replaced(self.scenario, services=services, acts=acts))
+            self._try_candidate(replace_fields(self.scenario, services=services, actions=actions))
 
     def _drop_nodes(self) -> None:
         """Repeatedly remove the last node and its actions, moving its services to `n0`."""
         while self.scenario.nodes > 1:
             scenario = self.scenario
             last = f"n{scenario.nodes - 1}"
-            smaller = replaced(
+            smaller = replace_fields(
                 scenario,
                 nodes=scenario.nodes - 1,
-                acts=[act for act in scenario.acts if last not in act.nodes()],
+                actions=[action for action in scenario.actions if last not in action.nodes()],
                 contributions=[one for one in scenario.contributions if one.node != last],
-                presence=[_without(one, last) for one in scenario.presence],
-                homes=[_without(one, last) for one in scenario.homes],
+                presence=[_without_node(one, last) for one in scenario.presence],
+                sites=[_without_node(one, last) for one in scenario.sites],
                 services=[
                     msgspec.structs.replace(one, node="n0") if one.node == last else one
                     for one in scenario.services
                 ],
             )
-            if not self._try(smaller):
+            if not self._try_candidate(smaller):
                 break
 
-    def _simplify_act(self, index: int) -> None:
+    def _simplify_action(self, index: int) -> None:
         for changes in ({"lasts_s": None}, {"lasts_s": 1.0}, {"number": 0}, {"replicas": 1}, {"replicas": 2}):
-            act = self.scenario.acts[index]
+            action = self.scenario.actions[index]
             name, value = next(iter(changes.items()))
-            if getattr(act, name, value) != value:
-                acts = [*self.scenario.acts]
-                acts[index] = msgspec.structs.replace(act, **changes)
-                self._try(replaced(self.scenario, acts=acts))
+            if getattr(action, name, value) != value:
+                actions = [*self.scenario.actions]
+                actions[index] = msgspec.structs.replace(action, **changes)
+                self._try_candidate(replace_fields(self.scenario, actions=actions))
 
 
-def signature(outcome: Outcome) -> str:
+def get_failure_key(outcome: ScenarioResult) -> str:
     """Return the key by which the shrinker decides that two failures are the same.
 
     All failures to converge share one key. Violations and crashes are compared by their failure signature.
     """
-    return outcome.verdict if outcome.verdict == "not consistent" else outcome.sort
+    return outcome.verdict if outcome.verdict == "not consistent" else outcome.failure_signature
 
 
-def replaced(scenario: Scenario, **changes: Any) -> Scenario:
+def replace_fields(scenario: Scenario, **changes: Any) -> Scenario:
     """Return a copy of the scenario with the given fields replaced. Lists are converted to tuples."""
     whole = {name: tuple(value) if isinstance(value, list) else value for name, value in changes.items()}
     return msgspec.structs.replace(scenario, **whole)
 
 
-def simplifications(scenario: Scenario) -> Iterator[Scenario]:
+def iter_simplifications(scenario: Scenario) -> Iterator[Scenario]:
     """Yield simpler variants: the default network, no config overrides, fewer replicas, or a shorter
     timeline.
     """
-    yield replaced(scenario, line=HOME)
-    yield replaced(scenario, config={})
+    yield replace_fields(scenario, network_profile=BROADBAND)
+    yield replace_fields(scenario, config={})
     for number, service in enumerate(scenario.services):
         for replicas in range(1, service.replicas):
-            yield replaced(scenario, services=_with(scenario.services, number, replicas=replicas))
-    last_s = max((act.at_s for act in scenario.acts), default=0.0)
-    if scenario.ends_s > last_s + LATER_S:
-        yield replaced(scenario, ends_s=last_s + LATER_S)
-    first_s = min((act.at_s for act in scenario.acts), default=0.0)
+            yield replace_fields(
+                scenario, services=_replace_service(scenario.services, number, replicas=replicas)
+            )
+    last_s = max((action.at_s for action in scenario.actions), default=0.0)
+    if scenario.ends_s > last_s + TAIL_S:
+        yield replace_fields(scenario, ends_s=last_s + TAIL_S)
+    first_s = min((action.at_s for action in scenario.actions), default=0.0)
     if first_s > 1.0:
-        earlier = [msgspec.structs.replace(act, at_s=round(act.at_s - first_s, 3)) for act in scenario.acts]
-        yield replaced(scenario, acts=earlier, ends_s=scenario.ends_s - first_s)
+        earlier = [
+            msgspec.structs.replace(action, at_s=round(action.at_s - first_s, 3))
+            for action in scenario.actions
+        ]
+        yield replace_fields(scenario, actions=earlier, ends_s=scenario.ends_s - first_s)
 
 
-def _without(shared: S, node: str) -> S:
+def _without_node(shared: S, node: str) -> S:
     """Return a copy of the presence pattern or site without this node."""
     return msgspec.structs.replace(shared, nodes=tuple(name for name in shared.nodes if name != node))
 
 
-def _with(services: Sequence[FirstService], number: int, **changes: Any) -> list[FirstService]:
+def _replace_service(services: Sequence[InitialService], number: int, **changes: Any) -> list[InitialService]:
     """Return a copy of the list in which the service at index `number` has the given changes."""
     changed = [*services]
     changed[number] = msgspec.structs.replace(changed[number], **changes)
     return changed
 
 
-# -- commands -------------------------------------------------------------------------------------------------
+# -- commands
+# -------------------------------------------------------------------------------------------------
 
 
 async def chaos(
     here: Here,
-    options: Options,
+    options: ExperimentOptions,
     count: Annotated[
         int, typer.Option("--count", min=1, help="How many seeds, beginning with --seed.")
     ] = 200,
@@ -789,19 +849,27 @@ async def chaos(
     history and scenario, and `python -m lab run` can rerun and shrink it. Exits with an error if any scenario
     fails.
     """
-    await hunt(here, options, count, out, Hunt("chaos", compose, run_seed, summary))
+    await run_campaign(
+        here,
+        options,
+        count,
+        out,
+        ChaosCampaign("chaos", generate_chaos_scenario, run_seed, make_summary_table),
+    )
 
 
-class Hunt(msgspec.Struct, frozen=True):
+class ChaosCampaign(msgspec.Struct, frozen=True):
     """A family of random scenarios: how to generate one from a seed, run it, and summarize many results."""
 
     name: str
-    compose: Callable[[int], Scenario]
-    run: Callable[[Seed], Outcome]
-    summary: Callable[[Sequence[Outcome]], Table]
+    generate: Callable[[int], Scenario]
+    run: Callable[[SeedCase], ScenarioResult]
+    summarize: Callable[[Sequence[ScenarioResult]], ResultTable]
 
 
-async def hunt(here: Here, options: Options, count: int, out: Path, kind: Hunt) -> None:
+async def run_campaign(
+    here: Here, options: ExperimentOptions, count: int, out: Path, campaign: ChaosCampaign
+) -> None:
     """Run `count` seeds of a campaign, skipping those already done, then write and print the result tables.
 
     Results, tables and failure reports go into the directory `out`.
@@ -810,44 +878,44 @@ async def hunt(here: Here, options: Options, count: int, out: Path, kind: Hunt) 
         CollaError: `violated` if any scenario failed.
     """
 
-    def note_failure(case: Seed, result: Outcome) -> None:
+    def save_failure(case: SeedCase, result: ScenarioResult) -> None:
         if result.failed:
             failures = out / "failures"
             failures.mkdir(parents=True, exist_ok=True)
             (failures / f"{case.seed}.txt").write_text(result.report, encoding="utf-8")
             (failures / f"{case.seed}.toml").write_text(
-                write_scenario(kind.compose(case.seed)), encoding="utf-8"
+                format_scenario(campaign.generate(case.seed)), encoding="utf-8"
             )
-            here.out.warn(f"seed {case.seed}: {result.why}")
+            here.out.warn(f"seed {case.seed}: {result.reason}")
 
-    cases = [Seed(seed) for seed in range(options.seed, options.seed + count)]
-    kept = out / f"{kind.name}.jsonl"
-    outcome = await carry_out(
+    cases = [SeedCase(seed) for seed in range(options.seed, options.seed + count)]
+    results_path = out / f"{campaign.name}.jsonl"
+    outcome = await run_experiment(
         here,
         options,
         "random scenarios",
         cases,
-        kind.run,
-        Outcome,
-        heading(kind.name, {}),
-        kept,
-        note_failure,
+        campaign.run,
+        ScenarioResult,
+        make_header(campaign.name, {}),
+        results_path,
+        save_failure,
     )
     results = [result for _, result in outcome.results]
     tables = {
-        kind.name: kind.summary(results),
-        "acts": acts_table(results),
-        "failures": failures_table(results),
+        campaign.name: campaign.summarize(results),
+        "actions": make_actions_table(results),
+        "failures": make_failures_table(results),
     }
-    for name, table in zip(("summary", "acts", "failures"), tables.values(), strict=True):
+    for name, table in zip(("summary", "actions", "failures"), tables.values(), strict=True):
         write_csv(out / f"{name}.csv", table)
-    show(here, tables)
+    print_tables(here, tables)
     failed = sum(result.failed for result in results)
     if failed:
         raise CollaError(
             "violated",
             f"{failed} of {len(results)} scenarios failed.",
-            f"Their stories are in {out / 'failures'}; {RUN} SEED.toml --seed SEED runs one again.",
+            f"Their stories are in {out / 'failures'}; {RUN_COMMAND} SEED.toml --seed SEED runs one again.",
         )
 
 
@@ -858,7 +926,7 @@ async def run(
     ] = None,
     seed: Annotated[int, typer.Option("--seed", help="All randomness comes from it.")] = 1,
     election: Annotated[
-        Election | None, typer.Option("--election", help="This election, whatever the scenario says.")
+        ElectionKind | None, typer.Option("--election", help="This election, whatever the scenario says.")
     ] = None,
     save: Annotated[
         Path | None, typer.Option("--save", help="Write the scenario there, as TOML, instead of running it.")
@@ -875,27 +943,30 @@ async def run(
     A scenario defines the nodes, the services, the timed faults, and how soon the group must converge. The
     same scenario and seed always give the same run. Exits with an error if the scenario fails.
     """
-    scenario = compose(seed) if file is None else load_scenario(file)
-    replay = replay_command(seed) if file is None else f"{RUN} {file} --seed {seed}"
+    scenario = generate_chaos_scenario(seed) if file is None else load_scenario(file)
+    replay_command = make_replay_command(seed) if file is None else f"{RUN_COMMAND} {file} --seed {seed}"
     if election is not None:
-        scenario, replay = replaced(scenario, election=election), f"{replay} --election {election.value}"
+        scenario, replay_command = (
+            replace_fields(scenario, election=election),
+            f"{replay_command} --election {election.value}",
+        )
     if save is not None:
-        _write(here, scenario, save)
+        _write_scenario_file(here, scenario, save)
         return
-    play = Play(scenario, seed, replay)
+    scenario_run = ScenarioRun(scenario, seed, replay_command)
     with here.out.progress("The scenario is played …"):
-        outcome = await asyncio.to_thread(play_out, play)
+        outcome = await asyncio.to_thread(execute_run, scenario_run)
     if shrink is not None and outcome.failed:
         await _shrink(here, scenario, outcome, shrink)
-    _tell(here, outcome, play.stage.log)
+    _print_result(here, outcome, scenario_run.context.log)
     if shrink is not None and not outcome.failed:
         here.out.note("There is nothing to reduce: it did not fail.")
     if outcome.failed:
         hint = "" if shrink is not None else "--shrink FILE reduces the scenario."
-        raise CollaError("violated", f"The scenario failed: {outcome.why}", hint)
+        raise CollaError("violated", f"The scenario failed: {outcome.reason}", hint)
 
 
-def _tell(here: Here, outcome: Outcome, log: list[str]) -> None:
+def _print_result(here: Here, outcome: ScenarioResult, log: list[str]) -> None:
     if here.out.json:
         here.out.answer(outcome)
     elif outcome.failed:
@@ -905,41 +976,43 @@ def _tell(here: Here, outcome: Outcome, log: list[str]) -> None:
             here.out.say(line)
         here.out.say(
             f"Consistent {outcome.consistent_s:.2f} s after the faults ended, and it stayed so. "
-            f"{outcome.virtual_s:.0f} virtual seconds, {outcome.messages} messages, {outcome.steps} steps checked, "
+            f"{outcome.virtual_s:.0f} virtual seconds, {outcome.messages} messages, {outcome.steps} "
+            "steps checked, "
             f"{outcome.writes} acknowledged writes kept. Trace {outcome.trace[:16]}."
         )
 
 
-async def _shrink(here: Here, scenario: Scenario, outcome: Outcome, target: Path) -> None:
-    with here.out.progress("It failed; it is being reduced …") as line:
+async def _shrink(here: Here, scenario: Scenario, outcome: ScenarioResult, target: Path) -> None:
+    with here.out.progress("It failed; it is being reduced …") as progress_line:
 
-        def tell(runs: int, smallest: Scenario) -> None:
-            line.update(
-                f"Reducing: {len(smallest.acts)} acts, {smallest.nodes} computers after {runs} runs …"
+        def report_progress(runs: int, smallest: Scenario) -> None:
+            progress_line.update(
+                f"Reducing: {len(smallest.actions)} acts, {smallest.nodes} computers after {runs} runs …"
             )
 
-        shrinking = Shrinking(scenario, outcome, progress=tell)
-        await asyncio.to_thread(shrinking.run)
-    _write(here, shrinking.scenario, target)
+        shrinker = ScenarioShrinker(scenario, outcome, progress=report_progress)
+        await asyncio.to_thread(shrinker.run)
+    _write_scenario_file(here, shrinker.scenario, target)
     here.out.note(
-        f"{len(shrinking.scenario.acts)} of {len(scenario.acts)} acts are left after {shrinking.runs} runs. "
-        f"It fails with: {RUN} {target} --seed {shrinking.outcome.seed}"
+        f"{len(shrinker.scenario.actions)} of {len(scenario.actions)} acts are left after "
+        f"{shrinker.runs} runs. "
+        f"It fails with: {RUN_COMMAND} {target} --seed {shrinker.outcome.seed}"
     )
 
 
-def _write(here: Here, scenario: Scenario, target: Path) -> None:
-    target.write_text(write_scenario(scenario), encoding="utf-8")
+def _write_scenario_file(here: Here, scenario: Scenario, target: Path) -> None:
+    target.write_text(format_scenario(scenario), encoding="utf-8")
     here.out.note(f"Written: {target}")
 
 
-def add(app: typer.Typer) -> None:
+def register_commands(app: typer.Typer) -> None:
     """Register the `run` and `chaos` commands."""
-    declare(
+    register_command(
         app,
         "run master-dies.toml --seed 3",
         "run --seed 4711 --shrink small.toml",
         "run --seed 4711 --save whole.toml",
     )(run)
-    declare(app, "chaos", "chaos --count 20000 --budget 1h", "chaos --seed 5000 --count 100 --out other")(
-        chaos
-    )
+    register_command(
+        app, "chaos", "chaos --count 20000 --budget 1h", "chaos --seed 5000 --count 100 --out other"
+    )(chaos)

@@ -39,35 +39,40 @@ import colla
 from colla.cli.command import Body, Here, command
 from colla.cli.output import Progress, duration_text, parse_duration
 from colla.model.errors import CollaError
-from lab.results import Table
+from lab.results import ResultTable
 
-LOOK_EVERY_S = 0.2
+POLL_INTERVAL_S = 0.2
 """How often the coordinator checks for a stop request while cases run, in seconds."""
-AHEAD = 2
+CASES_PER_PROCESS = 2
 """The cases submitted per worker: one running and one queued, so that no worker idles and stopping is
 quick.
 """
-SAY_EVERY_S = 30.0
+PROGRESS_INTERVAL_S = 30.0
 """The seconds between progress lines when the output is not a terminal."""
-PANEL = "Running"
+HELP_PANEL = "Running"
 
 ROOT = Path(colla.__file__).parent
-PROGRAM_PARTS = (ROOT / "model", ROOT / "core", ROOT / "sim", Path(__file__).parent)
+SOURCE_DIRECTORIES = (
+    ROOT / "model",
+    ROOT / "core",
+    Path(__file__).parent.parent / "sim",
+    Path(__file__).parent,
+)
 """The sources that determine simulation results. Any change to them changes the program version."""
 
 
-class Case(Protocol):
+class ExperimentCase(Protocol):
     """One unit of work in an experiment: a frozen, picklable struct with a unique `key`."""
 
     @property
     def key(self) -> str: ...
 
 
-C = TypeVar("C", bound=Case)
+C = TypeVar("C", bound=ExperimentCase)
 R = TypeVar("R")
 
 
-class Heading(msgspec.Struct, frozen=True):
+class ResultFileHeader(msgspec.Struct, frozen=True):
     """The first line of a result file.
 
     `parameters` holds everything besides the case that affects a result.
@@ -78,14 +83,14 @@ class Heading(msgspec.Struct, frozen=True):
     parameters: dict[str, Any]
 
 
-class Line(msgspec.Struct, frozen=True):
+class ResultLine(msgspec.Struct, frozen=True):
     """A line of a result file after the header: a case's key and its encoded result."""
 
     key: str
     result: msgspec.Raw
 
 
-class Outcome(msgspec.Struct, Generic[C, R], frozen=True):
+class ExperimentResults(msgspec.Struct, Generic[C, R], frozen=True):
     """The (case, result) pairs of an experiment, in case order.
 
     `missing` counts the cases that did not run because the time budget ended or the run was stopped.
@@ -103,23 +108,23 @@ class Outcome(msgspec.Struct, Generic[C, R], frozen=True):
 
 
 @cache
-def program_version() -> str:
+def get_program_version() -> str:
     """Return colla's version followed by a short hash of the source files that determine simulation
     results.
     """
     hasher = blake3()
-    for part in PROGRAM_PARTS:
+    for part in SOURCE_DIRECTORIES:
         for source in sorted(part.rglob("*.py")):
             hasher.update(source.relative_to(part.parent).as_posix().encode() + b"\0")
             hasher.update(source.read_bytes() + b"\0")
     return f"{colla.__version__}+{hasher.hexdigest()[:16]}"
 
 
-def heading(experiment: str, parameters: msgspec.Struct | dict[str, Any]) -> Heading:
+def make_header(experiment: str, parameters: msgspec.Struct | dict[str, Any]) -> ResultFileHeader:
     """Return the result file header for the named experiment, its parameters and the current program
     version.
     """
-    return Heading(experiment, program_version(), msgspec.to_builtins(parameters))
+    return ResultFileHeader(experiment, get_program_version(), msgspec.to_builtins(parameters))
 
 
 class ResultFile(Generic[R]):
@@ -132,21 +137,21 @@ class ResultFile(Generic[R]):
             malformed.
     """
 
-    def __init__(self, path: Path | None, heading: Heading, result_type: type[R]) -> None:
+    def __init__(self, path: Path | None, header: ResultFileHeader, result_type: type[R]) -> None:
         self.results: dict[str, R] = {}
         self._path = path
         self._file: Any = None
         if path is None:
             return
         path.parent.mkdir(parents=True, exist_ok=True)
-        whole_bytes = self._read(path, heading, result_type) if path.exists() else 0
+        whole_bytes = self._read(path, header, result_type) if path.exists() else 0
         self._file = path.open("r+b" if path.exists() else "w+b")
         self._file.truncate(whole_bytes)
         self._file.seek(whole_bytes)
         if not whole_bytes:
-            self._write(heading)
+            self._write(header)
 
-    def _read(self, path: Path, heading: Heading, result_type: type[R]) -> int:
+    def _read(self, path: Path, header: ResultFileHeader, result_type: type[R]) -> int:
         """Load the existing results, and return the length in bytes of the complete lines."""
         content = path.read_bytes()
         whole = content[: content.rfind(b"\n") + 1]
@@ -154,9 +159,9 @@ class ResultFile(Generic[R]):
         if not lines:
             return 0
         try:
-            _check(path, msgspec.json.decode(lines[0], type=Heading), heading)
+            _check_header(path, msgspec.json.decode(lines[0], type=ResultFileHeader), header)
             for text in lines[1:]:
-                line = msgspec.json.decode(text, type=Line)
+                line = msgspec.json.decode(text, type=ResultLine)
                 self.results.setdefault(line.key, msgspec.json.decode(line.result, type=result_type))
         except msgspec.DecodeError as error:
             raise CollaError(
@@ -182,7 +187,7 @@ class ResultFile(Generic[R]):
             self._file.close()
 
 
-def _check(path: Path, found: Heading, wanted: Heading) -> None:
+def _check_header(path: Path, found: ResultFileHeader, wanted: ResultFileHeader) -> None:
     """Raise `CollaError("results_differ")`, listing every difference, unless the two headers match."""
     differences = []
     if found.experiment != wanted.experiment:
@@ -201,11 +206,11 @@ def _check(path: Path, found: Heading, wanted: Heading) -> None:
         )
 
 
-def conduct(
+def run_cases(
     cases: Sequence[C],
     execute: Callable[[C], R],
     result_type: type[R],
-    heading: Heading,
+    header: ResultFileHeader,
     *,
     path: Path | None = None,
     processes: int | None = None,
@@ -214,7 +219,7 @@ def conduct(
     progress: Callable[[int, int], None] = lambda done, total: None,
     on_result: Callable[[C, R], None] = lambda case, result: None,
     stop: Callable[[], bool] = lambda: False,
-) -> Outcome[C, R]:
+) -> ExperimentResults[C, R]:
     """Run every case that has no result in the file at `path` yet, and return all results.
 
     Args:
@@ -229,34 +234,38 @@ def conduct(
         CollaError: `results_differ` or `results_unreadable` if the file cannot be resumed, or `case_failed`
             if a case raised an exception or its process died.
     """
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     count = processes or os.cpu_count() or 1
-    kept = ResultFile(path, heading, result_type)
+    result_file = ResultFile(path, header, result_type)
     try:
-        todo = [case for case in cases if case.key not in kept.results]
+        todo = [case for case in cases if case.key not in result_file.results]
         resumed = len(cases) - len(todo)
-        until_s = float("inf") if budget_s is None else began_s + budget_s
+        until_s = float("inf") if budget_s is None else started_s + budget_s
         done = resumed
         progress(done, len(cases))
         if todo:
-            with _pool(executor, min(count, len(todo))) as pool:
-                left = iter(todo)
-                for case, result in _each(pool, execute, left, count * AHEAD, until_s, stop):
-                    kept.append(case.key, result)
+            with _open_pool(executor, min(count, len(todo))) as pool:
+                remaining = iter(todo)
+                for case, result in _iter_results(
+                    pool, execute, remaining, count * CASES_PER_PROCESS, until_s, stop
+                ):
+                    result_file.append(case.key, result)
                     on_result(case, result)
                     done += 1
                     progress(done, len(cases))
     finally:
-        kept.close()
-    results = tuple((case, kept.results[case.key]) for case in cases if case.key in kept.results)
-    return Outcome(results, len(cases) - len(results), resumed, time.monotonic() - began_s)
+        result_file.close()
+    results = tuple(
+        (case, result_file.results[case.key]) for case in cases if case.key in result_file.results
+    )
+    return ExperimentResults(results, len(cases) - len(results), resumed, time.monotonic() - started_s)
 
 
-def _each(
+def _iter_results(
     pool: Executor,
     execute: Callable[[C], R],
-    left: Iterator[C],
-    ahead: int,
+    remaining: Iterator[C],
+    in_flight_max: int,
     until_s: float,
     stop: Callable[[], bool],
 ) -> Iterator[tuple[C, R]]:
@@ -265,24 +274,27 @@ def _each(
     """
     running: dict[Future[R], C] = {}
     while True:
-        over = time.monotonic() >= until_s
+        out_of_time = time.monotonic() >= until_s
         if stop():
             return
-        if over:
+        if out_of_time:
             for future in [one for one in running if one.cancel()]:
                 del running[future]
-        while not over and len(running) < ahead and (case := next(left, None)) is not None:
+        while (
+            not out_of_time and len(running) < in_flight_max and (case := next(remaining, None)) is not None
+        ):
             running[pool.submit(execute, case)] = case
         if not running:
             return
-        for future in wait(running, timeout=LOOK_EVERY_S, return_when=FIRST_COMPLETED).done:
+        for future in wait(running, timeout=POLL_INTERVAL_S, return_when=FIRST_COMPLETED).done:
             case = running.pop(future)
             try:
                 yield case, future.result()
             except BrokenProcessPool as error:
                 raise CollaError(
                     "case_failed",
-                    f"A process that ran cases died, perhaps for lack of memory (case {case.key} or near it).",
+                    f"A process that ran cases died, perhaps for lack of memory (case {case.key} "
+                    "or near it).",
                     "The results so far are kept; go on with fewer --processes.",
                 ) from error
             except Exception as error:
@@ -294,7 +306,7 @@ def _each(
 
 
 @contextmanager
-def _pool(given: Executor | None, processes: int) -> Iterator[Executor]:
+def _open_pool(given: Executor | None, processes: int) -> Iterator[Executor]:
     """Yield the given executor, or a new process pool that is terminated on any exit."""
     if given is not None:
         yield given
@@ -306,12 +318,12 @@ def _pool(given: Executor | None, processes: int) -> Iterator[Executor]:
     try:
         yield pool
     except BaseException:
-        _end(pool, before)
+        _terminate_pool(pool, before)
         raise
-    _end(pool, before)
+    _terminate_pool(pool, before)
 
 
-def _end(pool: ProcessPoolExecutor, before: list[Any]) -> None:
+def _terminate_pool(pool: ProcessPoolExecutor, before: list[Any]) -> None:
     """Terminate the pool's workers. All wanted results have been collected by now."""
     for process in multiprocessing.active_children():
         if process not in before:
@@ -324,10 +336,11 @@ def _ignore_interrupt() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
-# -- commands -------------------------------------------------------------------------------------------------
+# -- commands
+# -------------------------------------------------------------------------------------------------
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     try:
         return parse_duration(text)
     except ValueError as error:
@@ -335,44 +348,48 @@ def _seconds(text: str) -> float:
 
 
 @dataclass(frozen=True)
-class Options:
+class ExperimentOptions:
     """The command-line options that all experiments share."""
 
     seed: Annotated[
-        int, typer.Option("--seed", help="All randomness comes from it.", rich_help_panel=PANEL)
+        int, typer.Option("--seed", help="All randomness comes from it.", rich_help_panel=HELP_PANEL)
     ] = 1
     processes: Annotated[
         int | None,
         typer.Option(
-            "--processes", "-j", min=1, help="How many at a time. Default: all cores.", rich_help_panel=PANEL
+            "--processes",
+            "-j",
+            min=1,
+            help="How many at a time. Default: all cores.",
+            rich_help_panel=HELP_PANEL,
         ),
     ] = None
     budget_s: Annotated[
         float | None,
         typer.Option(
             "--budget",
-            parser=_seconds,
+            parser=_parse_seconds,
             metavar="TIME",
             help="Begin nothing more after so long, as 10m. Calling again goes on.",
-            rich_help_panel=PANEL,
+            rich_help_panel=HELP_PANEL,
         ),
     ] = None
     fresh: Annotated[
-        bool, typer.Option("--fresh", help="Forget the results of earlier runs.", rich_help_panel=PANEL)
+        bool, typer.Option("--fresh", help="Forget the results of earlier runs.", rich_help_panel=HELP_PANEL)
     ] = False
 
 
-async def carry_out(
+async def run_experiment(
     here: Here,
-    options: Options,
-    what: str,
+    options: ExperimentOptions,
+    label: str,
     cases: Sequence[C],
     execute: Callable[[C], R],
     result_type: type[R],
-    heading: Heading,
+    header: ResultFileHeader,
     path: Path,
     on_result: Callable[[C, R], None] = lambda case, result: None,
-) -> Outcome[C, R]:
+) -> ExperimentResults[C, R]:
     """Run cases for a lab command, with progress output and Ctrl-C handling, and return their results.
 
     `label` names the cases in progress messages, and `path` is the result file. Raises `CollaError` as
@@ -380,14 +397,14 @@ async def carry_out(
     """
     stopped = threading.Event()
 
-    def run(progress: Callable[[int, int], None]) -> Outcome[C, R]:
+    def run(progress: Callable[[int, int], None]) -> ExperimentResults[C, R]:
         if options.fresh:
             path.unlink(missing_ok=True)
-        return conduct(
+        return run_cases(
             cases,
             execute,
             result_type,
-            heading,
+            header,
             path=path,
             processes=options.processes,
             budget_s=options.budget_s,
@@ -396,14 +413,14 @@ async def carry_out(
             stop=stopped.is_set,
         )
 
-    with here.out.progress(f"{what} …") as line:
-        running = asyncio.create_task(asyncio.to_thread(run, _Teller(here, what, line)))
+    with here.out.progress(f"{label} …") as line:
+        running = asyncio.create_task(asyncio.to_thread(run, _ProgressReporter(here, label, line)))
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
             stopped.set()
-            left = (await running).missing
-            here.out.note(f"Broken off; {left} left. The same command goes on where it stopped.")
+            remaining = (await running).missing
+            here.out.note(f"Broken off; {remaining} left. The same command goes on where it stopped.")
             raise
     if outcome.missing:
         here.out.warn(
@@ -412,46 +429,46 @@ async def carry_out(
     return outcome
 
 
-class _Teller:
+class _ProgressReporter:
     """Reports an experiment's progress: continuously on a terminal, and periodically otherwise."""
 
-    def __init__(self, here: Here, what: str, line: Progress) -> None:
+    def __init__(self, here: Here, label: str, line: Progress) -> None:
         self._here = here
-        self._what = what
+        self._label = label
         self._line = line
-        self._began_s = self._said_s = time.monotonic()
+        self._started_s = self._reported_s = time.monotonic()
         self._resumed: int | None = None
 
     def __call__(self, done: int, total: int) -> None:
         if self._resumed is None:
             self._resumed = done
         now_s = time.monotonic()
-        took_s, new = now_s - self._began_s, done - self._resumed
-        text = f"{self._what}: {done} of {total} after {duration_text(took_s)}"
+        took_s, new = now_s - self._started_s, done - self._resumed
+        text = f"{self._label}: {done} of {total} after {duration_text(took_s)}"
         if new and done < total:
             text += f", {duration_text(took_s * (total - done) / new)} left"
         self._line.update(text)
-        if not self._here.out.watched and (now_s - self._said_s >= SAY_EVERY_S or done == total):
-            self._said_s = now_s
+        if not self._here.out.watched and (now_s - self._reported_s >= PROGRESS_INTERVAL_S or done == total):
+            self._reported_s = now_s
             self._here.out.note(text)
 
 
-def show(here: Here, tables: Mapping[str, Table]) -> None:
+def print_tables(here: Here, tables: Mapping[str, ResultTable]) -> None:
     """Print named tables as JSON, as formatted tables on a terminal, or as rows prefixed with the name in a
     pipe.
     """
     if here.out.json:
-        here.out.answer({name: table.builtins() for name, table in tables.items()})
+        here.out.answer({name: table.to_builtins() for name, table in tables.items()})
         return
     for name, table in tables.items():
         if here.out.terminal:
-            here.out.table(table.columns, table.cells(), title=table.title)
+            here.out.table(table.columns, table.format_cells(), title=table.title)
         else:
-            here.out.table((), [[name, *cells] for cells in table.cells()])
+            here.out.table((), [[name, *cells] for cells in table.format_cells()])
 
 
-def declare(app: typer.Typer, *examples: str) -> Callable[[Body], Body]:
+def register_command(app: typer.Typer, *examples: str) -> Callable[[Body], Body]:
     """Return a decorator that registers a lab command with the given usage examples."""
     return command(
-        app, "Commands", shared=("json",), examples=tuple(f"python -m lab {each}" for each in examples)
+        app, "Commands", shared=("json",), examples=tuple(f"python -m lab {example}" for example in examples)
     )

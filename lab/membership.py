@@ -26,49 +26,49 @@ import msgspec
 import typer
 
 from colla.cli.command import Here
-from colla.core.contract.bounds import Config, MembershipConfig
-from colla.core.contract.codec import Message
-from colla.core.contract.effects import Durable, Persist, Send
+from colla.core.contract.codec import PeerMessage
+from colla.core.contract.config import CoreConfig, MembershipConfig
+from colla.core.contract.effects import DurableState, Persist, SendToPeer
 from colla.core.contract.events import Persisted
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Election, Identity
-from colla.core.members.admission import judge_join
+from colla.core.contract.views import ElectionKind, NodeIdentity
+from colla.core.members.admission import validate_join
+from colla.core.members.bootstrap import bootstrap_group
 from colla.core.members.facts import (
-    Admitted,
-    Appointed,
-    Body,
-    Fact,
-    Founding,
-    Removed,
-    Retired,
-    Through,
-    Ticket,
-    consent,
-    in_order,
-    key_of,
-    members_of,
-    read_fact,
+    AdmissionBody,
+    BootstrapBody,
+    JoinTokenBody,
+    LogPosition,
+    MemberRemovalBody,
+    MembershipBody,
+    MembershipFact,
+    NodeRemovalBody,
+    RoleChangeBody,
+    add_node_signature,
+    iter_indexes,
+    membership_key,
+    parse_fact,
     sign_claim,
+    sort_facts,
 )
-from colla.core.members.founding import found
+from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, decode_join_token, make_invitation
 from colla.core.members.membership import Membership
-from colla.core.members.resolution import Judging, Roster
-from colla.core.members.tickets import Contact, TicketText, make_invitation, read_ticket
+from colla.core.members.resolution import MembershipResolver, Roster
 from colla.core.node import Core
-from colla.core.records.spreading import RecordsNews
+from colla.core.records.gossip import RecordsPush
 from colla.core.records.topic import log_name
-from colla.model.contribution import GIVES_NOTHING
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId
 from colla.model.keys import SecretKey
-from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP, Key, Record, encode_body
-from colla.model.sharing import begin_sharing
-from lab.experiment import Options, carry_out, declare, heading, show
-from lab.membership_twin import verdicts
-from lab.results import Table
+from colla.model.memoize import enable_memoization
+from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP, Record, RecordKey, encode_body
+from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment
+from lab.membership_reference import compute_verdicts
+from lab.results import ResultTable
 
-TOPICS = (TOPIC_MEMBERSHIP, TOPIC_CATALOGUE)
+TOPICS = (TOPIC_MEMBERSHIP, TOPIC_CATALOG)
 NODES_MAX = 9
 ROUNDS_MAX = 30
 """The most synchronization rounds.
@@ -77,29 +77,29 @@ Each round can cause new records, which settle a join token or appoint an admini
 """
 WALL_S = 1_800_000_000.0
 NO_MEMBER = MemberId(b"")
-FACTS_FOR_TWIN_MAX = 60
+REFERENCE_FACTS_MAX = 60
 """The most facts that the reference implementation checks, because its cost is cubic in their number."""
-TWIN_EVERY = 4
+REFERENCE_EVERY = 4
 """Only one seed in this many uses the reference implementation, which takes as long as everything else."""
-ORDERS = 3
+DELIVERY_ORDERS = 3
 """The number of random orders in which a newcomer receives the records."""
 
 
-class Case(msgspec.Struct, frozen=True):
+class MembershipCase(msgspec.Struct, frozen=True):
     """An experiment case: one random membership simulation of `steps` operations."""
 
     seed: int
     steps: int = 60
-    lawless: float = 0.2
+    byzantine_probability: float = 0.2
     """The probability that an operation ignores the rules that an honest node enforces."""
-    twin: bool = True
+    use_reference: bool = True
 
     @property
     def key(self) -> str:
         return str(self.seed)
 
 
-class Person:
+class MembershipNode:
     """One node of a membership simulation, with its member's key and its side of the partition."""
 
     def __init__(self, world: MembershipWorld, name: str, secret: SecretKey, member: SecretKey) -> None:
@@ -108,102 +108,102 @@ class Person:
         self.member = member
         self.id = NodeId(secret.public)
         self.side = 0
-        identity = Identity(world.group, secret)
+        identity = NodeIdentity(world.group, secret)
         rng = Random(f"{world.case.seed}/{name}")
-        self.core = Core(identity, Config(), rng, Durable({}, {}), (), GIVES_NOTHING)
+        self.core = Core(identity, CoreConfig(), rng, DurableState({}, {}), (), NO_CONTRIBUTION)
         self.core.sessions.topics = TOPICS
-        self.core.book.opened()
-        self.core.membership.rosters = world.rosters
+        self.core.record_set.allow_writes()
+        self.core.membership.roster_cache = world.rosters
 
     @property
     def membership(self) -> Membership:
         return self.core.membership
 
     @property
-    def belongs(self) -> bool:
+    def is_member(self) -> bool:
         return self.membership.node(self.id) is not None
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Recompute the membership after records changed, as the core's event router does."""
         for _ in range(ROUNDS_MAX):
             if not self.membership.refresh():
                 break
-            self.core.admission.membership_changed(self.world.now)
+            self.core.admission.on_membership_changed(self.world.now)
         self.drain()
 
-    def write(self, body: Body) -> Record:
+    def write(self, body: MembershipBody) -> Record:
         """Write a membership record without checking that this node is allowed to."""
-        return self.keep(TOPIC_MEMBERSHIP, key_of(body), encode_body(body))
+        return self.write_record(TOPIC_MEMBERSHIP, membership_key(body), encode_body(body))
 
-    def keep(self, topic: str, key: Key, body: bytes) -> Record:
-        records, _ = self.core.book.write(topic, [(key, body)], self.world.now)
-        self.look()
+    def write_record(self, topic: str, key: RecordKey, body: bytes) -> Record:
+        records, _ = self.core.record_set.write(topic, [(key, body)], self.world.now)
+        self.refresh()
         self.world.written.append((self, records[0]))
         return records[0]
 
-    def drain(self) -> list[tuple[NodeId, Message]]:
+    def drain(self) -> list[tuple[NodeId, PeerMessage]]:
         """Return the node's outgoing (recipient, message) pairs, and complete its disk writes immediately."""
-        said = []
+        messages = []
         for effect in self.core.outbox.drain():
             match effect:
-                case Send(to=to, message=message):
-                    said.append((to, message))
+                case SendToPeer(to=to, message=message):
+                    messages.append((to, message))
                 case Persist(id=persist_id):
                     stored = Persisted(persist_id)
-                    asker = self.core.outbox.asker(stored)
-                    if asker is not None:
-                        asker(stored, self.world.now)
+                    callback = self.core.outbox.take_callback(stored)
+                    if callback is not None:
+                        callback(stored, self.world.now)
                 case _:
                     pass
-        return said
+        return messages
 
 
 class MembershipWorld:
     """One membership simulation: its nodes, the current partition, and the random operations."""
 
-    def __init__(self, case: Case) -> None:
-        begin_sharing()
+    def __init__(self, case: MembershipCase) -> None:
+        enable_memoization()
         self.case = case
         self.rng = Random(f"membership/{case.seed}")
         self.now = Instant(0.0, WALL_S)
-        self.people: list[Person] = []
+        self.nodes: list[MembershipNode] = []
         self.rosters: dict[bytes, Roster] = {}
-        self.tickets: list[TicketText] = []
-        self.written: list[tuple[Person, Record]] = []
+        self.join_tokens: list[JoinTokenPayload] = []
+        self.written: list[tuple[MembershipNode, Record]] = []
         self.partitions = 0
         self.problems: list[str] = []
-        self.ended: list[tuple[bytes, dict[bytes, int]]] = []
+        self.honest_removals: list[tuple[bytes, dict[bytes, int]]] = []
         """For each honest removal, its record's digest and the highest number that the remover held of each
         affected log.
         """
-        member, node = self.key(), self.key()
-        founded = found("club", Election.HASHING, member, node, "m0", "n0", self.rng, self.now)
+        member, node = self.generate_key(), self.generate_key()
+        founded = bootstrap_group("club", ElectionKind.HASHING, member, node, "m0", "n0", self.rng, self.now)
         self.group: GroupId = founded.group
-        founder = Person(self, "n0", node, member)
-        founder.core.book.receive([record.signed for record in founded.records])
-        founder.look()
-        self.people.append(founder)
+        founder = MembershipNode(self, "n0", node, member)
+        founder.core.record_set.receive([record.signed for record in founded.records])
+        founder.refresh()
+        self.nodes.append(founder)
 
-    def key(self) -> SecretKey:
+    def generate_key(self) -> SecretKey:
         return SecretKey(self.rng.randbytes(32))
 
     # -- operations -----------------------------------------------------------------------------------------
 
-    def play(self) -> None:
+    def run(self) -> None:
         """Admit a few initial members, and then perform the case's random operations."""
         for _ in range(self.rng.randint(3, 5)):
-            self.invite(self.people[0], self.rng.choice((Role.MEMBER, Role.ADMINISTRATOR)))
-            self.meet_all()
-            self.join(self.tickets[-1])
-        self.meet_all()
+            self.invite(self.nodes[0], self.rng.choice((Role.MEMBER, Role.ADMINISTRATOR)))
+            self.synchronize_all()
+            self.join(self.join_tokens[-1])
+        self.synchronize_all()
         for _ in range(self.case.steps):
             # Wall clocks differ by more than the duration of the whole run.
             self.now = Instant(self.now.boot_s + 1.0, WALL_S + self.rng.uniform(0.0, 100.0))
             self.step()
 
     def step(self) -> None:
-        person = self.rng.choice(self.people)
-        lawless = self.rng.random() < self.case.lawless
+        actor = self.rng.choice(self.nodes)
+        byzantine = self.rng.random() < self.case.byzantine_probability
         choice = self.rng.choices(
             ("part", "heal", "meet", "news", "invite", "join", "act", "note", "rename", "steal"),
             (3, 2, 14, 8, 5, 9, 13, 6, 2, 2),
@@ -211,81 +211,81 @@ class MembershipWorld:
         match choice:
             case "part":
                 self.partitions += 1
-                for one in self.people:
+                for one in self.nodes:
                     one.side = self.rng.randint(0, 1)
             case "heal":
-                for one in self.people:
+                for one in self.nodes:
                     one.side = 0
             case "meet":
-                self.meet(person, self.rng.choice(self.people))
+                self.synchronize(actor, self.rng.choice(self.nodes))
             case "news":
-                self.tell_news()
+                self.gossip_recent_record()
             case "invite":
-                self.invite(person, self.rng.choice(list(Role)))
-            case "join" if self.tickets and len(self.people) < NODES_MAX:
-                self.join(self.rng.choice(self.tickets[-4:]), lawless)
+                self.invite(actor, self.rng.choice(list(Role)))
+            case "join" if self.join_tokens and len(self.nodes) < NODES_MAX:
+                self.join(self.rng.choice(self.join_tokens[-4:]), byzantine)
             case "act":
-                self.act(person, lawless)
+                self.administer(actor, byzantine)
             case "note":
-                person.keep(TOPIC_CATALOGUE, Key("note", self.rng.randbytes(16)), b"")
+                actor.write_record(TOPIC_CATALOG, RecordKey("note", self.rng.randbytes(16)), b"")
             case "rename":
-                self.rename(person)
-            case "steal" if lawless:
-                self.steal(person, self.rng.choice(self.people))
+                self.rename(actor)
+            case "steal" if byzantine:
+                self.steal_node(actor, self.rng.choice(self.nodes))
             case _:
                 pass
 
-    def meet(self, one: Person, other: Person, anyhow: bool = False) -> None:
+    def synchronize(self, one: MembershipNode, other: MembershipNode, force: bool = False) -> None:
         """Run an anti-entropy session between two nodes if they are connected and accept each other, or if
         `force` is set.
         """
-        welcome = (
+        accepted = (
             one.membership.node(other.id) is not None and other.membership.node(one.id) is not None
-        ) or self.rng.random() < self.case.lawless / 2
-        if one is other or (not anyhow and (one.side != other.side or not welcome)):
+        ) or self.rng.random() < self.case.byzantine_probability / 2
+        if one is other or (not force and (one.side != other.side or not accepted)):
             return
         by_id = {one.id: one, other.id: other}
         one.core.sessions.open(other.id, TOPICS, self.now)
-        under_way = [(one, said) for said in one.drain()]
-        while under_way:
-            sender, (to, message) = under_way.pop(0)
+        in_flight = [(one, messages) for messages in one.drain()]
+        while in_flight:
+            sender, (to, message) = in_flight.pop(0)
             receiver = by_id.get(to)
             if receiver is not None:
-                receiver.core.sessions.message(sender.id, self.through_codec(message), self.now)
-                under_way += [(receiver, said) for said in receiver.drain()]
-        one.look()
-        other.look()
+                receiver.core.sessions.on_message(sender.id, self.round_trip(message), self.now)
+                in_flight += [(receiver, messages) for messages in receiver.drain()]
+        one.refresh()
+        other.refresh()
 
-    def tell_news(self) -> None:
+    def gossip_recent_record(self) -> None:
         """Deliver a recent record to some nodes on its author's side, possibly ahead of its predecessors."""
         if not self.written:
             return
         author, record = self.rng.choice(self.written[-6:])
-        news = self.through_codec(RecordsNews((record.signed,), False))
-        assert isinstance(news, RecordsNews)
-        for one in self.people:
+        news = self.round_trip(RecordsPush((record.signed,), False))
+        assert isinstance(news, RecordsPush)
+        for one in self.nodes:
             known = one.membership.node(author.id) is not None
             if one is not author and one.side == author.side and known and self.rng.random() < 0.6:
-                one.core.writes.news(author.id, news, self.now)
-                one.look()
+                one.core.writes.on_records_push(author.id, news, self.now)
+                one.refresh()
 
-    def through_codec(self, message: Message) -> Message:
-        codec = self.people[0].core.codec
+    def round_trip(self, message: PeerMessage) -> PeerMessage:
+        codec = self.nodes[0].core.codec
         return codec.decode(codec.encode(message))
 
-    def invite(self, person: Person, role: Role) -> None:
-        own_computer, member = self.rng.random() < 0.2, NO_MEMBER
-        if self.rng.random() < 0.1 and person.membership.members():
-            own_computer, member = True, self.rng.choice(person.membership.members()).id
+    def invite(self, actor: MembershipNode, role: Role) -> None:
+        own_node, member = self.rng.random() < 0.2, NO_MEMBER
+        if self.rng.random() < 0.1 and actor.membership.members():
+            own_node, member = True, self.rng.choice(actor.membership.members()).id
         try:
-            if self.rng.random() >= self.case.lawless / 2:
-                person.core.administering.may_invite(role, own_computer, member)
-            contacts = [Contact(person.id, ("192.0.2.1:7000",))]
+            if self.rng.random() >= self.case.byzantine_probability / 2:
+                actor.core.administering.check_may_invite(role, own_node, member)
+            contacts = [JoinContact(actor.id, ("192.0.2.1:7000",))]
             invitation = make_invitation(
-                person.core.identity,
-                person.membership,
+                actor.core.identity,
+                actor.membership,
                 contacts,
-                own_computer,
+                own_node,
                 1000.0,
                 self.rng,
                 self.now,
@@ -295,129 +295,135 @@ class MembershipWorld:
             )
         except CollaError:
             return
-        person.write(invitation.body)
-        self.tickets.append(read_ticket(invitation.text))
+        actor.write(invitation.body)
+        self.join_tokens.append(decode_join_token(invitation.text))
 
-    def join(self, ticket: TicketText, lawless: bool = False) -> None:
+    def join(self, join_token: JoinTokenPayload, byzantine: bool = False) -> None:
         """Let a new node redeem the join token at a random node, which checks it unless `byzantine`
         is set.
         """
-        by = self.rng.choice(self.people)
-        joiner = Person(self, f"n{len(self.people)}", self.key(), self.key())
+        by = self.rng.choice(self.nodes)
+        joiner = MembershipNode(self, f"n{len(self.nodes)}", self.generate_key(), self.generate_key())
         joiner.side = by.side
-        claim = ticket.claim(joiner.id, joiner.name, joiner.member, f"m{len(self.people)}")
+        claim = join_token.make_claim(joiner.id, joiner.name, joiner.member, f"m{len(self.nodes)}")
         if self.rng.random() < 0.9:  # Earlier versions do not sign the claim.
-            claim = consent(self.group, claim, joiner.core.identity.secret)
-        verdict = judge_join(by.membership, claim, joiner.id, MembershipConfig(), self.now)
+            claim = add_node_signature(self.group, claim, joiner.core.identity.secret)
+        verdict = validate_join(by.membership, claim, joiner.id, MembershipConfig(), self.now)
         guest = by.membership.role(by.membership.owner_of(by.id) or NO_MEMBER) in (None, Role.GUEST)
-        if (verdict.code or guest) and not lawless:
+        if (verdict.code or guest) and not byzantine:
             return
-        admitted = Admitted(claim, self.now.wall_s, by.membership.heads())
+        admitted = AdmissionBody(claim, self.now.wall_s, by.membership.heads())
         by.write(admitted)
-        proofs = by.membership.proof_of(by.id, joiner.id)
-        joiner.core.book.receive([record.signed for record in proofs])
-        joiner.look()
-        if not lawless and not joiner.belongs:
+        proofs = by.membership.membership_proof(by.id, joiner.id)
+        joiner.core.record_set.receive([record.signed for record in proofs])
+        joiner.refresh()
+        if not byzantine and not joiner.is_member:
             self.problems.append(f"{joiner.name} was let in and cannot prove it")
-        self.people.append(joiner)
+        self.nodes.append(joiner)
 
-    def act(self, person: Person, lawless: bool) -> None:
+    def administer(self, actor: MembershipNode, byzantine: bool) -> None:
         """Perform a random administrative operation: change a role, remove a member or node, revoke a token,
         or leave.
         """
-        members = person.membership.members()
-        nodes = person.membership.nodes()
+        members = actor.membership.members()
+        nodes = actor.membership.nodes()
         if not members or not nodes:
             return
-        administering = person.core.administering
+        administering = actor.core.administering
         member, node = self.rng.choice(members).id, self.rng.choice(nodes).id
         kind = self.rng.choices(("role", "remove", "retire", "revoke", "leave"), (9, 5, 3, 2, 1))[0]
-        tickets = person.membership.tickets()
+        join_tokens = actor.membership.join_tokens()
         try:
-            body: Body
+            body: MembershipBody
             match kind:
                 case "role":
-                    body = administering.appoint(member, self.rng.choice(list(Role)))
+                    body = administering.change_role(member, self.rng.choice(list(Role)))
                 case "remove":
-                    body = administering.remove(member, "", self.now)
+                    body = administering.remove_member(member, "", self.now)
                 case "retire":
-                    body = administering.retire(node, "", self.now)
-                case "revoke" if tickets:
-                    author, ticket, _ = self.rng.choice(tickets)
-                    body = administering.revoke(author, ticket)
+                    body = administering.remove_node(node, "", self.now)
+                case "revoke" if join_tokens:
+                    author, join_token, _ = self.rng.choice(join_tokens)
+                    body = administering.revoke_join_token(author, join_token)
                 case "leave":
                     body = administering.leave(self.now)
                 case _:
                     return
         except CollaError:
-            if not lawless:
+            if not byzantine:
                 return
-            body = self.lawless_body(person, member, node)
+            body = self.make_byzantine_body(actor, member, node)
         else:
-            lawless = False
-        record = person.write(body)
-        if not lawless and isinstance(body, Removed | Retired):
-            self.note_end(person, record, body)
-        if not lawless and record.digest not in person.membership.valid_acts():
-            self.problems.append(f"{person.name} was allowed to write {kind} and holds it for void itself")
+            byzantine = False
+        record = actor.write(body)
+        if not byzantine and isinstance(body, MemberRemovalBody | NodeRemovalBody):
+            self.record_removal(actor, record, body)
+        if not byzantine and record.digest not in actor.membership.valid_actions():
+            self.problems.append(f"{actor.name} was allowed to write {kind} and holds it for void itself")
 
-    def note_end(self, person: Person, record: Record, body: Removed | Retired) -> None:
+    def record_removal(
+        self, actor: MembershipNode, record: Record, body: MemberRemovalBody | NodeRemovalBody
+    ) -> None:
         """Record how far the remover had seen the logs of the nodes that it removed."""
-        ended = person.membership.nodes_of(body.member) if isinstance(body, Removed) else (body.node,)
-        held = dict(person.core.book.highest_of(ended))
-        if person.id in ended:
+        honest_removals = (
+            actor.membership.nodes_of(body.member) if isinstance(body, MemberRemovalBody) else (body.node,)
+        )
+        held = dict(actor.core.record_set.log_positions(honest_removals))
+        if actor.id in honest_removals:
             held[log_name(record.log)] = record.number - 1  # Exclude the departure record itself.
-        self.ended.append((record.digest, held))
+        self.honest_removals.append((record.digest, held))
 
-    def lawless_body(self, person: Person, member: MemberId, node: NodeId) -> Body:
+    def make_byzantine_body(self, actor: MembershipNode, member: MemberId, node: NodeId) -> MembershipBody:
         """Return an unauthorized role change or removal, with a freely chosen causal past and log cutoffs."""
-        heads = person.membership.heads()
-        everything = sorted(fact.record.digest for fact in person.membership.acts())
+        heads = actor.membership.heads()
+        everything = sorted(fact.record.digest for fact in actor.membership.admin_actions())
         past = self.rng.choice((heads, (), tuple(self.rng.sample(everything, len(everything) // 2))))
-        nodes = person.membership.nodes_of(member)
-        seen = [Through(log, number) for log, number in person.core.book.highest_of(nodes) if number]
+        nodes = actor.membership.nodes_of(member)
+        seen = [
+            LogPosition(log, number) for log, number in actor.core.record_set.log_positions(nodes) if number
+        ]
         places = tuple(sorted(self.rng.choice((seen, [], seen[:1]))))
         match self.rng.randint(0, 2):
             case 0:
-                return Appointed(member, self.rng.choice(list(Role)), places, (), past)
+                return RoleChangeBody(member, self.rng.choice(list(Role)), places, (), past)
             case 1:
-                return Removed(member, "", self.now.wall_s, places, (), past)
+                return MemberRemovalBody(member, "", self.now.wall_s, places, (), past)
             case _:
-                return Retired(node, "", self.now.wall_s, places, (), past)
+                return NodeRemovalBody(node, "", self.now.wall_s, places, (), past)
 
-    def rename(self, person: Person) -> None:
-        nodes = person.membership.nodes()
+    def rename(self, actor: MembershipNode) -> None:
+        nodes = actor.membership.nodes()
         if nodes:
             try:
                 name = f"x{self.rng.randint(0, 3)}"
-                person.write(person.core.administering.rename_computer(self.rng.choice(nodes).id, name))
+                actor.write(actor.core.administering.rename_node(self.rng.choice(nodes).id, name))
             except CollaError:
                 return
 
-    def steal(self, thief: Person, victim: Person) -> None:
+    def steal_node(self, thief: MembershipNode, victim: MembershipNode) -> None:
         """Let `thief` claim the victim's node for its own member, using a forged join token and a backdated
         timestamp.
         """
         owner = thief.membership.owner_of(thief.id)
         if owner is None or thief is victim:
             return
-        secret = self.key()
-        thief.write(Ticket(secret.public, owner, WALL_S * 2, True, past=thief.membership.heads()))
+        secret = self.generate_key()
+        thief.write(JoinTokenBody(secret.public, owner, WALL_S * 2, True, past=thief.membership.heads()))
         claim = sign_claim(self.group, secret, thief.id, victim.id, "mine", None, "")
         now, self.now = self.now, Instant(self.now.boot_s, WALL_S - 1e6)
-        thief.write(Admitted(claim, self.now.wall_s, thief.membership.heads()))
+        thief.write(AdmissionBody(claim, self.now.wall_s, thief.membership.heads()))
         self.now = now
 
     # -- final synchronization ------------------------------------------------------------------------------
 
-    def meet_all(self) -> None:
+    def synchronize_all(self) -> None:
         """Synchronize all nodes in a ring until they hold the same records, and record a problem if they
         never do.
         """
         for _ in range(ROUNDS_MAX):
-            for one, other in zip(self.people, [*self.people[1:], self.people[0]], strict=True):
-                self.meet(one, other, anyhow=True)
-            if len({one.core.book.fingerprint(TOPICS) for one in self.people}) == 1:
+            for one, other in zip(self.nodes, [*self.nodes[1:], self.nodes[0]], strict=True):
+                self.synchronize(one, other, force=True)
+            if len({one.core.record_set.fingerprint(TOPICS) for one in self.nodes}) == 1:
                 return
         self.problems.append("the nodes do not come to hold the same records")
 
@@ -426,7 +432,7 @@ class MembershipWorld:
 # -----------------------------------------------------------------------------------------------
 
 
-class Findings(msgspec.Struct, frozen=True):
+class MembershipResult(msgspec.Struct, frozen=True):
     """The statistics of one membership simulation. `problems` is empty if all invariants held."""
 
     seed: int
@@ -438,72 +444,72 @@ class Findings(msgspec.Struct, frozen=True):
     ended: int
     """The number of removed nodes, whose records count only up to a cutoff."""
     partitions: int
-    twin: bool
+    reference_checked: bool
     problems: tuple[str, ...]
 
 
-def run(case: Case) -> Findings:
+def run_membership_case(case: MembershipCase) -> MembershipResult:
     """Run one membership simulation, synchronize all nodes, and check the invariants."""
     world = MembershipWorld(case)
-    world.play()
-    world.meet_all()
-    return check(world)
+    world.run()
+    world.synchronize_all()
+    return check_invariants(world)
 
 
-def check(world: MembershipWorld) -> Findings:
+def check_invariants(world: MembershipWorld) -> MembershipResult:
     """Check every membership invariant on a fully synchronized simulation, and return the result."""
-    book, membership = world.people[0].core.book, world.people[0].membership
-    records = book.all_records(TOPIC_MEMBERSHIP)
-    everything = (*records, *book.all_records(TOPIC_CATALOGUE))
-    facts = in_order(fact for one in records if (fact := read_fact(world.group, one)) is not None)
-    judging = Judging(facts)
-    judging.judge_all()
-    twin = world.case.twin and len(facts) <= FACTS_FOR_TWIN_MAX
+    record_set, membership = world.nodes[0].core.record_set, world.nodes[0].membership
+    records = record_set.all_records(TOPIC_MEMBERSHIP)
+    everything = (*records, *record_set.all_records(TOPIC_CATALOG))
+    facts = sort_facts(fact for one in records if (fact := parse_fact(world.group, one)) is not None)
+    resolver = MembershipResolver(facts)
+    resolver.decide_all()
+    use_reference = world.case.use_reference and len(facts) <= REFERENCE_FACTS_MAX
     problems = [
         *world.problems,
-        *_all_see_the_same(world, records, everything),
-        *_order_does_not_matter(world, judging),
-        *(_twin_agrees(judging) if twin else ()),
-        *_administrator_is_there(membership),
-        *_nothing_counts_beyond(judging, membership, everything),
-        *_removers_say_what_they_saw(world, judging),
-        *_tickets_are_held_once(membership),
+        *_check_views_agree(world, records, everything),
+        *_check_order_independence(world, resolver),
+        *(_check_reference_agrees(resolver) if use_reference else ()),
+        *_check_administrator_exists(membership),
+        *_check_cutoffs_enforced(resolver, membership, everything),
+        *_check_honest_cutoffs(world, resolver),
+        *_check_join_token_uses(membership),
     ]
-    ends = _ends(judging, membership)
-    return Findings(
+    cutoffs = _get_log_cutoffs(resolver, membership)
+    return MembershipResult(
         world.case.seed,
-        len(world.people),
+        len(world.nodes),
         len(everything),
-        sum(fact.is_act for fact in facts),
-        sum(not one for one in judging.verdicts),
-        len(ends),
+        sum(fact.is_admin_action for fact in facts),
+        sum(not one for one in resolver.verdicts),
+        len(cutoffs),
         world.partitions,
-        twin,
+        use_reference,
         tuple(problems),
     )
 
 
-def what_one_sees(membership: Membership, records: Sequence[Record]) -> object:
+def get_membership_view(membership: Membership, records: Sequence[Record]) -> object:
     """Return a comparable summary of a membership: members, nodes, join tokens and the writer of each
     record.
     """
-    tickets = [
-        (author, ticket, standing.admitted, standing.holders)
-        for author, ticket, standing in membership.tickets()
+    join_tokens = [
+        (author, join_token, standing.admitted, standing.holders)
+        for author, join_token, standing in membership.join_tokens()
     ]
     return (
         membership.members(),
         membership.nodes(),
         membership.former_members(),
-        membership.void_authors(),
-        membership.valid_acts(),
-        membership.heir,
-        [membership.writer(record) for record in records],
-        tickets,
+        membership.former_node_ids(),
+        membership.valid_actions(),
+        membership.acting_admin,
+        [membership.author_of(record) for record in records],
+        join_tokens,
     )
 
 
-class _Held:
+class _RecordList:
     """A minimal record store that returns records in arrival order."""
 
     def __init__(self) -> None:
@@ -513,128 +519,132 @@ class _Held:
         return tuple(self.records)
 
 
-def _all_see_the_same(
+def _check_views_agree(
     world: MembershipWorld, records: Sequence[Record], everything: Sequence[Record]
 ) -> list[str]:
     """Check that all nodes agree, including newcomers that receive the records in random orders."""
-    views = {person.name: what_one_sees(person.membership, everything) for person in world.people}
-    for number in range(ORDERS):
+    views = {actor.name: get_membership_view(actor.membership, everything) for actor in world.nodes}
+    for number in range(DELIVERY_ORDERS):
         order = list(records)
         Random(f"{world.case.seed}/{number}").shuffle(order)
-        held = _Held()
+        held = _RecordList()
         newcomer = Membership(world.group, held)
         for count, record in enumerate(order):
             held.records.append(record)
             if count % 7 == number:
                 newcomer.refresh()
         newcomer.refresh()
-        views[f"order {number}"] = what_one_sees(newcomer, everything)
-    odd = [name for name, view in views.items() if view != views["n0"]]
-    return [f"who belongs differs at {', '.join(odd)}"] if odd else []
+        views[f"order {number}"] = get_membership_view(newcomer, everything)
+    differing = [name for name, view in views.items() if view != views["n0"]]
+    return [f"who belongs differs at {', '.join(differing)}"] if differing else []
 
 
-def _by_digest(judging: Judging) -> dict[bytes, bool | None]:
-    return dict(zip((fact.record.digest for fact in judging.facts), judging.verdicts, strict=True))
+def _get_verdicts_by_digest(resolver: MembershipResolver) -> dict[bytes, bool | None]:
+    return dict(zip((fact.record.digest for fact in resolver.facts), resolver.verdicts, strict=True))
 
 
-def _order_does_not_matter(world: MembershipWorld, judging: Judging) -> list[str]:
-    mixed = list(judging.facts)
+def _check_order_independence(world: MembershipWorld, resolver: MembershipResolver) -> list[str]:
+    mixed = list(resolver.facts)
     Random(world.case.seed).shuffle(mixed)
-    again = Judging(mixed)
-    again.judge_all()
-    same = _by_digest(again) == _by_digest(judging)
+    again = MembershipResolver(mixed)
+    again.decide_all()
+    same = _get_verdicts_by_digest(again) == _get_verdicts_by_digest(resolver)
     return [] if same else ["the verdicts depend on the order of the work"]
 
 
-def _twin_agrees(judging: Judging) -> list[str]:
-    other = verdicts(judging.facts)
+def _check_reference_agrees(resolver: MembershipResolver) -> list[str]:
+    other = compute_verdicts(resolver.facts)
     return [
         f"the twin judges {one.hex()[:8]} to be {other[one]}"
-        for one, verdict in _by_digest(judging).items()
+        for one, verdict in _get_verdicts_by_digest(resolver).items()
         if verdict != other[one]
     ]
 
 
-def _administrator_is_there(membership: Membership) -> list[str]:
+def _check_administrator_exists(membership: Membership) -> list[str]:
     here = {info.member for info in membership.nodes()}
-    ruling = any(one.role == Role.ADMINISTRATOR and one.id in here for one in membership.members())
-    return ["there is no administrator"] if here and not ruling else []
+    has_administrator = any(one.role == Role.ADMINISTRATOR and one.id in here for one in membership.members())
+    return ["there is no administrator"] if here and not has_administrator else []
 
 
-def _ends(judging: Judging, membership: Membership) -> dict[NodeId, list[dict[bytes, int]]]:
+def _get_log_cutoffs(
+    resolver: MembershipResolver, membership: Membership
+) -> dict[NodeId, list[dict[bytes, int]]]:
     """Return, for each removed node, how far each of its removers had seen its logs."""
-    ends: dict[NodeId, list[dict[bytes, int]]] = {}
-    for place, fact in enumerate(judging.facts):
-        if judging.verdicts[place] and isinstance(fact.body, Removed | Retired):
-            of_member = isinstance(fact.body, Removed)
-            gone = membership.nodes_of(fact.body.member) if isinstance(fact.body, Removed) else ()
+    cutoffs: dict[NodeId, list[dict[bytes, int]]] = {}
+    for index, fact in enumerate(resolver.facts):
+        if resolver.verdicts[index] and isinstance(fact.body, MemberRemovalBody | NodeRemovalBody):
+            of_member = isinstance(fact.body, MemberRemovalBody)
+            gone = membership.nodes_of(fact.body.member) if isinstance(fact.body, MemberRemovalBody) else ()
             for node in gone if of_member else (fact.body.node,):  # type: ignore[union-attr]
-                ends.setdefault(node, []).append(judging.through[place])
-    return ends
+                cutoffs.setdefault(node, []).append(resolver.seen_positions[index])
+    return cutoffs
 
 
-def _removers_say_what_they_saw(world: MembershipWorld, judging: Judging) -> list[str]:
+def _check_honest_cutoffs(world: MembershipWorld, resolver: MembershipResolver) -> list[str]:
     """Check that an honest removal cuts each log where the remover's copy ended, or at a later record in its
     causal past.
     """
     problems = []
-    places = {fact.record.digest: place for place, fact in enumerate(judging.facts)}
-    for act, held in world.ended:
-        place = places[act]
-        told: dict[bytes, int] = {}
-        for known in members_of(judging.lineage.known_to(place)):
-            fact = judging.facts[known]
-            told[fact.log] = max(fact.number, told.get(fact.log, 0))
+    places = {fact.record.digest: index for index, fact in enumerate(resolver.facts)}
+    for removal, held in world.honest_removals:
+        index = places[removal]
+        learned: dict[bytes, int] = {}
+        for known in iter_indexes(resolver.causal_graph.past_of(index)):
+            fact = resolver.facts[known]
+            learned[fact.log] = max(fact.number, learned.get(fact.log, 0))
         for log, number in held.items():
-            if judging.through[place].get(log, 0) != max(number, told.get(log, 0)):
-                problems.append(f"an act ends a log at {judging.through[place].get(log, 0)}, not at {number}")
+            if resolver.seen_positions[index].get(log, 0) != max(number, learned.get(log, 0)):
+                problems.append(
+                    f"an act ends a log at {resolver.seen_positions[index].get(log, 0)}, not at {number}"
+                )
     return problems
 
 
-def _nothing_counts_beyond(
-    judging: Judging, membership: Membership, everything: Sequence[Record]
+def _check_cutoffs_enforced(
+    resolver: MembershipResolver, membership: Membership, everything: Sequence[Record]
 ) -> list[str]:
     """Check that a removed node's records count exactly up to the point that all its removers had seen."""
     problems = []
-    ends = _ends(judging, membership)
-    facts = {fact.record.digest: fact for fact in judging.facts}
-    by_digest = _by_digest(judging)
+    cutoffs = _get_log_cutoffs(resolver, membership)
+    facts = {fact.record.digest: fact for fact in resolver.facts}
+    by_digest = _get_verdicts_by_digest(resolver)
     for record in everything:
-        limits = ends.get(record.log.node)
+        limits = cutoffs.get(record.log.node)
         if limits is None:
             continue
         name = log_name(record.log)
         allowed = min(limit.get(name, 0) for limit in limits)
-        counts = membership.writer(record) is not None
+        counts = membership.author_of(record) is not None
         if counts != (record.number <= allowed):
             problems.append(f"number {record.number} of a log that ended at {allowed}: counts is {counts}")
         fact = facts.get(record.digest)
         beyond = bool(by_digest.get(record.digest)) and record.number > allowed
-        if fact is not None and beyond and not _is_last_word(fact, membership):
+        if fact is not None and beyond and not _is_own_departure_or_founding(fact, membership):
             problems.append(f"number {record.number} of a log that ended at {allowed} is valid")
-    problems += ["a removed computer belongs" for node in ends if membership.node(node) is not None]
+    problems += ["a removed computer belongs" for node in cutoffs if membership.node(node) is not None]
     return problems
 
 
-def _is_last_word(fact: Fact, membership: Membership) -> bool:
+def _is_own_departure_or_founding(fact: MembershipFact, membership: Membership) -> bool:
     """Return whether the fact is valid beyond a cutoff: its author's own departure, or the group's
     founding.
     """
     match fact.body:
-        case Removed(member=member):
+        case MemberRemovalBody(member=member):
             return fact.author in membership.nodes_of(member)
-        case Retired(node=node):
+        case NodeRemovalBody(node=node):
             return fact.author == node
         case body:
-            return isinstance(body, Founding)
+            return isinstance(body, BootstrapBody)
 
 
-def _tickets_are_held_once(membership: Membership) -> list[str]:
+def _check_join_token_uses(membership: Membership) -> list[str]:
     """Check that no join token has more current holders than uses, if its author is still there to
     settle it.
     """
     problems = []
-    for author, _, standing in membership.tickets():
+    for author, _, standing in membership.join_tokens():
         here = [node for node in standing.admitted if membership.node(node) is not None]
         if membership.node(author) is not None and len(here) > standing.uses:
             problems.append(f"a ticket for {standing.uses} has {len(here)} holders")
@@ -643,7 +653,7 @@ def _tickets_are_held_once(membership: Membership) -> list[str]:
 
 async def membership(
     here: Here,
-    options: Options,
+    options: ExperimentOptions,
     count: Annotated[int, typer.Option("--count", min=1, help="How many worlds.")] = 1000,
     out: Annotated[Path, typer.Option("--out", file_okay=False, help="The folder for results.")] = Path(
         "colla-membership"
@@ -654,22 +664,34 @@ async def membership(
     At the end all nodes must agree on the membership, and a slow reference implementation of the rules must
     agree with them. Exits with an error if any invariant is violated.
     """
-    cases = [Case(seed, twin=seed % TWIN_EVERY == 0) for seed in range(options.seed, options.seed + count)]
-    kept = out / "membership.jsonl"
-    outcome = await carry_out(here, options, "worlds", cases, run, Findings, heading("membership", {}), kept)
-    found = [findings for _, findings in outcome.results]
-    columns = ("nodes", "records", "acts", "void", "ended", "partitions", "twin")
-    sums = (sum(getattr(findings, name) for findings in found) for name in columns)
-    problems = [(findings.seed, problem) for findings in found for problem in findings.problems]
+    cases = [
+        MembershipCase(seed, use_reference=seed % REFERENCE_EVERY == 0)
+        for seed in range(options.seed, options.seed + count)
+    ]
+    results_path = out / "membership.jsonl"
+    outcome = await run_experiment(
+        here,
+        options,
+        "worlds",
+        cases,
+        run_membership_case,
+        MembershipResult,
+        make_header("membership", {}),
+        results_path,
+    )
+    found = [result for _, result in outcome.results]
+    columns = ("nodes", "records", "acts", "void", "ended", "partitions", "reference_checked")
+    sums = (sum(getattr(result, name) for result in found) for name in columns)
+    problems = [(result.seed, problem) for result in found for problem in result.problems]
     tables = {
-        "worlds": Table("Worlds", ("worlds", *columns), ((len(found), *sums),)),
-        "problems": Table("Broken promises", ("seed", "what"), tuple(problems)),
+        "worlds": ResultTable("Worlds", ("worlds", *columns), ((len(found), *sums),)),
+        "problems": ResultTable("Broken promises", ("seed", "what"), tuple(problems)),
     }
-    show(here, tables)
+    print_tables(here, tables)
     if problems:
         raise CollaError("violated", f"{len(dict(problems))} of {len(found)} worlds have a broken promise.")
 
 
-def add(app: typer.Typer) -> None:
+def register_commands(app: typer.Typer) -> None:
     """Register the `membership` command."""
-    declare(app, "membership", "membership --count 10000 --budget 1h")(membership)
+    register_command(app, "membership", "membership --count 10000 --budget 1h")(membership)

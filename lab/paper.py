@@ -26,38 +26,38 @@ import typer
 from msgspec.structs import replace
 
 from colla.cli.command import Here
-from colla.core.contract.bounds import Config, IterationConfig, PresenceConfig
-from colla.core.contract.views import Election
+from colla.core.contract.config import CoreConfig, IterationConfig, PresenceConfig
+from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import ObjectPlaced, PlaceObject
-from colla.core.services.locating import LocateService
-from colla.core.services.requests import CreateService, Written
+from colla.core.services.discovery import LocateService
+from colla.core.services.requests import CreateService, ServiceWritten
 from colla.model.ids import ServiceId, digest
-from colla.sim.computer import Asked, Computer
-from colla.sim.consistency import failing
-from colla.sim.group import SimGroup, gather
-from colla.sim.network import HOME, Partition, Rule
-from lab.experiment import Options, carry_out, declare, heading, show
+from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment
 from lab.results import (
-    COLOURS,
-    Cell,
-    Share,
-    Table,
-    figure,
+    COLORS,
+    Proportion,
+    ResultTable,
+    TableCell,
+    estimate_proportion,
+    format_percent,
     mean,
-    percent,
+    open_figure,
     quantile,
-    share,
     write_csv,
     write_json,
     write_markdown,
 )
+from sim.consistency import find_failing_conditions
+from sim.group import SimGroup, populate_group
+from sim.host import SimHost, SimRequest
+from sim.network import BROADBAND, NetworkRule, PartitionRule
 
 STALE_ITERATIONS = 2.5
 """Information that is refreshed once per iteration expires after this many iterations."""
 PRESENCE_AT, SESSIONS_AT, SUPERVISION_AT, ORPHANS_AT, ACCESS_AT = 0.125, 0.35, 0.575, 0.75, 0.825
 """When each mechanism runs in an aligned iteration, as a fraction of the iteration's length."""
 FOREVER_S = 1e9
-STORY_ENTRIES_MAX = 16
+HISTORY_ENTRIES_MAX = 16
 """A short debug history, because a long one for each of twenty nodes evicts the working set from the CPU
 caches.
 """
@@ -65,13 +65,13 @@ caches.
 OBJECT_BYTES = 20_000
 REPLICAS_MAX = 3
 """The most replicas of a service that a simulated member creates."""
-ANSWER_EVERY_S = 0.2
+RESPONSE_POLL_S = 0.2
 """How often simulated members check for the response to a request, in virtual seconds."""
-PATIENCE_S = 60.0
-PARTED_TICKS = 3
+RESPONSE_TIMEOUT_S = 60.0
+PARTITION_TICKS = 3
 """The number of ticks for which the `heal` setting partitions the group."""
 LOSS = 0.05
-JUDGE_EVERY_S = 0.5
+CHECK_INTERVAL_S = 0.5
 """How often consistency is checked in the `product` profile, which has no iterations, in virtual seconds."""
 PROBLEMS_KEPT = 3
 PROBLEM_CHARS_MAX = 200
@@ -89,13 +89,13 @@ OTHER_RUNS = 200
 FULL_RUNS = 10_000
 
 SHOWN_ITERATIONS = (1, 2, 3, 4)
-PAPERS_SHARES = {1: 0.85, 2: 0.95}
+PUBLISHED_PROPORTIONS = {1: 0.85, 2: 0.95}
 """The proportion of runs that were consistent after 1 and 2 iterations, with either election, in Lázaro,
 Marquès and Jorba (2007).
 """
 TARGETS = {1: 0.95, 2: 0.995}
 """The targets for the lower confidence bound of the proportion of consistent runs, by iteration."""
-BUDGET = 2.0
+MESSAGE_BUDGET_FACTOR = 2.0
 """The `paper` profile may send at most this many times the messages of the `plain` profile."""
 CONDITIONS = {"a": "catalogues", "b": "masters", "c": "replicas", "d": "locations"}
 NAME_COLUMNS = ("profile", "election", "setting", "computers")
@@ -104,7 +104,7 @@ HIDDEN_TABLES = ("runs",)
 ITERATIONS_DRAWN = 5
 
 
-class Profile(enum.StrEnum):
+class PaperProfile(enum.StrEnum):
     """The configuration under test: `plain` (as published), `paper` (ordered iterations) or `product` (the
     default).
     """
@@ -114,22 +114,22 @@ class Profile(enum.StrEnum):
     PRODUCT = "product"
 
 
-ITERATING = (Profile.PAPER, Profile.PLAIN)
-STYLES = {Profile.PAPER: "-", Profile.PLAIN: "--"}
+ITERATIVE_PROFILES = (PaperProfile.PAPER, PaperProfile.PLAIN)
+LINE_STYLES = {PaperProfile.PAPER: "-", PaperProfile.PLAIN: "--"}
 """The matplotlib line style of each profile's curves."""
 
 
-def configuration(profile: Profile, iteration_s: float) -> Config:
+def make_profile_config(profile: PaperProfile, iteration_s: float) -> CoreConfig:
     """Return the node configuration for a profile.
 
     `iteration_s` is the iteration length, which `product` ignores.
     """
-    shipped = Config(story_entries_max=STORY_ENTRIES_MAX)
+    shipped = CoreConfig(trace_entries_max=HISTORY_ENTRIES_MAX)
     # In every profile, a user agent watches a service for the rest of the run once it was used.
     access = replace(shipped.access, interest_s=FOREVER_S)
-    if profile is Profile.PRODUCT:
+    if profile is PaperProfile.PRODUCT:
         return replace(shipped, access=access)
-    plain = profile is Profile.PLAIN
+    plain = profile is PaperProfile.PLAIN
     stale_s = STALE_ITERATIONS * iteration_s
     return replace(
         shipped,
@@ -146,15 +146,15 @@ def configuration(profile: Profile, iteration_s: float) -> Config:
             shipped.records,
             session_interval_s=iteration_s,
             session_at_contact=False,
-            pass_on_learned=not plain,
+            forward_learned_records=not plain,
         ),
-        presence=_presence(shipped.presence, iteration_s),
+        presence=_make_presence_config(shipped.presence, iteration_s),
         election=replace(
             shipped.election,
             on_events=False,
             mastership_interval_s=iteration_s,
             gossip_interval_s=iteration_s,
-            hearsay_s=iteration_s,
+            unconfirmed_master_s=iteration_s,
             claim_stale_s=stale_s,
             # A liveness proof that is barely fresh enough is renewed only when the master next sends, one
             # iteration later.
@@ -174,12 +174,12 @@ def configuration(profile: Profile, iteration_s: float) -> Config:
         # Object replication is not one of the paper's mechanisms. It is checked once per iteration.
         copies=replace(shipped.copies, check_soon_s=iteration_s),
         access=replace(
-            access, refresh_interval_s=iteration_s, location_ttl_s=stale_s, tell_changes=not plain
+            access, refresh_interval_s=iteration_s, location_ttl_s=stale_s, push_changes=not plain
         ),
     )
 
 
-def _presence(presence: PresenceConfig, iteration_s: float) -> PresenceConfig:
+def _make_presence_config(presence: PresenceConfig, iteration_s: float) -> PresenceConfig:
     """Return a failure detector configuration that polls once per iteration instead of using heartbeats."""
     return replace(
         presence,
@@ -197,7 +197,7 @@ def _presence(presence: PresenceConfig, iteration_s: float) -> PresenceConfig:
         silence_s=3.0,
         answer_wait_s=3.5,
         vote_s=4.0,
-        quiet_s=iteration_s / 4,
+        false_suspicion_mute_s=iteration_s / 4,
         # Every round compares tables with one node and dials the offline nodes.
         table_interval_s=1.0,
         dial_interval_s=iteration_s / 2,
@@ -205,185 +205,193 @@ def _presence(presence: PresenceConfig, iteration_s: float) -> PresenceConfig:
     )
 
 
-# -- phase 1 --------------------------------------------------------------------------------------------------
+# -- phase 1
+# --------------------------------------------------------------------------------------------------
 
 
-def _probability(name: str, text: str) -> object:
+def _make_probability_option(name: str, text: str) -> object:
     panel = "Activity (probabilities per tick and computer)"
     return typer.Option(name, min=0.0, max=1.0, help=text, rich_help_panel=panel)
 
 
-def _seconds(name: str, text: str) -> object:
+def _make_seconds_option(name: str, text: str) -> object:
     return typer.Option(
         name, min=1.0, help=text, rich_help_panel="Activity (probabilities per tick and computer)"
     )
 
 
 @dataclass(frozen=True)
-class Activity:
+class PaperActivity:
     """The workload of phase 1 and the durations of both phases. Probabilities are per tick and node.
 
     The probabilities of disconnecting, reconnecting, creating and deleting come from teaching code that the
     paper's research group published later. The others are our own choice.
     """
 
-    tick_s: Annotated[float, _seconds("--tick", "Seconds of a tick, and of an iteration.")] = 20.0
-    active_s: Annotated[float, _seconds("--active", "Seconds of phase 1, with activity.")] = 360.0
-    quiet_s: Annotated[float, _seconds("--quiet", "Seconds of phase 2, without.")] = 180.0
-    disconnect: Annotated[float, _probability("--disconnect", "A computer disconnects.")] = 0.05
-    reconnect: Annotated[float, _probability("--reconnect", "A disconnected one returns.")] = 0.2
-    create: Annotated[float, _probability("--create", "Its member creates a service.")] = 0.25
-    delete: Annotated[float, _probability("--delete", "Its member eliminates one.")] = 0.1
-    activate: Annotated[float, _probability("--activate", "Its member activates one.")] = 0.1
-    deactivate: Annotated[float, _probability("--deactivate", "Its member deactivates one.")] = 0.05
-    use: Annotated[float, _probability("--use", "Its member uses one more.")] = 0.25
-    failing: Annotated[float, _probability("--failing", "Of those that disconnect, who fails.")] = 0.5
+    tick_s: Annotated[float, _make_seconds_option("--tick", "Seconds of a tick, and of an iteration.")] = 20.0
+    active_s: Annotated[float, _make_seconds_option("--active", "Seconds of phase 1, with activity.")] = 360.0
+    quiet_s: Annotated[float, _make_seconds_option("--quiet", "Seconds of phase 2, without.")] = 180.0
+    disconnect: Annotated[float, _make_probability_option("--disconnect", "A computer disconnects.")] = 0.05
+    reconnect: Annotated[float, _make_probability_option("--reconnect", "A disconnected one returns.")] = 0.2
+    create: Annotated[float, _make_probability_option("--create", "Its member creates a service.")] = 0.25
+    delete: Annotated[float, _make_probability_option("--delete", "Its member eliminates one.")] = 0.1
+    activate: Annotated[float, _make_probability_option("--activate", "Its member activates one.")] = 0.1
+    deactivate: Annotated[float, _make_probability_option("--deactivate", "Its member deactivates one.")] = (
+        0.05
+    )
+    use: Annotated[float, _make_probability_option("--use", "Its member uses one more.")] = 0.25
+    failing: Annotated[
+        float, _make_probability_option("--failing", "Of those that disconnect, who fails.")
+    ] = 0.5
 
 
-class Isolated(Rule):
+class IsolationRule(NetworkRule):
     """A network rule that blocks all traffic to and from the hosts in `names`."""
 
     def __init__(self) -> None:
         self.names: dict[str, None] = {}
 
-    def cuts(self, source: str, target: str) -> bool:
+    def blocks(self, source: str, target: str) -> bool:
         return source in self.names or target in self.names
 
 
-class People:
+class ActivityGenerator:
     """Generates the random workload of phase 1, and knows which hosts are really connected.
 
     Once per tick, each host draws its operations, which happen at random times within the tick. A
     disconnecting host either loses power (by default half of the time) or keeps running without a network.
     """
 
-    def __init__(self, group: SimGroup, activity: Activity) -> None:
+    def __init__(self, group: SimGroup, activity: PaperActivity) -> None:
         self.group = group
         self._activity = activity
         self._rng = group.world.random("activity")
-        self._isolated = Isolated()
-        self._owned: dict[str, list[ServiceId]] = {one.name: [] for one in group.computers}
+        self._isolated = IsolationRule()
+        self._owned: dict[str, list[ServiceId]] = {one.name: [] for one in group.hosts}
         self._created = 0
-        group.network.add(self._isolated)
+        group.network.add_rule(self._isolated)
 
     # -- ground truth ---------------------------------------------------------------------------------------
 
-    def is_connected(self, computer: Computer) -> bool:
+    def is_connected(self, host: SimHost) -> bool:
         """Return whether the host is up and not isolated from the network."""
-        return computer.up and computer.name not in self._isolated.names
+        return host.is_up and host.name not in self._isolated.names
 
-    def connected(self) -> list[Computer]:
-        return [one for one in self.group.computers if self.is_connected(one)]
+    def get_connected_hosts(self) -> list[SimHost]:
+        return [one for one in self.group.hosts if self.is_connected(one)]
 
     # -- time -----------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Schedule one tick's random operations, and advance virtual time by one tick."""
         world, activity, rng = self.group.world, self._activity, self._rng
-        acts: Sequence[tuple[float, Callable[[Computer], None]]] = (
+        actions: Sequence[tuple[float, Callable[[SimHost], None]]] = (
             (activity.disconnect, self._disconnect),
             (activity.reconnect, self._reconnect),
             (activity.create, self._create),
             (activity.delete, self._delete),
-            (activity.activate, partial(self._switch, active=True)),
-            (activity.deactivate, partial(self._switch, active=False)),
+            (activity.activate, partial(self._set_active, active=True)),
+            (activity.deactivate, partial(self._set_active, active=False)),
             (activity.use, self._use),
         )
-        for computer in self.group.computers:
-            for probability, act in acts:
+        for host in self.group.hosts:
+            for probability, action in actions:
                 happens, at_s = rng.random() < probability, rng.random() * activity.tick_s
                 if happens:
-                    world.after(at_s, act, computer)
+                    world.after(at_s, action, host)
         world.run(activity.tick_s)
 
     # -- hosts ----------------------------------------------------------------------------------------------
 
-    def _disconnect(self, computer: Computer) -> None:
+    def _disconnect(self, host: SimHost) -> None:
         # One host always stays connected, because consistency is undefined for an empty group.
-        if not self.is_connected(computer) or len(self.connected()) <= 1:
+        if not self.is_connected(host) or len(self.get_connected_hosts()) <= 1:
             return
         if self._rng.random() < self._activity.failing:
-            computer.power_off()
+            host.power_off()
         else:
-            self._isolated.names[computer.name] = None
-            self.group.network.changed()
+            self._isolated.names[host.name] = None
+            self.group.network.notify_changed()
 
-    def _reconnect(self, computer: Computer) -> None:
-        if not computer.runs:
-            computer.start()
-        elif computer.name in self._isolated.names:
-            del self._isolated.names[computer.name]
-            self.group.network.changed()
+    def _reconnect(self, host: SimHost) -> None:
+        if not host.is_running:
+            host.start()
+        elif host.name in self._isolated.names:
+            del self._isolated.names[host.name]
+            self.group.network.notify_changed()
 
     def reconnect_all(self) -> None:
         """Restart every stopped host and reconnect every isolated one."""
-        for computer in self.group.computers:
-            self._reconnect(computer)
+        for host in self.group.hosts:
+            self._reconnect(host)
 
     # -- services -------------------------------------------------------------------------------------------
 
-    def _acts(self, computer: Computer) -> bool:
-        return self.is_connected(computer) and self.group.joined(computer)
+    def _can_operate(self, host: SimHost) -> bool:
+        return self.is_connected(host) and self.group.has_joined(host)
 
-    def _create(self, computer: Computer) -> None:
-        if not self._acts(computer):
+    def _create(self, host: SimHost) -> None:
+        if not self._can_operate(host):
             return
         self._created += 1
         name, replicas = f"s{self._created}", self._rng.randint(1, REPLICAS_MAX)
-        request = self.group.creation(name, computer, replicas, OBJECT_BYTES, active=False)
+        request = self.group.make_create_request(name, host, replicas, OBJECT_BYTES, active=False)
         object_id = request.specification.object
-        computer.put_object(object_id, OBJECT_BYTES)
-        placing = computer.ask(PlaceObject(object_id, OBJECT_BYTES))
-        self._then(placing, PATIENCE_S, self._placed, computer, request)
+        host.put_object(object_id, OBJECT_BYTES)
+        placing = host.submit(PlaceObject(object_id, OBJECT_BYTES))
+        self._on_response(placing, RESPONSE_TIMEOUT_S, self._on_placed, host, request)
 
-    def _placed(self, result: Any, computer: Computer, request: CreateService) -> None:
+    def _on_placed(self, result: Any, host: SimHost, request: CreateService) -> None:
         if isinstance(result, ObjectPlaced):
-            self._then(computer.ask(request), PATIENCE_S, self._written, computer, request)
+            self._on_response(host.submit(request), RESPONSE_TIMEOUT_S, self._on_written, host, request)
 
-    def _written(self, result: Any, computer: Computer, request: CreateService) -> None:
-        if isinstance(result, Written):
+    def _on_written(self, result: Any, host: SimHost, request: CreateService) -> None:
+        if isinstance(result, ServiceWritten):
             self.group.services[result.service] = request.specification.name
-            self._owned[computer.name].append(result.service)
+            self._owned[host.name].append(result.service)
 
-    def _then(self, asked: Asked, left_s: float, call: Callable[..., None], *arguments: Any) -> None:
+    def _on_response(
+        self, pending: SimRequest, remaining_s: float, call: Callable[..., None], *arguments: Any
+    ) -> None:
         """Call `call(result, *arguments)` when the response arrives, or never if that takes over
         `remaining_s` seconds.
         """
-        if asked.answered:
-            call(asked.result, *arguments)
-        elif left_s > 0.0:
-            left_s -= ANSWER_EVERY_S
-            self.group.world.after(ANSWER_EVERY_S, self._then, asked, left_s, call, *arguments)
+        if pending.answered:
+            call(pending.result, *arguments)
+        elif remaining_s > 0.0:
+            remaining_s -= RESPONSE_POLL_S
+            self.group.world.after(RESPONSE_POLL_S, self._on_response, pending, remaining_s, call, *arguments)
 
-    def _delete(self, computer: Computer) -> None:
-        owned = self._owned[computer.name]
-        if owned and self._acts(computer):
-            self.group.eliminate(owned.pop(self._rng.randrange(len(owned))), computer)
+    def _delete(self, host: SimHost) -> None:
+        owned = self._owned[host.name]
+        if owned and self._can_operate(host):
+            self.group.remove_service(owned.pop(self._rng.randrange(len(owned))), host)
 
-    def _switch(self, computer: Computer, *, active: bool) -> None:
-        if not self._acts(computer):
+    def _set_active(self, host: SimHost, *, active: bool) -> None:
+        if not self._can_operate(host):
             return
-        known = computer.core.catalogue.service
+        known = host.core.catalog.service
         choices = [
             service
-            for service in self._owned[computer.name]
+            for service in self._owned[host.name]
             if (found := known(service)) is not None and found.active is not active
         ]
         if choices:
-            self.group.set_active(self._rng.choice(choices), active, computer)
+            self.group.set_active(self._rng.choice(choices), active, host)
 
-    def _use(self, computer: Computer) -> None:
-        if not self._acts(computer):
+    def _use(self, host: SimHost) -> None:
+        if not self._can_operate(host):
             return
-        active = [service.id for service in computer.core.catalogue.services() if service.active]
+        active = [service.id for service in host.core.catalog.services() if service.active]
         if active:
-            computer.ask(LocateService(self._rng.choice(active)))
+            host.submit(LocateService(self._rng.choice(active)))
 
 
-# -- one run --------------------------------------------------------------------------------------------------
+# -- one run
+# --------------------------------------------------------------------------------------------------
 
 
-class Setting(enum.StrEnum):
+class PaperSetting(enum.StrEnum):
     """An extra network condition that is applied on top of the usual workload."""
 
     USUAL = "usual"
@@ -403,13 +411,13 @@ class PaperCase(msgspec.Struct, frozen=True):
     Cases with the same seed, setting, size and number get the same workload under every profile and election.
     """
 
-    profile: Profile
-    election: Election
-    setting: Setting
+    profile: PaperProfile
+    election: ElectionKind
+    setting: PaperSetting
     nodes: int
     number: int
     seed: int
-    activity: Activity = Activity()
+    activity: PaperActivity = PaperActivity()
 
     @property
     def key(self) -> str:
@@ -451,7 +459,7 @@ class PaperResult(msgspec.Struct, frozen=True):
     """The first few inconsistencies, truncated, after the first iteration that ended inconsistent."""
 
     @property
-    def last(self) -> str:
+    def last_failing(self) -> str:
         """The letters of the conditions that were the last to fail, or "" if the group was consistent
         throughout.
         """
@@ -462,79 +470,85 @@ class PaperResult(msgspec.Struct, frozen=True):
 
 def run_case(case: PaperCase) -> PaperResult:
     """Simulate both phases of one case of the paper's validation, and return the measurements."""
-    return Run(case).run()
+    return PaperRun(case).run()
 
 
-class Run:
+class PaperRun:
     """One execution of a `PaperCase`, with its simulated group."""
 
     def __init__(self, case: PaperCase) -> None:
         self.case = case
         activity = case.activity
-        line = msgspec.structs.replace(HOME, loss=LOSS) if case.setting is Setting.LOSSES else HOME
-        config = configuration(case.profile, activity.tick_s)
-        self.group = SimGroup(case.world_seed, case.election, config, line=line)
-        gather(self.group, case.nodes)
-        self.people = People(self.group, activity)
+        network_profile = (
+            msgspec.structs.replace(BROADBAND, loss=LOSS)
+            if case.setting is PaperSetting.LOSSES
+            else BROADBAND
+        )
+        config = make_profile_config(case.profile, activity.tick_s)
+        self.group = SimGroup(case.world_seed, case.election, config, network_profile=network_profile)
+        populate_group(self.group, case.nodes)
+        self.generator = ActivityGenerator(self.group, activity)
 
     def run(self) -> PaperResult:
         """Run both phases and return the measurements."""
-        self.begin()
-        self.act()
-        return self.be_quiet()
+        self.start_hosts()
+        self.run_active_phase()
+        return self.run_quiet_phase()
 
-    def begin(self) -> None:
+    def start_hosts(self) -> None:
         """Start all hosts, and advance virtual time to an iteration boundary."""
-        for computer in self.group.computers:
-            computer.start()
+        for host in self.group.hosts:
+            host.start()
         tick_s = self.case.activity.tick_s
         self.group.run(-self.group.world.now_s % tick_s + tick_s)
 
-    def act(self) -> None:
+    def run_active_phase(self) -> None:
         """Run phase 1: the random workload, and the partition or mass return that the case's setting calls
         for.
         """
         activity, group = self.case.activity, self.group
         ticks = max(1, round(activity.active_s / activity.tick_s))
-        parted = None
+        partition = None
         for tick in range(ticks):
-            if self.case.setting is Setting.HEAL and tick == max(0, ticks - PARTED_TICKS):
-                half = len(group.computers) // 2
-                names = [one.name for one in group.computers]
-                parted = group.network.add(Partition(names[:half], names[half:]))
-            self.people.tick()
-        if parted is not None:
-            group.network.remove(parted)
-        if self.case.setting is Setting.RETURN:
-            self.people.reconnect_all()
+            if self.case.setting is PaperSetting.HEAL and tick == max(0, ticks - PARTITION_TICKS):
+                half = len(group.hosts) // 2
+                names = [one.name for one in group.hosts]
+                partition = group.network.add_rule(PartitionRule(names[:half], names[half:]))
+            self.generator.tick()
+        if partition is not None:
+            group.network.remove_rule(partition)
+        if self.case.setting is PaperSetting.RETURN:
+            self.generator.reconnect_all()
 
-    def be_quiet(self) -> PaperResult:
+    def run_quiet_phase(self) -> PaperResult:
         """Run phase 2, in which there is no workload, and return how fast the group converged and at what
         cost.
         """
         case, group, network = self.case, self.group, self.group.network
-        began_s = group.world.now_s
+        started_s = group.world.now_s
         sent, sent_bytes = network.frames + network.datagrams, network.bytes
         iterations = max(1, round(case.activity.quiet_s / case.activity.tick_s))
-        found: list[str] = [self._failing()[0]]
+        found: list[str] = [self._find_failing()[0]]
         problems: tuple[str, ...] = ()
-        wrong_s = began_s if found[0] else None
+        last_inconsistent_s = started_s if found[0] else None
         for _ in range(iterations):
-            if case.profile is Profile.PRODUCT:
-                wrong_s = self._look_often(case.activity.tick_s, wrong_s)
+            if case.profile is PaperProfile.PRODUCT:
+                last_inconsistent_s = self._run_with_checks(case.activity.tick_s, last_inconsistent_s)
             else:
                 group.run(case.activity.tick_s)
-            kinds, texts = self._failing()
+            kinds, texts = self._find_failing()
             found.append(kinds)
             if kinds and not problems:
                 problems = tuple(text[:PROBLEM_CHARS_MAX] for text in texts[:PROBLEMS_KEPT])
-        connected = self.people.connected()
-        share = max(1, len(connected)) * iterations
-        services = connected[0].core.catalogue.services()
-        reached = _reached(found)
+        connected = self.generator.get_connected_hosts()
+        divisor = max(1, len(connected)) * iterations
+        services = connected[0].core.catalog.services()
+        reached = _get_convergence_iteration(found)
         reached_s = None
-        if case.profile is Profile.PRODUCT and reached != NEVER:
-            reached_s = 0.0 if wrong_s is None else wrong_s - began_s + JUDGE_EVERY_S
+        if case.profile is PaperProfile.PRODUCT and reached != NEVER:
+            reached_s = (
+                0.0 if last_inconsistent_s is None else last_inconsistent_s - started_s + CHECK_INTERVAL_S
+            )
         return PaperResult(
             reached=reached,
             reached_s=reached_s,
@@ -542,25 +556,25 @@ class Run:
             connected=len(connected),
             existing=len(services),
             active=sum(1 for service in services if service.active),
-            messages=(network.frames + network.datagrams - sent) / share,
-            sent_bytes=(network.bytes - sent_bytes) / share,
+            messages=(network.frames + network.datagrams - sent) / divisor,
+            sent_bytes=(network.bytes - sent_bytes) / divisor,
             trace=group.world.trace.digest(),
             problems=problems,
         )
 
-    def _failing(self) -> tuple[str, list[str]]:
-        return failing(self.group, self.people.connected())
+    def _find_failing(self) -> tuple[str, list[str]]:
+        return find_failing_conditions(self.group, self.generator.get_connected_hosts())
 
-    def _look_often(self, seconds: float, wrong_s: float | None) -> float | None:
+    def _run_with_checks(self, seconds: float, last_inconsistent_s: float | None) -> float | None:
         """Advance virtual time with frequent checks, and return when the group was last seen inconsistent."""
-        for _ in range(round(seconds / JUDGE_EVERY_S)):
-            self.group.run(JUDGE_EVERY_S)
-            if self._failing()[0]:
-                wrong_s = self.group.world.now_s
-        return wrong_s
+        for _ in range(round(seconds / CHECK_INTERVAL_S)):
+            self.group.run(CHECK_INTERVAL_S)
+            if self._find_failing()[0]:
+                last_inconsistent_s = self.group.world.now_s
+        return last_inconsistent_s
 
 
-def _reached(found: list[str]) -> int:
+def _get_convergence_iteration(found: list[str]) -> int:
     """Return the first iteration from which no condition fails, or `NEVER`."""
     if found[-1]:
         return NEVER
@@ -572,20 +586,22 @@ def _reached(found: list[str]) -> int:
 
 
 @dataclass(frozen=True)
-class Plan:
+class PaperPlan:
     """The command-line options that select the validation's runs.
 
     An option that is not given selects all values.
     """
 
     profile: Annotated[
-        list[Profile] | None,
+        list[PaperProfile] | None,
         typer.Option("--profile", help="Only these: paper, plain (as published), product (what ships)."),
     ] = None
     plain: Annotated[bool, typer.Option("--plain", help="Only the mechanisms as published.")] = False
-    election: Annotated[list[Election] | None, typer.Option("--election", help="Only this election.")] = None
+    election: Annotated[list[ElectionKind] | None, typer.Option("--election", help="Only this election.")] = (
+        None
+    )
     setting: Annotated[
-        list[Setting] | None, typer.Option("--setting", help="Only these: usual, return, heal, losses.")
+        list[PaperSetting] | None, typer.Option("--setting", help="Only these: usual, return, heal, losses.")
     ] = None
     nodes: Annotated[
         list[int] | None,
@@ -597,51 +613,56 @@ class Plan:
     ] = None
     full: Annotated[bool, typer.Option("--full", help="10,000 runs at 20 computers.")] = False
 
-    def cases(self, seed: int, activity: Activity = Activity()) -> list[PaperCase]:
+    def make_cases(self, seed: int, activity: PaperActivity = PaperActivity()) -> list[PaperCase]:
         """Return the selected cases, most important first.
 
         The extra settings and the `product` profile run only at the main group size.
         """
-        profiles = [Profile.PLAIN] if self.plain else self.profile or list(Profile)
-        settings = self.setting or list(Setting)
+        profiles = [PaperProfile.PLAIN] if self.plain else self.profile or list(PaperProfile)
+        settings = self.setting or list(PaperSetting)
         sizes = list(dict.fromkeys(self.nodes or (MAIN_NODES, *OTHER_NODES)))
         main = MAIN_NODES if MAIN_NODES in sizes else sizes[0]
-        kinds = [(profile, Setting.USUAL, main) for profile in ITERATING]
-        kinds += [(Profile.PAPER, setting, main) for setting in settings if setting is not Setting.USUAL]
-        kinds.append((Profile.PRODUCT, Setting.USUAL, main))
+        kinds = [(profile, PaperSetting.USUAL, main) for profile in ITERATIVE_PROFILES]
         kinds += [
-            (profile, Setting.USUAL, nodes) for nodes in sizes if nodes != main for profile in ITERATING
+            (PaperProfile.PAPER, setting, main) for setting in settings if setting is not PaperSetting.USUAL
+        ]
+        kinds.append((PaperProfile.PRODUCT, PaperSetting.USUAL, main))
+        kinds += [
+            (profile, PaperSetting.USUAL, nodes)
+            for nodes in sizes
+            if nodes != main
+            for profile in ITERATIVE_PROFILES
         ]
         return [
             PaperCase(profile, election, setting, nodes, number, seed, activity)
             for profile, setting, nodes in kinds
             if profile in profiles and setting in settings
-            for number in range(self._runs(profile, setting, nodes == main))
-            for election in self.election or Election
+            for number in range(self._count_runs(profile, setting, nodes == main))
+            for election in self.election or ElectionKind
         ]
 
-    def _runs(self, profile: Profile, setting: Setting, main: bool) -> int:
+    def _count_runs(self, profile: PaperProfile, setting: PaperSetting, main: bool) -> int:
         if self.runs is not None:
             return self.runs
-        if main and profile in ITERATING and setting is Setting.USUAL:
+        if main and profile in ITERATIVE_PROFILES and setting is PaperSetting.USUAL:
             return FULL_RUNS if self.full else MAIN_RUNS
         return OTHER_RUNS
 
 
-Runs = Sequence[tuple[PaperCase, PaperResult]]
+PaperRuns = Sequence[tuple[PaperCase, PaperResult]]
 
 
-class Group(msgspec.Struct, frozen=True):
+class ResultSeries(msgspec.Struct, frozen=True):
     """The results of all runs with one profile, election, setting and group size."""
 
-    profile: Profile
-    election: Election
-    setting: Setting
+    profile: PaperProfile
+    election: ElectionKind
+    setting: PaperSetting
     nodes: int
     results: tuple[PaperResult, ...]
 
     @property
-    def name(self) -> tuple[Cell, ...]:
+    def row_label(self) -> tuple[TableCell, ...]:
         """The leading cells of the series' table row: profile, election, setting and size."""
         return (self.profile.value, self.election.value, self.setting.value, self.nodes)
 
@@ -650,61 +671,64 @@ class Group(msgspec.Struct, frozen=True):
         """The results of the runs that were inconsistent at the start of phase 2."""
         return tuple(result for result in self.results if result.reached != 0)
 
-    def within(self, iterations: int) -> Share:
+    def converged_within(self, iterations: int) -> Proportion:
         """Return the proportion of counted runs that had converged for good after at most `iterations`
         iterations.
         """
         counted = self.counted
-        return share(sum(1 for result in counted if 0 < result.reached <= iterations), len(counted))
+        return estimate_proportion(
+            sum(1 for result in counted if 0 < result.reached <= iterations), len(counted)
+        )
 
 
-def grouped(runs: Runs) -> list[Group]:
+def group_results(runs: PaperRuns) -> list[ResultSeries]:
     """Group results by profile, election, setting and size, in order of first appearance."""
-    found: dict[tuple[Profile, Election, Setting, int], list[PaperResult]] = {}
+    found: dict[tuple[PaperProfile, ElectionKind, PaperSetting, int], list[PaperResult]] = {}
     for case, result in runs:
         found.setdefault((case.profile, case.election, case.setting, case.nodes), []).append(result)
-    return [Group(*name, tuple(results)) for name, results in found.items()]
+    return [ResultSeries(*name, tuple(results)) for name, results in found.items()]
 
 
-def tables(runs: Runs) -> dict[str, Table]:
+def make_tables(runs: PaperRuns) -> dict[str, ResultTable]:
     """Return all result tables, keyed by their file names without extension."""
-    groups = grouped(runs)
-    iterating = [group for group in groups if group.profile is not Profile.PRODUCT]
+    groups = group_results(runs)
+    iterating = [group for group in groups if group.profile is not PaperProfile.PRODUCT]
     return {
-        "consistent": consistent(iterating),
-        "last": came_last(iterating),
-        "messages": messages(groups),
-        "product": product([group for group in groups if group.profile is Profile.PRODUCT]),
-        "targets": targets(iterating),
-        "runs": each_run(runs),
+        "consistent": make_convergence_table(iterating),
+        "last": make_last_condition_table(iterating),
+        "messages": make_messages_table(groups),
+        "product": make_product_table([group for group in groups if group.profile is PaperProfile.PRODUCT]),
+        "targets": make_targets_table(iterating),
+        "runs": make_runs_table(runs),
     }
 
 
-def consistent(groups: Sequence[Group]) -> Table:
+def make_convergence_table(groups: Sequence[ResultSeries]) -> ResultTable:
     """Return the proportion of counted runs that had converged after each number of iterations, with the
     paper's.
     """
     shown = tuple(f"after {number}" for number in SHOWN_ITERATIONS)
-    rows: list[tuple[Cell, ...]] = [
+    rows: list[tuple[TableCell, ...]] = [
         (
-            *group.name,
+            *group.row_label,
             len(group.results),
             len(group.results) - len(group.counted),
             len(group.counted),
-            *(group.within(number).text() for number in SHOWN_ITERATIONS),
+            *(group.converged_within(number).format() for number in SHOWN_ITERATIONS),
             sum(1 for result in group.counted if result.reached == NEVER),
         )
         for group in groups
     ]
     papers = tuple(
-        percent(PAPERS_SHARES[number]) if number in PAPERS_SHARES else None for number in SHOWN_ITERATIONS
+        format_percent(PUBLISHED_PROPORTIONS[number]) if number in PUBLISHED_PROPORTIONS else None
+        for number in SHOWN_ITERATIONS
     )
-    rows.append(("the paper", "both", Setting.USUAL.value, None, None, None, None, *papers, None))
+    rows.append(("the paper", "both", PaperSetting.USUAL.value, None, None, None, None, *papers, None))
     columns = (*NAME_COLUMNS, "runs", "at the start", "counted", *shown, "never")
-    return Table("Consistent after so many iterations, with 95 % intervals", columns, tuple(rows))
+    return ResultTable("Consistent after so many iterations, with 95 % intervals", columns, tuple(rows))
 
 
-def came_last(groups: Sequence[Group]) -> Table:
+def make_last_condition_table(groups: Sequence[ResultSeries]) -> ResultTable:
     """Return the proportion of counted runs in which each of the conditions (a) to (d) was among the last to
     hold.
     """
@@ -712,35 +736,39 @@ def came_last(groups: Sequence[Group]) -> Table:
     for group in groups:
         counted = group.counted
         shares = [
-            share(sum(1 for result in counted if kind in result.last), len(counted)).share
+            estimate_proportion(
+                sum(1 for result in counted if kind in result.last_failing), len(counted)
+            ).value
             for kind in CONDITIONS
         ]
-        rows.append((*group.name, len(counted), *(percent(part) if counted else None for part in shares)))
+        rows.append(
+            (*group.row_label, len(counted), *(format_percent(part) if counted else None for part in shares))
+        )
     columns = (*NAME_COLUMNS, "counted", *(f"({kind}) {text}" for kind, text in CONDITIONS.items()))
-    return Table("What came last (several may have come together)", columns, tuple(rows))
+    return ResultTable("What came last (several may have come together)", columns, tuple(rows))
 
 
-def _published(groups: Sequence[Group]) -> dict[tuple[Election, int], float]:
+def _get_baseline_messages(groups: Sequence[ResultSeries]) -> dict[tuple[ElectionKind, int], float]:
     """Return the mean message count of the `plain` profile, by election and group size."""
     return {
         (group.election, group.nodes): mean([result.messages for result in group.results])
         for group in groups
-        if group.profile is Profile.PLAIN and group.setting is Setting.USUAL
+        if group.profile is PaperProfile.PLAIN and group.setting is PaperSetting.USUAL
     }
 
 
-def messages(groups: Sequence[Group]) -> Table:
+def make_messages_table(groups: Sequence[ResultSeries]) -> ResultTable:
     """Return the messages and bytes per node and iteration in phase 2, and the ratio to the `plain`
     profile.
     """
-    published = _published(groups)
+    baseline = _get_baseline_messages(groups)
     rows = []
     for group in groups:
         sent = mean([result.messages for result in group.results])
-        base = published.get((group.election, group.nodes))
+        base = baseline.get((group.election, group.nodes))
         rows.append(
             (
-                *group.name,
+                *group.row_label,
                 sent,
                 mean([result.sent_bytes for result in group.results]),
                 None if base is None else sent / base,
@@ -748,10 +776,10 @@ def messages(groups: Sequence[Group]) -> Table:
             )
         )
     columns = (*NAME_COLUMNS, "messages", "bytes", "times plain", "active services")
-    return Table("Per connected computer and iteration, in phase 2", columns, tuple(rows))
+    return ResultTable("Per connected computer and iteration, in phase 2", columns, tuple(rows))
 
 
-def product(groups: Sequence[Group]) -> Table:
+def make_product_table(groups: Sequence[ResultSeries]) -> ResultTable:
     """Return quantiles of the `product` profile's seconds to converge, over the runs that started
     inconsistent.
     """
@@ -760,7 +788,7 @@ def product(groups: Sequence[Group]) -> Table:
         seconds = [result.reached_s for result in group.counted if result.reached_s is not None]
         rows.append(
             (
-                *group.name,
+                *group.row_label,
                 len(group.results),
                 len(group.results) - len(group.counted),
                 *(quantile(seconds, at) for at in (0.5, 0.9, 0.99)),
@@ -778,41 +806,46 @@ def product(groups: Sequence[Group]) -> Table:
         "longest (s)",
         "never",
     )
-    return Table("What ships: seconds until consistent", columns, tuple(rows))
+    return ResultTable("What ships: seconds until consistent", columns, tuple(rows))
 
 
-def targets(groups: Sequence[Group]) -> Table:
+def make_targets_table(groups: Sequence[ResultSeries]) -> ResultTable:
     """Return the `paper` profile's confidence bounds and message cost under the usual workload, with their
     targets.
     """
-    published = _published(groups)
-    rows: list[tuple[Cell, ...]] = []
+    baseline = _get_baseline_messages(groups)
+    rows: list[tuple[TableCell, ...]] = []
     for group in groups:
-        if group.profile is not Profile.PAPER or group.setting is not Setting.USUAL:
+        if group.profile is not PaperProfile.PAPER or group.setting is not PaperSetting.USUAL:
             continue
         name = (group.election.value, group.nodes)
         for iterations, wanted in TARGETS.items():
-            found = group.within(iterations)
-            row = (*name, f"lower bound after {iterations}", percent(found.low), percent(wanted))
-            rows.append((*row, _met(found, wanted)))
-        base = published.get((group.election, group.nodes))
+            found = group.converged_within(iterations)
+            row = (
+                *name,
+                f"lower bound after {iterations}",
+                format_percent(found.low),
+                format_percent(wanted),
+            )
+            rows.append((*row, _describe_target_status(found, wanted)))
+        base = baseline.get((group.election, group.nodes))
         if base is not None:
             times = mean([result.messages for result in group.results]) / base
-            met = "yes" if times <= BUDGET else "no"
-            rows.append((*name, "messages, times plain", times, BUDGET, met))
-    return Table("Targets", ("election", "computers", "what", "measured", "target", "met"), tuple(rows))
+            met = "yes" if times <= MESSAGE_BUDGET_FACTOR else "no"
+            rows.append((*name, "messages, times plain", times, MESSAGE_BUDGET_FACTOR, met))
+    return ResultTable("Targets", ("election", "computers", "what", "measured", "target", "met"), tuple(rows))
 
 
-def _met(found: Share, wanted: float) -> str:
+def _describe_target_status(found: Proportion, wanted: float) -> str:
     """Return "yes" if the lower bound meets the target, "no: too few runs" if it could not have, and
     otherwise "no".
     """
     if found.low >= wanted:
         return "yes"
-    return "no" if share(found.of, found.of).low >= wanted else "no: too few runs"
+    return "no" if estimate_proportion(found.total, found.total).low >= wanted else "no: too few runs"
 
 
-def each_run(runs: Runs) -> Table:
+def make_runs_table(runs: PaperRuns) -> ResultTable:
     """Return a table with one row of raw measurements per run."""
     rows = tuple(
         (
@@ -840,20 +873,20 @@ def each_run(runs: Runs) -> Table:
         "messages",
         "bytes",
     )
-    return Table("Runs", columns, rows)
+    return ResultTable("Runs", columns, rows)
 
 
-def draw(path: Path, groups: Sequence[Group]) -> None:
+def draw_figure(path: Path, groups: Sequence[ResultSeries]) -> None:
     """Plot the proportion of converged runs by iteration and by group size, and write `path` as PNG
     and SVG.
     """
-    usual = [g for g in groups if g.setting is Setting.USUAL and g.profile in STYLES and g.counted]
-    with figure(path, columns=2, width_in=9.0, height_in=3.8) as (_, (left, right)):
-        for number, group in enumerate(_main(usual)):
-            _curve(left, group, COLOURS[number % len(COLOURS)])
+    usual = [g for g in groups if g.setting is PaperSetting.USUAL and g.profile in LINE_STYLES and g.counted]
+    with open_figure(path, columns=2, width_in=9.0, height_in=3.8) as (_, (left, right)):
+        for number, group in enumerate(_select_main_series(usual)):
+            _draw_curve(left, group, COLORS[number % len(COLORS)])
         left.plot(
-            list(PAPERS_SHARES),
-            list(PAPERS_SHARES.values()),
+            list(PUBLISHED_PROPORTIONS),
+            list(PUBLISHED_PROPORTIONS.values()),
             "k*",
             markersize=10,
             label="the paper",
@@ -866,14 +899,14 @@ def draw(path: Path, groups: Sequence[Group]) -> None:
         kinds = dict.fromkeys((group.profile, group.election) for group in usual)
         for number, (profile, election) in enumerate(kinds):
             of_kind = [g for g in usual if (g.profile, g.election) == (profile, election)]
-            _sizes(right, sorted(of_kind, key=lambda g: g.nodes), COLOURS[number % len(COLOURS)])
+            _draw_sizes(right, sorted(of_kind, key=lambda g: g.nodes), COLORS[number % len(COLORS)])
         if kinds:
             right.legend(loc="lower left")
 
 
-def _main(groups: Sequence[Group]) -> list[Group]:
+def _select_main_series(groups: Sequence[ResultSeries]) -> list[ResultSeries]:
     """Return the series with the most runs for each profile and election."""
-    best: dict[tuple[str, str], Group] = {}
+    best: dict[tuple[str, str], ResultSeries] = {}
     for group in groups:
         name = (group.profile.value, group.election.value)
         if name not in best or len(group.results) > len(best[name].results):
@@ -881,37 +914,37 @@ def _main(groups: Sequence[Group]) -> list[Group]:
     return list(best.values())
 
 
-def _curve(axes: Any, group: Group, colour: str) -> None:
+def _draw_curve(axes: Any, group: ResultSeries, color: str) -> None:
     numbers = range(1, ITERATIONS_DRAWN + 1)
-    shares = [group.within(number) for number in numbers]
+    shares = [group.converged_within(number) for number in numbers]
     label = f"{group.profile}, {group.election}, {group.nodes} computers"
     axes.plot(
-        numbers, [s.share for s in shares], STYLES[group.profile], marker="o", color=colour, label=label
+        numbers, [s.value for s in shares], LINE_STYLES[group.profile], marker="o", color=color, label=label
     )
-    axes.fill_between(numbers, [s.low for s in shares], [s.high for s in shares], color=colour, alpha=0.15)
+    axes.fill_between(numbers, [s.low for s in shares], [s.high for s in shares], color=color, alpha=0.15)
 
 
-def _sizes(axes: Any, groups: Sequence[Group], colour: str) -> None:
-    shares = [group.within(1) for group in groups]
-    spread = [[s.share - s.low for s in shares], [s.high - s.share for s in shares]]
+def _draw_sizes(axes: Any, groups: Sequence[ResultSeries], color: str) -> None:
+    shares = [group.converged_within(1) for group in groups]
+    spread = [[s.value - s.low for s in shares], [s.high - s.value for s in shares]]
     first = groups[0]
     axes.errorbar(
         [group.nodes for group in groups],
-        [s.share for s in shares],
+        [s.value for s in shares],
         spread,
-        fmt=STYLES[first.profile],
+        fmt=LINE_STYLES[first.profile],
         marker="o",
         capsize=3,
-        color=colour,
+        color=color,
         label=f"{first.profile}, {first.election}",
     )
 
 
 async def paper(
     here: Here,
-    options: Options,
-    plan: Plan,
-    activity: Activity,
+    options: ExperimentOptions,
+    plan: PaperPlan,
+    activity: PaperActivity,
     out: Annotated[
         Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and the figure.")
     ] = Path("colla-paper"),
@@ -925,23 +958,23 @@ async def paper(
 
     The default takes hours. After Ctrl-C or the end of --budget, the same command resumes where it stopped.
     """
-    made_with = heading("paper", {"seed": options.seed, "activity": msgspec.to_builtins(activity)})
-    cases, kept = plan.cases(options.seed, activity), out / "paper.jsonl"
-    outcome = await carry_out(here, options, "runs", cases, run_case, PaperResult, made_with, kept)
-    found = tables(outcome.results)
+    header = make_header("paper", {"seed": options.seed, "activity": msgspec.to_builtins(activity)})
+    cases, results_path = plan.make_cases(options.seed, activity), out / "paper.jsonl"
+    outcome = await run_experiment(here, options, "runs", cases, run_case, PaperResult, header, results_path)
+    found = make_tables(outcome.results)
     shown = {name: table for name, table in found.items() if name not in HIDDEN_TABLES and table.rows}
     for name, table in found.items():
         write_csv(out / f"{name}.csv", table)
-    write_json(out / "summary.json", {name: table.builtins() for name, table in shown.items()})
+    write_json(out / "summary.json", {name: table.to_builtins() for name, table in shown.items()})
     write_markdown(out / "tables.md", shown.values())
-    draw(out / "consistent", grouped(outcome.results))
-    show(here, shown)
+    draw_figure(out / "consistent", group_results(outcome.results))
+    print_tables(here, shown)
     here.out.note(f"Tables, figure and all runs are in {out}.")
 
 
-def add(app: typer.Typer) -> None:
+def register_commands(app: typer.Typer) -> None:
     """Register the `paper` command."""
-    declare(
+    register_command(
         app,
         "paper --nodes 20 --runs 50 --profile paper --profile plain",
         "paper --budget 10m",

@@ -23,9 +23,9 @@ import msgspec
 
 CONFIDENCE = 0.95
 FRACTION_TERMS_MAX = 1000
-FRACTION_EXACT = 1e-14
-SMALLEST = 1e-300
-HALVINGS = 80
+FRACTION_TOLERANCE = 1e-14
+TINY = 1e-300
+BISECTION_STEPS = 80
 
 DOTS_PER_INCH = 150
 STYLE: Any = {
@@ -40,59 +40,62 @@ STYLE: Any = {
     "legend.frameon": False,
     "figure.constrained_layout.use": True,
 }
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
+COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 """The Okabe-Ito palette, which is distinguishable with color blindness."""
 
-Cell = str | int | float | None
+TableCell = str | int | float | None
 
 
-class Share(msgspec.Struct, frozen=True):
+class Proportion(msgspec.Struct, frozen=True):
     """An observed proportion `count / total`, with its confidence interval from `low` to `high` (both 0 to
     1).
     """
 
     count: int
-    of: int
+    total: int
     low: float
     high: float
 
     @property
-    def share(self) -> float:
+    def value(self) -> float:
         """The observed proportion from 0 to 1, or NaN if `total` is 0."""
-        return self.count / self.of if self.of else math.nan
+        return self.count / self.total if self.total else math.nan
 
-    def text(self) -> str:
+    def format(self) -> str:
         """Return the percentage with its interval, such as `98.2 % (97.1–99.0)`, or a dash if `total`
         is 0.
         """
-        if not self.of:
+        if not self.total:
             return "–"
-        return f"{percent(self.share)} ({percent_digits(self.low)}–{percent_digits(self.high)})"
+        return (
+            f"{format_percent(self.value)} "
+            f"({format_percent_digits(self.low)}–{format_percent_digits(self.high)})"
+        )
 
 
-def share(count: int, of: int, confidence: float = CONFIDENCE) -> Share:
+def estimate_proportion(count: int, total: int, confidence: float = CONFIDENCE) -> Proportion:
     """Return the proportion `count / total` with its two-sided Clopper-Pearson confidence interval.
 
     Raises:
         ValueError: `count` is not between 0 and `total`.
     """
-    if not 0 <= count <= of:
-        raise ValueError(f"{count} of {of} is no share")
+    if not 0 <= count <= total:
+        raise ValueError(f"{count} of {total} is no share")
     tail = (1 - confidence) / 2
-    low = 0.0 if count == 0 else _beta_quantile(tail, count, of - count + 1)
-    high = 1.0 if count == of else _beta_quantile(1 - tail, count + 1, of - count)
-    return Share(count, of, low, high)
+    low = 0.0 if count == 0 else _beta_quantile(tail, count, total - count + 1)
+    high = 1.0 if count == total else _beta_quantile(1 - tail, count + 1, total - count)
+    return Proportion(count, total, low, high)
 
 
-def percent(value: float) -> str:
+def format_percent(value: float) -> str:
     """Format a fraction from 0 to 1 as a percentage, such as `98.2 %`.
 
     A value below 1 never shows as 100 %.
     """
-    return f"{percent_digits(value)} %"
+    return f"{format_percent_digits(value)} %"
 
 
-def percent_digits(value: float) -> str:
+def format_percent_digits(value: float) -> str:
     """Format a fraction as a percentage without the sign: one decimal, or two rounded down from 99 %
     upward.
     """
@@ -121,7 +124,7 @@ def mean(values: Sequence[float]) -> float:
 def _beta_quantile(probability: float, a: float, b: float) -> float:
     """Return the quantile of the Beta(a, b) distribution at `probability`, found by bisection."""
     low, high = 0.0, 1.0
-    for _ in range(HALVINGS):
+    for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
         if _beta(middle, a, b) < probability:
             low = middle
@@ -138,78 +141,78 @@ def _beta(x: float, a: float, b: float) -> float:
         # The continued fraction converges quickly only below this point, so use the symmetry relation.
         return 1.0 - _beta(1.0 - x, b, a)
     front = math.lgamma(a + b) - math.lgamma(a) - math.lgamma(b) + a * math.log(x) + b * math.log1p(-x)
-    return math.exp(front) * _fraction(x, a, b) / a
+    return math.exp(front) * _continued_fraction(x, a, b) / a
 
 
-def _fraction(x: float, a: float, b: float) -> float:
+def _continued_fraction(x: float, a: float, b: float) -> float:
     """Evaluate the continued fraction of the incomplete beta function (DLMF 8.17.22) by Lentz's method."""
-    numerators, denominators = 1.0, 1.0 / (1.0 - (a + b) * x / (a + 1) or SMALLEST)
+    numerators, denominators = 1.0, 1.0 / (1.0 - (a + b) * x / (a + 1) or TINY)
     value = denominators
     for term in range(1, FRACTION_TERMS_MAX):
         even = term * (b - term) * x / ((a + 2 * term - 1) * (a + 2 * term))
         odd = -(a + term) * (a + b + term) * x / ((a + 2 * term) * (a + 2 * term + 1))
         for step in (even, odd):
-            denominators = 1.0 / (1.0 + step * denominators or SMALLEST)
-            numerators = 1.0 + step / numerators or SMALLEST
+            denominators = 1.0 / (1.0 + step * denominators or TINY)
+            numerators = 1.0 + step / numerators or TINY
             value *= numerators * denominators
-        if abs(numerators * denominators - 1.0) < FRACTION_EXACT:
+        if abs(numerators * denominators - 1.0) < FRACTION_TOLERANCE:
             break
     return value
 
 
-class Table(msgspec.Struct, frozen=True):
+class ResultTable(msgspec.Struct, frozen=True):
     """A titled table of experiment results. Units are part of the column names."""
 
     title: str
     columns: tuple[str, ...]
-    rows: tuple[tuple[Cell, ...], ...]
+    rows: tuple[tuple[TableCell, ...], ...]
 
-    def cells(self) -> list[list[str]]:
+    def format_cells(self) -> list[list[str]]:
         """Return all rows with each cell formatted for display."""
-        return [[cell_text(cell) for cell in row] for row in self.rows]
+        return [[format_cell(cell) for cell in row] for row in self.rows]
 
-    def markdown(self) -> str:
+    def to_markdown(self) -> str:
         """Return the table as Markdown, without its title."""
-        lines = [self.columns, ("---",) * len(self.columns), *self.cells()]
+        lines = [self.columns, ("---",) * len(self.columns), *self.format_cells()]
         return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
-    def csv(self) -> str:
+    def to_csv(self) -> str:
         """Return the table as CSV with unrounded numbers. None and NaN become empty fields."""
         out = io.StringIO()
         writer = csv.writer(out, lineterminator="\n")
         writer.writerow(self.columns)
-        writer.writerows(["" if _missing(cell) else cell for cell in row] for row in self.rows)
+        writer.writerows(["" if _is_missing(cell) else cell for cell in row] for row in self.rows)
         return out.getvalue()
 
-    def builtins(self) -> list[dict[str, Cell]]:
+    def to_builtins(self) -> list[dict[str, TableCell]]:
         """Return one dictionary per row, keyed by column name, for JSON output. NaN becomes None."""
         return [
-            {name: None if _missing(cell) else cell for name, cell in zip(self.columns, row, strict=True)}
+            {name: None if _is_missing(cell) else cell for name, cell in zip(self.columns, row, strict=True)}
             for row in self.rows
         ]
 
 
-def cell_text(cell: Cell) -> str:
+def format_cell(cell: TableCell) -> str:
     """Format a cell for display: floats with three significant digits, integers exactly, missing values as a
     dash.
 
     Floats of 1000 or more are rounded to whole numbers.
     """
-    if _missing(cell):
+    if _is_missing(cell):
         return "–"
     if isinstance(cell, float):
         return f"{cell:.0f}" if abs(cell) >= 1000 else f"{cell:.3g}"
     return str(cell)
 
 
-def _missing(cell: Cell) -> bool:
+def _is_missing(cell: TableCell) -> bool:
     return cell is None or (isinstance(cell, float) and math.isnan(cell))
 
 
-def write_csv(path: Path, table: Table) -> None:
+def write_csv(path: Path, table: ResultTable) -> None:
     """Write the table to `path` as CSV, creating parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(table.csv(), encoding="utf-8")
+    path.write_text(table.to_csv(), encoding="utf-8")
 
 
 def write_json(path: Path, value: Any) -> None:
@@ -218,15 +221,15 @@ def write_json(path: Path, value: Any) -> None:
     path.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 
-def write_markdown(path: Path, tables: Iterable[Table]) -> None:
+def write_markdown(path: Path, tables: Iterable[ResultTable]) -> None:
     """Write the tables with their titles to `path` as one Markdown document, creating parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    text = "\n".join(f"### {table.title}\n\n{table.markdown()}" for table in tables)
+    text = "\n".join(f"### {table.title}\n\n{table.to_markdown()}" for table in tables)
     path.write_text(text, encoding="utf-8")
 
 
 @contextmanager
-def figure(
+def open_figure(
     path: Path, rows: int = 1, columns: int = 1, width_in: float = 7.0, height_in: float = 4.0
 ) -> Iterator[tuple[Any, Any]]:
     """Yield a matplotlib (figure, axes) pair to draw on, and then save it as `path` with `.png` and `.svg`

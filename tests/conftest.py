@@ -29,8 +29,8 @@ import pytest
 import pytest_timeout
 from hypothesis import settings
 from nightly import PARTS, UnexpectedSkipCheck, part_of
-from patience import LOOK_S_MAX, Patience
 from tiers import TIERS, tier_of
+from waiting import POLL_S_MAX, LoadAwareDeadline
 
 MARKERS = (
     "cluster: starts real nodes",
@@ -39,15 +39,19 @@ MARKERS = (
     "extended: runs in `make test-extended` and .ci/run, but not in `make test`",
     "nightly: runs in `make test-nightly` and .ci/nightly only",
 )
-APART = tuple(
+PARALLEL_CLUSTER_FILES = tuple(
     f"tests/cluster/test_{name}.py"
     for name in (
-        *("partition", "nat", "homes", "deaths", "survival", "membership", "changed_member"),
-        *("communication", "damage", "files", "shares", "who_asks"),
+        *("partition", "nat", "port_mapping", "primary_loss", "survival", "membership", "byzantine_member"),
+        *("messaging", "corruption", "objects", "resource_shares", "caller_identity"),
     )
 )
 """These files use network namespaces or ephemeral ports, so they can run beside other cluster tests."""
-ONE_AFTER_ANOTHER = ("tests/cluster/", "tests/house/test_documentation.py", "tests/house/test_reference.py")
+SERIAL_PATHS = (
+    "tests/cluster/",
+    "tests/conventions/test_documentation.py",
+    "tests/conventions/test_reference.py",
+)
 """The paths whose tests may start real nodes. Those tests carry the `cluster` marker."""
 NIGHTLY_SKIP_REASON = "nightly test: run it with --tier nightly or --tier all"
 PROBE_TIMEOUT_S = 10
@@ -80,7 +84,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(PartitionWatch(config.getoption("lf", False)), "partition-watch")
+        config.pluginmanager.register(PartitionSkipCheck(config.getoption("lf", False)), "partition-watch")
     if config.getoption("--part") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
 
@@ -119,11 +123,11 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
 
     The timeout only exists to end a hung test. When it expires, the stacks of all asyncio tasks are printed.
     """
-    patience = Patience(settings.timeout)
+    deadline = LoadAwareDeadline(settings.timeout)
 
-    def look(signum: int, frame: FrameType | None) -> None:
-        if (left_s := patience.left_s()) > 0:
-            signal.setitimer(signal.ITIMER_REAL, min(left_s, LOOK_S_MAX))
+    def check_deadline(signum: int, frame: FrameType | None) -> None:
+        if (left_s := deadline.left_s()) > 0:
+            signal.setitimer(signal.ITIMER_REAL, min(left_s, POLL_S_MAX))
             return
         if asyncio._get_running_loop() is not None:
             for task in asyncio.all_tasks():
@@ -135,8 +139,8 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
 
     item.cancel_timeout = cancel  # type: ignore[attr-defined]
-    signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, LOOK_S_MAX)
+    signal.signal(signal.SIGALRM, check_deadline)
+    signal.setitimer(signal.ITIMER_REAL, POLL_S_MAX)
     return True
 
 
@@ -150,9 +154,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
     class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
         def _split_scope(self, nodeid: str) -> str:
-            if nodeid.startswith(APART):
+            if nodeid.startswith(PARALLEL_CLUSTER_FILES):
                 return "apart"
-            return "nodes" if nodeid.startswith(ONE_AFTER_ANOTHER) else nodeid.partition("::")[0]
+            return "nodes" if nodeid.startswith(SERIAL_PATHS) else nodeid.partition("::")[0]
 
         def _assign_work_unit(self, node: Any) -> None:
             for longest in ("apart", "nodes"):
@@ -185,11 +189,11 @@ def why_no_routers() -> str:
     return f"neither of {', '.join(IPTABLES)} can translate addresses (apt install iptables)"
 
 
-class PartitionWatch:
+class PartitionSkipCheck:
     """A plugin that fails the run if partition tests were skipped. It runs in the xdist controller."""
 
-    def __init__(self, second_try: bool) -> None:
-        self.second_try = second_try
+    def __init__(self, is_rerun: bool) -> None:
+        self.is_rerun = is_rerun
         """Whether this run only repeats failed tests, which need not include a partition test."""
         self.ran = 0
         self.skipped: list[str] = []
@@ -206,19 +210,20 @@ class PartitionWatch:
                 self.skipped.append(f"{report.nodeid}: {reason}")
 
     @property
-    def complaint(self) -> str:
+    def failure_reason(self) -> str:
         """The reason why this run must fail, or "" if there is none."""
         if self.skipped:
             return "network namespaces work here, but partition tests were skipped:\n  " + "\n  ".join(
                 self.skipped
             )
-        return (
-            "" if self.ran or self.second_try else "network namespaces work here, but no partition test ran"
-        )
+        return "" if self.ran or self.is_rerun else "network namespaces work here, but no partition test ran"
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if self.complaint and session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        if self.failure_reason and session.exitstatus in (
+            pytest.ExitCode.OK,
+            pytest.ExitCode.NO_TESTS_COLLECTED,
+        ):
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after the long list of skips.
@@ -226,7 +231,7 @@ class PartitionWatch:
         self, terminalreporter: pytest.TerminalReporter
     ) -> Generator[None, None, None]:
         outcome = yield
-        if self.complaint:
+        if self.failure_reason:
             terminalreporter.section("partition tests left out", red=True)
-            terminalreporter.line(self.complaint)
+            terminalreporter.line(self.failure_reason)
         return outcome

@@ -1,7 +1,8 @@
-"""Asks the index of packages, by `pip-audit`, whether anything in `requirements.lock` has a known vulnerability.
+"""Check `requirements.lock` for known vulnerabilities with `pip-audit`.
 
-Fails only if something has. An index without advisories answers like one that finds nothing, so it is first asked about a release
-that has some; where it names none, or takes too long, this says that nothing was audited.
+The check fails only if it finds one. An index without advisories looks like a clean result, so a known
+vulnerable release is audited first. If that finds nothing or times out, the tool reports that nothing was
+audited.
 """
 
 from __future__ import annotations
@@ -16,46 +17,52 @@ from typing import Any
 
 LOCK = Path(__file__).resolve().parent.parent / "requirements.lock"
 KNOWN_BAD = "aiohttp==3.9.0"
-"""Has CVE-2024-23334, among others."""
-ASKING_S_MAX = 90.0
+"""A release with known vulnerabilities, including CVE-2024-23334."""
+AUDIT_TIMEOUT_S = 90.0
 PIP_AUDIT = (sys.executable, "-m", "pip_audit", "--no-deps", "--disable-pip", "--format", "json", "-r")
 
 
-class NotAudited(Exception):
-    """Why the index told nothing."""
+class AuditUnavailableError(Exception):
+    """The package index provided no advisories. The message gives the reason."""
 
 
-def ask(program: Sequence[str], requirements: Path, seconds: float) -> list[dict[str, Any]]:
-    """What is said of each package. Raises `NotAudited`."""
+def run_pip_audit(program: Sequence[str], requirements: Path, seconds: float) -> list[dict[str, Any]]:
+    """Return pip-audit's report for each package.
+
+    Raises:
+        AuditUnavailableError: pip-audit timed out or printed no report.
+    """
     try:
         done = subprocess.run([*program, requirements], capture_output=True, text=True, timeout=seconds)
         return list(json.loads(done.stdout)["dependencies"])
     except subprocess.TimeoutExpired:
-        raise NotAudited(f"no answer within {seconds:g} s") from None
+        raise AuditUnavailableError(f"no response within {seconds:g} s") from None
     except ValueError:
-        raise NotAudited(done.stderr.strip().rpartition("\n")[2] or "pip-audit said nothing") from None
+        raise AuditUnavailableError(
+            done.stderr.strip().rpartition("\n")[2] or "pip-audit printed nothing"
+        ) from None
 
 
-def audit(program: Sequence[str] = PIP_AUDIT, seconds: float = ASKING_S_MAX) -> int:
-    """Print what is found; returns the exit code."""
+def audit(program: Sequence[str] = PIP_AUDIT, seconds: float = AUDIT_TIMEOUT_S) -> int:
+    """Print the vulnerabilities found and return the exit code."""
     try:
-        with tempfile.TemporaryDirectory() as folder:
-            probe = Path(folder) / "probe.txt"
+        with tempfile.TemporaryDirectory() as directory:
+            probe = Path(directory) / "probe.txt"
             probe.write_text(KNOWN_BAD, "utf-8")
-            if not any(one.get("vulns") for one in ask(program, probe, seconds)):
-                raise NotAudited("the index offers no advisories")
-        packages = ask(program, LOCK, seconds)
-    except NotAudited as why:
+            if not any(one.get("vulns") for one in run_pip_audit(program, probe, seconds)):
+                raise AuditUnavailableError("the index offers no advisories")
+        packages = run_pip_audit(program, LOCK, seconds)
+    except AuditUnavailableError as why:
         print(f"advisories: dependencies were NOT audited: {why}")
         return 0
     bad = [one for one in packages if one.get("vulns")]
     skipped = [one["name"] for one in packages if "vulns" not in one]
     for one in bad:
         ids = ", ".join(each["id"] for each in one["vulns"])
-        print(f"advisories: {one['name']} {one['version']}: {ids}; `make lock UPGRADE=1` takes newer ones")
+        print(f"advisories: {one['name']} {one['version']}: {ids}; upgrade with `make lock UPGRADE=1`")
     if skipped:
         print(f"advisories: NOT audited, unknown to the index: {', '.join(skipped)}")
-    print(f"advisories: {len(bad)} of {len(packages) - len(skipped)} audited packages have some")
+    print(f"advisories: {len(bad)} of {len(packages) - len(skipped)} audited packages are vulnerable")
     return int(bool(bad))
 
 

@@ -1,11 +1,13 @@
-"""`make bundle-test`: two friends whose computers have no Python get in, by the line and by the file, and serve a site.
+"""`make bundle-test`: two users without Python join a group through the bundle and serve a site.
 
-Their computers are a bare Debian or Ubuntu (`debootstrap --variant=minbase`, and wget), kept in `dist/bundle-test` for the next
-run; they are ordinary users there. Anna, on this checkout, invites Ben by the line. Ben invites Carla by the file, who has no TCP
-way to anybody. Each is the only one to run the site when it is asked for.
+Their machines are a minimal Debian or Ubuntu (`debootstrap --variant=minbase`, plus wget), cached in
+`dist/bundle-test`, and they are unprivileged there. Anna runs this checkout and invites Ben with the one-line
+command. Ben invites Carla, who has no TCP route to anyone, with the invite file. Each of them is the only one
+that runs the site when it is requested.
 
-All happens in namespaces of its own (mounts, network, processes), so that nothing outlives it and no router is asked. Times are
-printed, not judged. Where root, debootstrap or a mirror is missing, it says so and ends well.
+The test runs in its own mount, network and PID namespaces, so no process outlives it and no router is
+contacted. Times are printed but not checked. Without root, debootstrap or a mirror, the test reports that it
+is skipped and exits with 0.
 """
 
 from __future__ import annotations
@@ -23,25 +25,25 @@ from pathlib import Path
 from typing import NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
-KEPT = ROOT / "dist" / "bundle-test"
-BARE = KEPT / "root"
-APART = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-BUILD_S = 600
-STORY_S = 900
-STEP_S = 240
+CACHE = ROOT / "dist" / "bundle-test"
+MINIMAL_ROOT = CACHE / "root"
+UNSHARE = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+BUILD_TIMEOUT_S = 600
+SCENARIO_TIMEOUT_S = 900
+STEP_TIMEOUT_S = 240
 NET = "10.77.0"
 PAGE = "Books we love"
-JOINING = f"--contribute all --no-lan --timeout {STEP_S}"
+JOIN_OPTIONS = f"--contribute all --no-lan --timeout {STEP_TIMEOUT_S}"
 IMPORTS = "import bz2, ctypes, lzma, sqlite3, ssl, wasmtime, yaml, zeroconf, uv; uv.find_uv_bin()"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--bundle", type=Path, help="try this one instead of making one")
+    parser.add_argument("--bundle", type=Path, help="test this bundle instead of building one")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.inside:
-        story(chosen.inside, chosen.bundle)
+        run_scenario(chosen.inside, chosen.bundle)
         return
     if sys.platform != "linux" or os.geteuid() != 0:
         skip("it needs root on Linux")
@@ -49,17 +51,17 @@ def main() -> None:
         if not shutil.which(program):
             skip(f"`{program}` is not installed")
     needed = "ip link add type veth && ip link add type bridge && ip rule add ipproto tcp prohibit"
-    probe = subprocess.run([*APART, "--net", "sh", "-c", needed], capture_output=True, text=True)
+    probe = subprocess.run([*UNSHARE, "--net", "sh", "-c", needed], capture_output=True, text=True)
     if probe.returncode:
-        skip(f"namespaces with networks do not work here: {probe.stderr.strip()}")
-    make_bare_root()
-    with tempfile.TemporaryDirectory(prefix="colla-") as folder:
-        bundle = (chosen.bundle or Path(folder, "colla.sh")).absolute()
+        skip(f"network namespaces do not work here: {probe.stderr.strip()}")
+    make_minimal_root()
+    with tempfile.TemporaryDirectory(prefix="colla-") as directory:
+        bundle = (chosen.bundle or Path(directory, "colla.sh")).absolute()
         if not chosen.bundle:
             subprocess.run(
-                [sys.executable, ROOT / "tools" / "bundle.py", bundle], check=True, timeout=BUILD_S
+                [sys.executable, ROOT / "tools" / "bundle.py", bundle], check=True, timeout=BUILD_TIMEOUT_S
             )
-        # The shell stays as the first process, which has to collect nodes that have ended.
+        # The shell remains PID 1, which must reap the nodes that exit.
         inside = (
             "sh",
             "-c",
@@ -68,16 +70,16 @@ def main() -> None:
             sys.executable,
             __file__,
             "--inside",
-            folder,
+            directory,
             "--bundle",
             bundle,
         )
-        sys.exit(subprocess.run([*APART, "--net", *inside], timeout=STORY_S).returncode)
+        sys.exit(subprocess.run([*UNSHARE, "--net", *inside], timeout=SCENARIO_TIMEOUT_S).returncode)
 
 
-def make_bare_root() -> None:
-    """Of this computer's own release, from where apt gets that."""
-    if BARE.is_dir():
+def make_minimal_root() -> None:
+    """Bootstrap a minimal system of this machine's release from apt's mirror, unless it is cached."""
+    if MINIMAL_ROOT.is_dir():
         return
     release = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
     asked = (
@@ -89,18 +91,18 @@ def make_bare_root() -> None:
         f"Release: {release}",
         "Component: main",
     )
-    # Vendors publish under the name of a release too: each source is tried.
+    # Third-party repositories use release names too, so each source is tried.
     sources = subprocess.run(asked, capture_output=True, text=True).stdout.split()
     mirrors = [one for one in dict.fromkeys(sources) if one.startswith(("http:", "https:", "file:"))]
     proxy = 'eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"'
     through = ("sh", "-c", f'set -a; {proxy}; exec "$@"', "sh")
-    fresh, began_s, why = KEPT / "fresh", time.monotonic(), f"apt names no mirror for {release!r}"
+    fresh, began_s, why = CACHE / "fresh", time.monotonic(), f"apt names no mirror for {release!r}"
     for mirror in mirrors:
-        say(f"making a bare {release}")
+        log(f"bootstrapping a minimal {release}")
         fresh.mkdir(parents=True, exist_ok=True)
         shutil.rmtree(fresh)
         words = [
-            *APART,
+            *UNSHARE,
             *through,
             "debootstrap",
             "--variant=minbase",
@@ -111,20 +113,20 @@ def make_bare_root() -> None:
         ]
         try:
             done = subprocess.run(
-                words, capture_output=True, text=True, timeout=began_s + BUILD_S - time.monotonic()
+                words, capture_output=True, text=True, timeout=began_s + BUILD_TIMEOUT_S - time.monotonic()
             )
         except subprocess.TimeoutExpired:
-            skip(f"debootstrap did not finish within {BUILD_S} s")
+            skip(f"debootstrap did not finish within {BUILD_TIMEOUT_S} s")
         if done.returncode == 0:
-            fresh.rename(BARE)
-            say(f"made in {time.monotonic() - began_s:.0f} s")
+            fresh.rename(MINIMAL_ROOT)
+            log(f"bootstrapped in {time.monotonic() - began_s:.0f} s")
             return
-        why = f"debootstrap got no system from apt's mirror: {(done.stdout + done.stderr)[-300:].strip()}"
+        why = f"debootstrap failed with apt's mirror: {(done.stdout + done.stderr)[-300:].strip()}"
     skip(why)
 
 
-class Shell:
-    """Somebody's shell, which `words` lead to."""
+class UserShell:
+    """A user's shell, entered through the command prefix `words`."""
 
     def __init__(self, name: str, *words: str) -> None:
         self.name = name
@@ -132,20 +134,20 @@ class Shell:
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [*self._words, "sh", "-e"], input=line, capture_output=True, text=True, timeout=STEP_S
+            [*self._words, "sh", "-e"], input=line, capture_output=True, text=True, timeout=STEP_TIMEOUT_S
         )
 
-    def type(self, line: str) -> str:
-        """What it prints; the test ends if it fails."""
+    def run(self, line: str) -> str:
+        """Run a shell script and return its output. Exit the test if it fails."""
         done = self.attempt(line)
         expect(done.returncode == 0, f"{self.name} typed: {line}\n{done.stdout}{done.stderr}")
         return done.stdout
 
 
-def friend(root: Shell, name: str, number: int) -> Shell:
-    """An ordinary user on the bare system, on a computer of their own in Anna's network."""
+def create_user_machine(root: UserShell, name: str, number: int) -> UserShell:
+    """Create an unprivileged user on the minimal system, in a new network namespace on Anna's LAN."""
     user = f"{4000 + number}:{4000 + number}"
-    root.type(f"""
+    root.run(f"""
         ip netns add {name}
         ip link add {name} type veth peer name home0 netns {name}
         ip link set {name} master home0 up
@@ -154,9 +156,9 @@ def friend(root: Shell, name: str, number: int) -> Shell:
         ip -n {name} link set lo up
         mkdir -m 700 home/{name} && chown {user} home/{name}
     """)
-    there = ("ip", "netns", "exec", name, "chroot", f"--userspec={user}", str(BARE))
+    there = ("ip", "netns", "exec", name, "chroot", f"--userspec={user}", str(MINIMAL_ROOT))
     home = f"/home/{name}"
-    return Shell(
+    return UserShell(
         name,
         *there,
         "env",
@@ -169,9 +171,9 @@ def friend(root: Shell, name: str, number: int) -> Shell:
     )
 
 
-def story(folder: Path, bundle: Path) -> None:
-    root = Shell("root", "env", "-C", str(BARE), f"FOLDER={folder}")
-    root.type(f"""
+def run_scenario(directory: Path, bundle: Path) -> None:
+    root = UserShell("root", "env", "-C", str(MINIMAL_ROOT), f"FOLDER={directory}")
+    root.run(f"""
         mount -t tmpfs tmpfs /run
         mkdir -m 755 "$FOLDER/home" && mount --bind "$FOLDER/home" home
         mount -t tmpfs tmpfs tmp
@@ -182,38 +184,43 @@ def story(folder: Path, bundle: Path) -> None:
         ip address add {NET}.1/24 dev home0
         ip link set home0 up
     """)
-    ben, carla = friend(root, "ben", 2), friend(root, "carla", 3)
-    root.type(f"ip -n carla rule add to {NET}.0/24 ipproto tcp prohibit")
+    ben, carla = create_user_machine(root, "ben", 2), create_user_machine(root, "carla", 3)
+    root.run(f"ip -n carla rule add to {NET}.0/24 ipproto tcp prohibit")
     for program in ("python3", "sudo", "curl"):
-        expect(ben.attempt(f"command -v {program}").returncode != 0, f"the bare system has {program}")
+        expect(ben.attempt(f"command -v {program}").returncode != 0, f"the minimal system has {program}")
     path = f"PATH={Path(sys.executable).parent}:/usr/bin:/bin"
-    anna = Shell("anna", "env", "-i", "-C", str(folder), f"HOME={folder}", path, f"COLLA_BUNDLE={bundle}")
-    anna.type(f"""
+    anna = UserShell(
+        "anna", "env", "-i", "-C", str(directory), f"HOME={directory}", path, f"COLLA_BUNDLE={bundle}"
+    )
+    anna.run(f"""
         colla group create club --member anna --node-name attic --environments static --no-lan
         mkdir site && echo '{PAGE}' > site/index.html
-        colla deploy site --name books --replicas 1 --timeout {STEP_S}
+        colla deploy site --name books --replicas 1 --timeout {STEP_TIMEOUT_S}
         colla node pause
     """)
 
-    line = anna.type("colla invite").strip()
-    expect("\n" not in line, f"the invitation is not one line: {line}")
+    line = anna.run("colla invite").strip()
+    expect("\n" not in line, f"the invite is not one line: {line}")
     expect(
-        "colla invite --file" in carla.attempt(line).stderr, "without TCP the line does not point to the file"
+        "colla invite --file" in carla.attempt(line).stderr,
+        "without TCP, the one-line command does not suggest the invite file",
     )
-    comes_in(ben, line, "the line")
-    ben.type(f"~/.local/share/colla-program/*/bin/python -c '{IMPORTS}'")
+    join_and_serve(ben, line, "the one-line command")
+    ben.run(f"~/.local/share/colla-program/*/bin/python -c '{IMPORTS}'")
 
-    ben.type("colla invite --file; colla node pause")
-    root.type("install -m 644 home/ben/join-club.sh home/carla")
+    ben.run("colla invite --file; colla node pause")
+    root.run("install -m 644 home/ben/join-club.sh home/carla")
     cut = carla.attempt("head -c 9000000 join-club.sh > cut.sh; sh cut.sh")
-    expect(cut.returncode != 0 and "not whole" in cut.stderr, f"half a file is not refused: {cut.stderr}")
-    comes_in(carla, "sh join-club.sh", "the file")
-    say("passed")
+    expect(
+        cut.returncode != 0 and "not whole" in cut.stderr, f"a truncated file is not rejected: {cut.stderr}"
+    )
+    join_and_serve(carla, "sh join-club.sh", "the invite file")
+    log("passed")
 
 
-def comes_in(who: Shell, line: str, way: str) -> None:
+def join_and_serve(who: UserShell, line: str, method: str) -> None:
     began_s = time.monotonic()
-    who.type(f"{line} --node-name of-{who.name} {JOINING}")
+    who.run(f"{line} --node-name of-{who.name} {JOIN_OPTIONS}")
     member_s = time.monotonic() - began_s
     while True:
         status = who.attempt("colla status --json")
@@ -224,11 +231,14 @@ def comes_in(who: Shell, line: str, way: str) -> None:
         if where == [f"of-{who.name}"] and PAGE in page.stdout:
             break
         expect(
-            taken_s - member_s < STEP_S,
+            taken_s - member_s < STEP_TIMEOUT_S,
             f"{who.name} serves no site:\n{status.stdout}{status.stderr}{page.stderr}",
         )
         time.sleep(0.5)
-    say(f"by {way}, {who.name} is a member after {member_s:.0f} s and serves the site after {taken_s:.0f} s")
+    log(
+        f"by {method}, {who.name} is a member after {member_s:.0f} s and serves the site after "
+        f"{taken_s:.0f} s"
+    )
 
 
 def expect(holds: bool, otherwise: str) -> None:
@@ -237,11 +247,11 @@ def expect(holds: bool, otherwise: str) -> None:
 
 
 def skip(why: str) -> NoReturn:
-    say(f"SKIPPED: {why}")
+    log(f"SKIPPED: {why}")
     sys.exit(0)
 
 
-def say(what: str) -> None:
+def log(what: str) -> None:
     print(f"bundle-test: {what}", flush=True)
 
 

@@ -1,9 +1,9 @@
-"""State diagrams of the mechanisms, from the tables of transitions that their docstrings have.
+"""Generate state diagrams from the transition tables in the core's docstrings.
 
-A table stands in the docstring of a module or class under `Transitions of …:`, one transition a line, columns set apart by
-two spaces or more: the states it leads from, what happens, `->`, the states it leads to, a remark. `-` means that the thing
-does not exist. `tests/scenarios/test_state_machines.py` holds the running code to these tables; `reference.py` puts
-the diagrams onto docs/reference/state-machines.md.
+A table follows a line `Transitions of …:` in a module or class docstring. Each row is one transition, with
+columns separated by at least two spaces: source states, event, `->`, target states and an optional remark.
+The state `-` means that the thing does not exist. A scenario test checks the running code against these
+tables, and `reference.py` writes the diagrams to docs/reference/state-machines.md.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ TITLE = re.compile(r"^(?:.*: )?[Tt]ransitions of (?P<what>.+):$")
 ROW = re.compile(
     r"^ {4}(?P<before>\S.*?) {2,}(?P<event>\S.*?) *-> (?P<after>\S.*?)(?: {2,}(?P<remark>\S.*))?$"
 )
-NOTHING = "-"
+NO_STATE = "-"
 
 
-class BadTable(Exception):
-    """A table of transitions cannot be read; the text says where."""
+class TransitionTableError(Exception):
+    """A transition table is malformed. The message names the module and the row."""
 
 
 @dataclass(frozen=True)
 class Transition:
-    """One line of a table, for one pair of states."""
+    """A transition between one pair of states."""
 
     before: str
     event: str
@@ -38,8 +38,12 @@ class Transition:
 
 
 @dataclass(frozen=True)
-class Machine:
-    """One table. `module` is its file below `src/colla/core`, `what` moves, `summary` begins the docstring."""
+class StateMachine:
+    """One transition table.
+
+    `module` is its file, relative to `src/colla/core`. `what` names the thing that changes state, and
+    `summary` is the first line of the docstring.
+    """
 
     module: str
     what: str
@@ -48,31 +52,31 @@ class Machine:
 
     @property
     def states(self) -> tuple[str, ...]:
-        """All named states, in the order of the table."""
+        """All named states, in table order."""
         named = [state for one in self.transitions for state in (one.before, one.after)]
-        return tuple(dict.fromkeys(state for state in named if state != NOTHING))
+        return tuple(dict.fromkeys(state for state in named if state != NO_STATE))
 
 
-def machines() -> list[Machine]:
-    """All tables, sorted by module. Raises `BadTable`."""
-    found: list[Machine] = []
+def find_state_machines() -> list[StateMachine]:
+    """Return all transition tables, sorted by module. Raise `TransitionTableError` for a malformed one."""
+    found: list[StateMachine] = []
     for path in sorted(CORE.rglob("*.py")):
         module = path.relative_to(CORE).as_posix()
         for doc in docstrings(ast.parse(path.read_text("utf-8"))):
-            found += machines_of(module, doc)
+            found += parse_state_machines(module, doc)
     return found
 
 
 def docstrings(tree: ast.Module) -> Iterator[str]:
-    """Of the module, and of its classes."""
+    """Yield the docstrings of the module and of its top-level classes."""
     for node in (tree, *tree.body):
         if isinstance(node, ast.Module | ast.ClassDef):
             yield ast.get_docstring(node) or ""
 
 
-def machines_of(module: str, doc: str) -> list[Machine]:
-    """The tables of one docstring. Raises `BadTable`."""
-    found: list[Machine] = []
+def parse_state_machines(module: str, doc: str) -> list[StateMachine]:
+    """Parse the tables of one docstring. Raise `TransitionTableError` for a malformed one."""
+    found: list[StateMachine] = []
     lines = iter(doc.splitlines())
     for line in lines:
         title = TITLE.match(line)
@@ -84,19 +88,21 @@ def machines_of(module: str, doc: str) -> list[Machine]:
             if not row.strip():
                 break
             transitions += _transitions(module, row)
-        found.append(Machine(module, title["what"], doc.splitlines()[0], tuple(transitions)))
+        found.append(StateMachine(module, title["what"], doc.splitlines()[0], tuple(transitions)))
     return found
 
 
 def _transitions(module: str, row: str) -> list[Transition]:
     parts = ROW.match(row)
     if parts is None:
-        raise BadTable(f"{module}: not a transition: {row.strip()!r}")
+        raise TransitionTableError(f"{module}: not a transition: {row.strip()!r}")
     states = []
     for column in ("before", "after"):
         names = [name.strip() for name in parts[column].split(",")]
         if not all(re.fullmatch(r"-|[a-z]+", name) for name in names):
-            raise BadTable(f"{module}: {parts[column]!r} are no states, in {row.strip()!r}")
+            raise TransitionTableError(
+                f"{module}: {parts[column]!r} is not a list of states, in {row.strip()!r}"
+            )
         states.append(names)
     return [
         Transition(before, parts["event"], after, parts["remark"] or "")
@@ -105,14 +111,15 @@ def _transitions(module: str, row: str) -> list[Transition]:
     ]
 
 
-# -- Mermaid --------------------------------------------------------------------------------------------------
+# -- Mermaid
+# --------------------------------------------------------------------------------------------------
 
 
-def mermaid(machine: Machine) -> str:
-    """The machine as a Mermaid state diagram; what happens between the same two states shares an arrow."""
+def render_mermaid(machine: StateMachine) -> str:
+    """Return a Mermaid state diagram. Events between the same two states share one arrow."""
     arrows: dict[tuple[str, str], list[str]] = {}
     for one in machine.transitions:
-        if one.before == one.after == NOTHING:
+        if one.before == one.after == NO_STATE:
             continue
         events = arrows.setdefault((one.before, one.after), [])
         if one.event not in events:
@@ -126,16 +133,16 @@ def mermaid(machine: Machine) -> str:
 
 
 def _node(state: str) -> str:
-    return "[*]" if state == NOTHING else state
+    return "[*]" if state == NO_STATE else state
 
 
-def state_machines() -> str:
-    """All diagrams, with the remarks of their tables."""
+def render_state_machines() -> str:
+    """Return the Markdown for all state machines, each with its diagram and its table."""
     parts: list[str] = []
-    for machine in machines():
+    for machine in find_state_machines():
         parts.append(f"## {machine.what[0].upper()}{machine.what[1:]}\n")
         parts.append(f"{machine.summary} In `core/{machine.module}`.\n")
-        parts.append(f"```mermaid\n{mermaid(machine)}\n```\n")
+        parts.append(f"```mermaid\n{render_mermaid(machine)}\n```\n")
         rows = [
             f"| {one.before} | {one.event} | {one.after} | {one.remark} |".replace("| - |", "| – |")
             for one in machine.transitions

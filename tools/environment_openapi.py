@@ -1,6 +1,7 @@
-"""Writes the OpenAPI 3.1 document of the environment protocol from its structs and its tables of calls.
+"""Generate the OpenAPI 3.1 document of the environment protocol from its structs and call tables.
 
-`src/colla/environments/openapi.json` is its output, for authors of environments; `tools/reference.py` keeps it up to date.
+The output is `src/colla/environments/openapi.json`, for authors of environments. `tools/reference.py` keeps
+it up to date.
 """
 
 from __future__ import annotations
@@ -13,11 +14,17 @@ from typing import Any, Final
 import msgspec
 
 from colla.environments import protocol
-from colla.environments.group_protocol import GROUP_CALLS, TOKEN_HEADER
-from colla.environments.protocol import CALLS, PROTOCOL_VERSION, Call, Handshake, Problem
+from colla.environments.protocol import (
+    CALLS,
+    PROTOCOL_VERSION,
+    EnvironmentHandshake,
+    ProtocolCall,
+    ProtocolErrorResponse,
+)
+from colla.environments.workload_api import TOKEN_HEADER, WORKLOAD_API_CALLS
 from colla.model.public_json import public_schemas
 
-STORED: Final = Path(protocol.__file__).with_name("openapi.json")
+OUTPUT_PATH: Final = Path(protocol.__file__).with_name("openapi.json")
 QUERY_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
     "follow": {"enum": ["0", "1"]},
     "purge": {"enum": ["0", "1"]},
@@ -31,11 +38,11 @@ _REFERENCE = "#/components/schemas/{name}"
 
 
 def document() -> dict[str, Any]:
-    """The whole document as plain values."""
-    types: list[Any] = [Handshake, Problem]
-    calls = [*CALLS.values(), *GROUP_CALLS.values()]
+    """Return the OpenAPI document as JSON-compatible values."""
+    types: list[Any] = [EnvironmentHandshake, ProtocolErrorResponse]
+    calls = [*CALLS.values(), *WORKLOAD_API_CALLS.values()]
     for call in calls:
-        types += [call.answer] if call.body is None else [call.answer, call.body]
+        types += [call.response] if call.body is None else [call.response, call.body]
     schemas, components = public_schemas(types, _REFERENCE)
     schema_of = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
@@ -47,27 +54,27 @@ def document() -> dict[str, Any]:
             "title": "colla environment protocol",
             "version": str(PROTOCOL_VERSION),
             "description": "An environment is a program that prints one line of JSON on stdout (Handshake) and serves"
-            " these calls over the Unix socket that the line names. Streams are NDJSON: one value per line; an empty"
-            " line says that the other side lives. A call with x-capability is served by environments that claim it."
-            " What begins with /v1/group is the other direction: the agent serves it on the socket of ReplicaSpec.workload_api,"
-            " and X-Colla-Token says which replica asks.",
+            " these calls over the Unix socket named in that line. Streams are NDJSON, with one value per line; an empty"
+            " line is a keepalive. A call with x-capability is served by environments that declare that capability."
+            " Paths under /v1/group are the workload API: the agent serves them on the socket in ReplicaSpec.workload_api,"
+            " and X-Colla-Token identifies the calling replica.",
         },
         "paths": paths,
         "components": {"schemas": dict(sorted(components.items()))},
     }
 
 
-def _operation(call: Call, schema_of: dict[str, Any]) -> dict[str, Any]:
-    media = "application/x-ndjson" if call.streams else _media(call.answer)
+def _operation(call: ProtocolCall, schema_of: dict[str, Any]) -> dict[str, Any]:
+    media = "application/x-ndjson" if call.streams else _media(call.response)
     operation: dict[str, Any] = {
         "operationId": call.name,
         "summary": call.summary,
         **({"x-capability": call.capability} if call.capability else {}),
         "responses": {
-            "200": {"description": "Done", "content": {media: {"schema": schema_of[str(call.answer)]}}},
+            "200": {"description": "Done", "content": {media: {"schema": schema_of[str(call.response)]}}},
             "default": {
                 "description": "Refused or failed",
-                "content": {"application/json": {"schema": schema_of[str(Problem)]}},
+                "content": {"application/json": {"schema": schema_of[str(ProtocolErrorResponse)]}},
             },
         },
     }
@@ -96,5 +103,5 @@ def _media(kind: object) -> str:
 
 
 def text() -> str:
-    """The document as it is stored."""
+    """Return the contents of `openapi.json`."""
     return json.dumps(document(), indent=1, ensure_ascii=False) + "\n"

@@ -1,6 +1,7 @@
 """MkDocs hooks that order the navigation and publish the files outside docs/ that pages link to.
 
-Pages use ordinary relative links, so that they also work in a checkout. Each linked file outside docs/ becomes
+Pages use ordinary relative links, so that they also work in a checkout. Each linked file outside docs/
+becomes
 a page below `repository/` in the site. A link to a missing file is left alone, and strict mode reports it.
 """
 

@@ -1,11 +1,11 @@
-"""Writes the generated parts of the reference pages from the program itself.
+"""Generate the parts of the reference pages that come from the code.
 
     python tools/reference.py [--check]
 
-Owns what stands between `<!-- generated: NAME -->` and `<!-- end -->` in docs/reference/*.md and
-docs/decisions/index.md; everything else on those pages is written by hand. With `--check` nothing is written, and
-what is out of date is named (exit code 1): tests/house runs that. What a name means to people, which no code says,
-stands in `reference_words.py`; a name without a meaning, or a meaning without a name, is an error, so that neither is forgotten.
+This tool owns the text between `<!-- generated: NAME -->` and `<!-- end -->` in docs/reference/*.md and
+docs/decisions/index.md. The rest of those pages is written by hand. `--check` writes nothing, lists what is
+out of date and exits with 1; tests/conventions runs it. The descriptions of settings and node events are in
+`reference_words.py`. A missing or obsolete description is an error.
 """
 
 from __future__ import annotations
@@ -26,37 +26,39 @@ import msgspec
 import reference_words as words
 import typer.main
 
+from colla.api import types
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, program
 from colla.cli.command import EXIT_CODES, SHARED_PANEL
 from colla.cli.help_text import argument_text, option_help, option_text
-from colla.client import deploying, types, wheels
-from colla.client.keeps import KeepsSettings
-from colla.core.contract import bounds as config
-from colla.environments import group_protocol, protocol
+from colla.client import deploy_plan, wheels
+from colla.client.volumes import VolumeSettings
+from colla.core.contract import config
+from colla.environments import protocol, workload_api
 from colla.model import legacy_names, service
 from colla.model.contribution import Contribution
 from colla.model.public_json import public_name
 from colla.node.api import ROUTES
-from colla.node.settings import AttachedProgram, Peer, Settings
-from colla.sim.network import Line
-from colla.sim.scenario import AnyAct, FirstService, NodeGives, PresencePattern, Scenario
-from colla.sim.scenario_acts import Gives
-from colla.sim.seats import Habit
+from colla.node.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
+from sim.network import NetworkProfile
+from sim.scenario import AnyAction, InitialContribution, InitialService, PresencePattern, Scenario
+from sim.scenario_actions import ContributionOverrides
+from sim.volumes import VolumeWorkload
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = ("docs/reference", "docs/decisions/index.md")
 REGION = re.compile(r"(?P<begin><!-- generated: (?P<name>[^\n]+?) -->\n).*?(?P<end><!-- end -->)", re.DOTALL)
 
 
-class Incomplete(Exception):
-    """A part cannot be written: words and program do not fit together."""
+class IncompleteReferenceError(Exception):
+    """A part cannot be generated, because the descriptions and the code do not match."""
 
 
-# -- tables ---------------------------------------------------------------------------------------------------
+# -- tables
+# ---------------------------------------------------------------------------------------------------
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A Markdown table."""
+    """Return a Markdown table."""
     lines = [columns, ["---"] * len(columns), *rows]
     return "".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |\n" for line in lines)
 
@@ -65,23 +67,29 @@ def code(text: str) -> str:
     return f"`{text}`" if text else "–"
 
 
-def meanings(names: Sequence[str], said: dict[str, str], what: str) -> list[str]:
-    """The meaning of each name. Raises `Incomplete` unless the two are the same set."""
-    if missing := [name for name in names if name not in said]:
-        raise Incomplete(
-            f"{what}: tools/reference_words.py does not say what these mean: {', '.join(missing)}"
+def look_up_descriptions(names: Sequence[str], descriptions: dict[str, str], what: str) -> list[str]:
+    """Return the description of each name.
+
+    Raises:
+        IncompleteReferenceError: A name has no description, or a description has no name.
+    """
+    if missing := [name for name in names if name not in descriptions]:
+        raise IncompleteReferenceError(
+            f"{what}: tools/reference_words.py has no description for: {', '.join(missing)}"
         )
-    if gone := [name for name in said if name not in names]:
-        raise Incomplete(f"{what}: these exist no more: {', '.join(gone)}")
-    return [said[name] for name in names]
+    if gone := [name for name in descriptions if name not in names]:
+        raise IncompleteReferenceError(
+            f"{what}: tools/reference_words.py describes names that no longer exist: {', '.join(gone)}"
+        )
+    return [descriptions[name] for name in names]
 
 
 BOUNDED = {"Bytes": "int", "Seconds": "float", "Folder": "str", "Id": "str"}
-"""What bounded types of the model are."""
+"""The base type of each constrained type alias in the model."""
 
 
 def type_text(kind: Any) -> str:
-    """A type as the source says it, without module names."""
+    """Return a type as it is written in the source, without module names."""
     plain = isinstance(kind, type) and not hasattr(kind, "__origin__")
     text = kind if isinstance(kind, str) else kind.__name__ if plain else str(kind)
     text = re.sub(r"\b_(Bytes|Seconds|Folder|Id)\b", lambda found: BOUNDED[found[1]], text)
@@ -101,7 +109,7 @@ def default_text(field: msgspec.structs.FieldInfo) -> str:
 
 
 def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
-    """Name, type and default of each field."""
+    """Return the public name, the type and the default of each field."""
     annotations: dict[str, str] = {}
     for base in reversed(struct.__mro__):
         annotations |= {name: type_text(kind) for name, kind in vars(base).get("__annotations__", {}).items()}
@@ -112,19 +120,19 @@ def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
     ]
 
 
-def described(struct: type[msgspec.Struct], said: dict[str, str]) -> str:
-    """A table of settings with their meanings."""
+def settings_table(struct: type[msgspec.Struct], descriptions: dict[str, str]) -> str:
+    """Return a Markdown table of a struct's settings with their descriptions."""
     known = fields(struct)
-    told = meanings([name for name, _, _ in known], said, struct.__name__)
+    texts = look_up_descriptions([name for name, _, _ in known], descriptions, struct.__name__)
     rows = [
         (code(name), code(kind), default, text)
-        for (name, kind, default), text in zip(known, told, strict=True)
+        for (name, kind, default), text in zip(known, texts, strict=True)
     ]
     return table(("key", "type", "default", "meaning"), rows)
 
 
 def structs_of(module: ModuleType) -> Iterator[type[msgspec.Struct]]:
-    """The structs that a module defines, in its order."""
+    """Yield the structs that a module defines, in source order."""
     for value in vars(module).values():
         if (
             isinstance(value, type)
@@ -134,17 +142,18 @@ def structs_of(module: ModuleType) -> Iterator[type[msgspec.Struct]]:
             yield value
 
 
-def flowing(text: str | None) -> str:
+def collapse_whitespace(text: str | None) -> str:
     return " ".join((text or "").split())
 
 
 def struct_section(struct: type[msgspec.Struct]) -> str:
     rows = [(code(name), code(kind), default) for name, kind, default in fields(struct)]
-    head = f"### {struct.__name__}\n\n{flowing(struct.__doc__)}\n\n"
+    head = f"### {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
     return head + (table(("field", "type", "default"), rows) if rows else "No fields.\n")
 
 
-# -- the command line -----------------------------------------------------------------------------------------
+# -- the command line
+# -----------------------------------------------------------------------------------------
 
 
 def commands() -> Iterator[tuple[str, Any]]:
@@ -194,11 +203,12 @@ def exit_codes() -> str:
     return table(("code", "meaning", "error codes"), rows)
 
 
-# -- the local API --------------------------------------------------------------------------------------------
+# -- the local API
+# --------------------------------------------------------------------------------------------
 
 
 def client_calls() -> dict[tuple[str, str], str]:
-    """From (method, path) to the method of `colla.Client`, read from its source."""
+    """Map each (HTTP method, path) to the `colla.Client` method that calls it, by parsing the source."""
     found = {}
     for method in ast.walk(ast.parse((ROOT / "src/colla/client/client.py").read_text("utf-8"))):
         if not isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -220,7 +230,7 @@ def client_calls() -> dict[tuple[str, str], str]:
 
 def path_text(node: ast.expr) -> str:
     if isinstance(node, ast.JoinedStr):
-        return "".join(str(part.value) if isinstance(part, ast.Constant) else "{}" for part in node.values)
+        return "".join(str(piece.value) if isinstance(piece, ast.Constant) else "{}" for piece in node.values)
     return str(ast.literal_eval(node))
 
 
@@ -231,32 +241,35 @@ def api_calls() -> str:
         try:
             name = calls.pop((route.method, re.sub(r"\{\w+\}", "{}", route.path)))
         except KeyError:
-            raise Incomplete(f"colla.Client has no method for {route.method} {route.path}") from None
-        request = "–" if route.request is None else type_text(route.request)
-        answer = type_text(route.answer) + (", lines" if route.streams else "")
+            raise IncompleteReferenceError(
+                f"colla.Client has no method for {route.method} {route.path}"
+            ) from None
+        request = "–" if route.request_type is None else type_text(route.request_type)
+        answer = type_text(route.response_type) + (", streamed" if route.is_streaming else "")
         path = code(f"/{types.API_VERSION}/{route.path}")
         errors = ", ".join(map(code, route.errors)) or "–"
         rows.append((code(route.method), path, code(name), request, answer, route.summary, errors))
     if calls:
-        raise Incomplete(f"colla.Client calls what the API does not have: {list(calls)}")
-    return table(("method", "path", "`colla.Client`", "request", "answer", "what it does", "errors"), rows)
+        raise IncompleteReferenceError(f"colla.Client calls routes that the API does not have: {list(calls)}")
+    return table(("method", "path", "`colla.Client`", "request", "answer", "description", "errors"), rows)
 
 
 def api_types() -> str:
     return "\n".join(map(struct_section, structs_of(types)))
 
 
-# -- the rest -------------------------------------------------------------------------------------------------
+# -- the rest
+# -------------------------------------------------------------------------------------------------
 
 
-def environment_calls(calls: dict[str, protocol.Call]) -> str:
+def environment_calls(calls: dict[str, protocol.ProtocolCall]) -> str:
     rows = [
         (code(each.method), code(each.path + "".join(f"{'?&'[n > 0]}{key}=" for n, key in enumerate(each.query))),
-         body_text(each.body), body_text(each.answer) + (", lines" if each.streams else ""),
+         body_text(each.body), body_text(each.response) + (", streamed" if each.streams else ""),
          each.summary + (f" (capability `{each.capability}`)" if each.capability else ""))
         for each in calls.values()
     ]  # fmt: skip
-    return table(("method", "path", "request", "answer", "what it does"), rows)
+    return table(("method", "path", "request", "answer", "description"), rows)
 
 
 def body_text(kind: Any) -> str:
@@ -265,33 +278,35 @@ def body_text(kind: Any) -> str:
 
 def environment_types(module: ModuleType) -> str:
     shown = [
-        each for each in structs_of(module) if issubclass(each, protocol.Wire) and each is not protocol.Wire
+        each
+        for each in structs_of(module)
+        if issubclass(each, protocol.ProtocolStruct) and each is not protocol.ProtocolStruct
     ]
     return "\n".join(struct_section(each) for each in shown)
 
 
 def specification_types() -> str:
-    """What the API and environments share, with what is said of each field."""
+    """Return the tables of the types that the API and the environments share, with their field docstrings."""
     notes, parts = attribute_notes(Path(str(service.__file__))), []
     for struct in (
         service.Specification,
-        service.Limits,
+        service.ResourceLimits,
         service.HealthCheck,
-        service.Keeps,
-        service.RunsOn,
-        service.Program,
+        service.VolumeSpec,
+        service.AllowedNodes,
+        service.ContainerSpec,
     ):
         rows = [
             (code(name), code(kind), default, notes.get((struct.__name__, attribute), ""))
             for attribute, (name, kind, default) in zip(struct.__struct_fields__, fields(struct), strict=True)
         ]
-        head = f"### {struct.__name__}\n\n{flowing(struct.__doc__)}\n\n"
+        head = f"### {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
         parts.append(head + table(("field", "type", "default", "note"), rows))
     return "\n".join(parts)
 
 
-def bounds() -> str:
-    notes = attribute_notes(ROOT / "src/colla/core/contract/bounds.py")
+def limits_tables() -> str:
+    notes = attribute_notes(ROOT / "src/colla/core/contract/config.py")
     parts = []
     for struct in structs_of(config):
         rows = [
@@ -300,29 +315,32 @@ def bounds() -> str:
             if default != "see below"
         ]
         parts.append(
-            f"## {struct.__name__}\n\n{flowing(struct.__doc__)}\n\n" + table(("name", "value", "note"), rows)
+            f"## {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
+            + table(("name", "value", "note"), rows)
         )
     return "\n".join(parts)
 
 
 def attribute_notes(path: Path) -> dict[tuple[str, str], str]:
-    """The texts that stand below attributes, by class and attribute."""
+    """Return the attribute docstrings of a source file, by class and attribute name."""
     found = {}
     for owner in ast.walk(ast.parse(path.read_text("utf-8"))):
         if isinstance(owner, ast.ClassDef):
             for before, after in zip(owner.body, owner.body[1:], strict=False):
                 if isinstance(before, ast.AnnAssign) and isinstance(after, ast.Expr):
-                    found[owner.name, ast.unparse(before.target)] = flowing(ast.literal_eval(after.value))
+                    found[owner.name, ast.unparse(before.target)] = collapse_whitespace(
+                        ast.literal_eval(after.value)
+                    )
     return found
 
 
 @cache
-def notice_kinds() -> list[str]:
-    """The kinds of all notices in the source: the first argument of `notify` and of `Notice` or `NoticeReport`."""
+def node_event_kinds() -> list[str]:
+    """Return the public kinds of all node events, found in the calls in the source that emit them."""
     kinds: dict[str, None] = {}
     for path in sorted((ROOT / "src/colla").rglob("*.py")):
         if path.relative_to(ROOT / "src/colla").parts[0] in ("access", "sim"):
-            continue  # A gateway's pages are called notices too.
+            continue  # The gateway's error pages are not node events.
         for call in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(call, ast.Call) and call.args:
                 name = ast.unparse(call.func).rpartition(".")[2]
@@ -344,37 +362,48 @@ def texts_of(node: ast.expr) -> list[str]:
             return []
 
 
-def notices() -> str:
-    kinds = notice_kinds()
-    told = meanings(kinds, words.NOTICES, "notices")
+def node_events_table() -> str:
+    kinds = node_event_kinds()
+    texts = look_up_descriptions(kinds, words.NODE_EVENTS, "notices")
     return table(
-        ("kind", "what happened"), [(code(kind), text) for kind, text in zip(kinds, told, strict=True)]
+        ("kind", "description"), [(code(kind), text) for kind, text in zip(kinds, texts, strict=True)]
     )
 
 
 def scenario_keys() -> str:
-    """The keys of a scenario file, each struct with what it says of itself."""
+    """Return the tables of the keys of a scenario file."""
     return "\n".join(
-        map(struct_section, (Scenario, FirstService, NodeGives, Gives, PresencePattern, Line, Habit))
+        map(
+            struct_section,
+            (
+                Scenario,
+                InitialService,
+                InitialContribution,
+                ContributionOverrides,
+                PresencePattern,
+                NetworkProfile,
+                VolumeWorkload,
+            ),
+        )
     )
 
 
 def scenario_acts() -> str:
-    """Every kind of act that a scenario can name."""
+    """Return the table of the actions that a scenario can contain."""
     rows = []
-    for kind in get_args(AnyAct):
+    for kind in get_args(AnyAction):
         keys = ", ".join(
-            f"{code(name)} ({type_said.removesuffix(' | None')})"
+            f"{code(name)} ({type_name.removesuffix(' | None')})"
             + ("" if default in ("required", "`null`") else f" = {default}")
-            for name, type_said, default in fields(kind)
+            for name, type_name, default in fields(kind)
             if name != "at_s"
         )
-        rows.append((code(kind.__struct_config__.tag), flowing(kind.__doc__), keys))
-    return table(("act", "what happens", "its keys besides `at_s`"), rows)
+        rows.append((code(kind.__struct_config__.tag), collapse_whitespace(kind.__doc__), keys))
+    return table(("act", "description", "keys besides `at_s`"), rows)
 
 
 def benchmark(name: str) -> str:
-    """The method of one benchmark, from its own docstring."""
+    """Return a benchmark's docstring, which describes its method."""
     doc = ast.get_docstring(ast.parse((ROOT / "benchmarks" / f"{name}.py").read_text("utf-8"))) or ""
     return f"{doc}\n"
 
@@ -384,7 +413,7 @@ def benchmark_parts() -> list[str]:
 
 
 def add_new_benchmarks() -> None:
-    """A benchmark that has no section yet gets one at the end of the page; its figures are written by hand."""
+    """Append a section for each benchmark that has none yet. Its results are added by hand."""
     page = ROOT / "docs/reference/benchmarks.md"
     text = page.read_text("utf-8")
     for name in benchmark_parts():
@@ -405,28 +434,28 @@ def decisions() -> str:
 PARTS: dict[str, Callable[[], str]] = {
     "commands": command_line,
     "exit codes": exit_codes,
-    "settings": lambda: described(Settings, words.SETTINGS),
-    "settings peers": lambda: described(Peer, words.PEER),
-    "settings programs": lambda: described(AttachedProgram, words.PROGRAM),
-    "settings contribution": lambda: described(Contribution, words.CONTRIBUTION),
-    "colla.toml": lambda: described(deploying.FolderSettings, words.FOLDER),
-    "colla.toml limits": lambda: described(deploying.LimitsSettings, words.LIMITS),
-    "colla.toml keeps": lambda: described(KeepsSettings, words.KEEPS),
-    "colla.toml health": lambda: described(deploying.HealthSettings, words.HEALTH),
-    "colla.toml python": lambda: described(wheels.PythonSettings, words.PYTHON),
+    "settings": lambda: settings_table(NodeSettings, words.SETTINGS),
+    "settings peers": lambda: settings_table(BootstrapPeer, words.PEER),
+    "settings programs": lambda: settings_table(CustomEnvironmentConfig, words.CUSTOM_ENVIRONMENT),
+    "settings contribution": lambda: settings_table(Contribution, words.CONTRIBUTION),
+    "colla.toml": lambda: settings_table(deploy_plan.CollaTomlSettings, words.PROJECT),
+    "colla.toml limits": lambda: settings_table(deploy_plan.LimitsSettings, words.LIMITS),
+    "colla.toml keeps": lambda: settings_table(VolumeSettings, words.VOLUME),
+    "colla.toml health": lambda: settings_table(deploy_plan.HealthSettings, words.HEALTHCHECK),
+    "colla.toml python": lambda: settings_table(wheels.PythonSettings, words.PYTHON),
     "API calls": api_calls,
     "API types": api_types,
     "environment calls": lambda: environment_calls(protocol.CALLS),
     "environment types": lambda: environment_types(protocol),
     "specification types": specification_types,
-    "group calls": lambda: environment_calls(group_protocol.GROUP_CALLS),
-    "group types": lambda: environment_types(group_protocol),
-    "bounds": bounds,
+    "group calls": lambda: environment_calls(workload_api.WORKLOAD_API_CALLS),
+    "group types": lambda: environment_types(workload_api),
+    "bounds": limits_tables,
     "scenario keys": scenario_keys,
     "scenario acts": scenario_acts,
-    "notices": notices,
+    "notices": node_events_table,
     "decisions": decisions,
-    "state machines": diagrams.state_machines,
+    "state machines": diagrams.render_state_machines,
 }
 
 
@@ -438,25 +467,25 @@ def pages() -> list[Path]:
     ]
 
 
-def part(name: str) -> str:
-    """The text of one generated part. Raises `Incomplete`."""
+def render_part(name: str) -> str:
+    """Return the text of one generated part. Raise `IncompleteReferenceError` if it cannot be generated."""
     if name.startswith("benchmark "):
         return benchmark(name.removeprefix("benchmark "))
     if name not in PARTS:
-        raise Incomplete(f"there is no part {name!r}")
+        raise IncompleteReferenceError(f"unknown generated part {name!r}")
     return PARTS[name]()
 
 
-def renewed(text: str) -> str:
-    """The page with its generated parts as they are now."""
+def regenerate(text: str) -> str:
+    """Return the page with its generated parts brought up to date."""
     return REGION.sub(
-        lambda region: f"{region['begin']}\n{part(region['name']).strip()}\n\n{region['end']}", text
+        lambda region: f"{region['begin']}\n{render_part(region['name']).strip()}\n\n{region['end']}", text
     )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Write the generated parts of the reference pages.")
-    parser.add_argument("--check", action="store_true", help="write nothing, name what is out of date")
+    parser.add_argument("--check", action="store_true", help="write nothing, and list what is out of date")
     options = parser.parse_args()
     if not options.check:
         add_new_benchmarks()
@@ -469,19 +498,21 @@ def main() -> int:
     for page in pages():
         text = page.read_text("utf-8")
         try:
-            new = renewed(text)
-        except (Incomplete, OSError) as error:
+            new = regenerate(text)
+        except (IncompleteReferenceError, OSError) as error:
             problems.append(f"{page.relative_to(ROOT)}: {error}")
             continue
         if new != text and options.check:
             problems.append(f"{page.relative_to(ROOT)} is out of date: run `make docs`")
         elif new != text:
             page.write_text(new, "utf-8")
-    if environment_openapi.STORED.read_text("utf-8") != (document := environment_openapi.text()):
+    if environment_openapi.OUTPUT_PATH.read_text("utf-8") != (document := environment_openapi.text()):
         if options.check:
-            problems.append(f"{environment_openapi.STORED.relative_to(ROOT)} is out of date: run `make docs`")
+            problems.append(
+                f"{environment_openapi.OUTPUT_PATH.relative_to(ROOT)} is out of date: run `make docs`"
+            )
         else:
-            environment_openapi.STORED.write_text(document, "utf-8")
+            environment_openapi.OUTPUT_PATH.write_text(document, "utf-8")
     for problem in problems:
         print(problem, file=sys.stderr)
     return 1 if problems else 0

@@ -1,168 +1,311 @@
-"""What settings and notices mean to people: the words of the reference that no code says.
+"""Descriptions of settings and node events for the reference pages.
 
-`reference.py` joins them with the program's own names, types and defaults, and refuses a name without a meaning and a
-meaning without a name.
+`reference.py` combines them with the names, types and defaults from the code, and rejects missing or obsolete
+descriptions.
 """
 
 from __future__ import annotations
 
 SETTINGS = {
-    "group": "The group's id: the hash of its founding record.",
+    "group": "The group's id, which is the hash of the record that created the group.",
     "group_name": "The group's name.",
-    "node": "This computer's id. A node whose `node.key` is not the key of it does not start.",
-    "node_name": "This computer's name in the group. Records carry it: changing it here does not rename a member's computer.",
-    "member_name": "The member's name in the group, used when the node founds or joins.",
-    "port": "UDP port for links to other nodes. 0 takes a free one at the first start and keeps it here.",
-    "gateway_port": "TCP port of this computer's gateway, on loopback only.",
-    "gateway_port_fixed": "Whether the node refuses to start when that port is taken; otherwise it takes another one and tells its owner.",
-    "port_mapping": "Ask the home's router to open this node's ports (PCP, NAT-PMP, UPnP). `COLLA_PORT_MAPPING=off` in the environment overrules it.",
-    "external_relay": "The URL of a relay outside the group through which this node can be reached; set by `--external-relay` of `invite` and `join`.",
-    "lan_discovery": "Find the group's other computers on the local network by multicast DNS; as a gateway for phones, answer to `colla.local`.",
-    "join_token": "The ticket while this computer has not been let in yet; empty afterwards.",
-    "peers": "Whom to ask first, until the group has let this computer in.",
-    "contribution": "What this computer gives: `colla node contribute` writes it.",
-    "custom_environments": "Execution environments that were attached: `colla environment add` writes it.",
+    "node": "This node's id. The node does not start if `node.key` does not match it.",
+    "node_name": (
+        "This node's name in the group. Editing it here has no effect after joining; use `colla node rename`."
+    ),
+    "member_name": "The member's name, used when the node creates or joins the group.",
+    "port": (
+        "The UDP port for links to other nodes. With 0, the node picks a free port at its first start and "
+        "saves it here."
+    ),
+    "gateway_port": "The TCP port of this node's gateway, which listens on loopback only.",
+    "gateway_port_fixed": (
+        "Whether the node fails to start when the gateway port is in use. Otherwise it picks another port "
+        "and reports that."
+    ),
+    "port_mapping": (
+        "Whether to ask the router to forward this node's ports (PCP, NAT-PMP, UPnP). "
+        "`COLLA_PORT_MAPPING=off` overrides it."
+    ),
+    "external_relay": (
+        "The URL of a relay outside the group through which this node is reachable. `--external-relay` of "
+        "`invite` and `join` sets it."
+    ),
+    "lan_discovery": (
+        "Whether to discover the group's nodes on the LAN by multicast DNS. A LAN gateway also responds to "
+        "`colla.local`."
+    ),
+    "join_token": "The join token, until the group has admitted this node. It is empty afterward.",
+    "peers": "The nodes to contact first, until the group has admitted this node.",
+    "contribution": "The resources that this node contributes. `colla node contribute` writes this table.",
+    "custom_environments": "The custom execution environments. `colla environment add` writes this list.",
 }
 
 PEER = {
     "node": "The node's id.",
-    "addresses": "Where it was last seen, each as `ADDRESS:PORT`.",
+    "addresses": "The node's last known addresses, each as `ADDRESS:PORT`.",
 }
 
 CONTRIBUTION = {
-    "agents": "Which of the five agents this node carries: `user`, `repository`, `group`, `dispatcher`, `executor`.",
-    "cpus": "The cores that a replica may use at most, from its next start on, where control groups can hold it to that.",
-    "memory_bytes": "Memory for replicas.",
-    "disk_bytes": "Disk for objects and replicas of the group; what the member stores themselves may take 4 GiB beside it.",
-    "environments": "What may run: `static`, `process`.",
-    "allowed_members": "Whose services may run here: ids of members; empty means everybody's. A name written here is replaced by its bearer's id when the node starts.",
-    "upload_bytes_per_s": "How fast what services keep is copied to other computers, all together; 0: no limit.",
-    "share_percent": "How much of the cores, memory, disk and replicas one other member may take, together with whom it invited lately.",
-    "own_only": "Only the member's own services run here.",
-    "unsandboxed": "Let `process` run programs without a sandbox where neither bubblewrap nor Landlock works. Dangerous.",
-    "replicas_max": "At most so many replicas.",
-    "labels": "Pairs such as `site=home`: replicas spread over sites, and services can ask for labels.",
-    "gateway": "`ADDRESS:PORT` where everybody reaches public services, and phones in the house what their passes open; the address `lan` means those in private networks; empty means that there is no such door.",
-    "address": "Where others reach this computer, as `NAME` or `NAME:PORT`, if it cannot find out itself, as behind a router with a forwarded port.",
-    "relay": "The URL of the relay that this node runs for members who cannot meet, as `http://203.0.113.7:3340`; empty means none.",
-    "denied_members": "Whose services never run here, whoever else may: as `allowed_members`.",
-    "allowed_labels": "Pairs such as `gpu=yes`: only services that ask for one of them run here; empty means all.",
-    "denied_labels": "Services that ask for one of these labels do not run here.",
-    "min_isolation": "The weakest isolation for services of others than the owner and `allowed_members`: `landlock`, `bubblewrap`, `container`, `webassembly` or `nothing-executed`; empty means any.",
-    "egress": "Services that ask for `network:internet` reach the Internet from here, by a proxy. Left out: no.",
-    "awaits_sandbox": "`process` joins the environments as soon as bubblewrap works here",
-    "exec": "A service's owner and administrators may run commands beside its replicas here. Left out: no.",
-    "draining": "Takes no new replicas, and lets those here move (`colla node drain`).",
-    "paused": "Runs nothing for the group (`colla node pause`).",
+    "agents": "The agents that this node runs: `user`, `repository`, `group`, `dispatcher`, `executor`.",
+    "cpus": (
+        "The maximum number of cores per replica. It applies from a replica's next start, where cgroups "
+        "can enforce it."
+    ),
+    "memory_bytes": "The memory available to replicas.",
+    "disk_bytes": (
+        "The disk space for the group's objects and replicas. The member's own objects may use another 4 GiB."
+    ),
+    "environments": "The enabled execution environments, such as `static` and `process`.",
+    "allowed_members": (
+        "The ids of the members whose services may run here; empty allows all. The node replaces a name "
+        "with the member's id when it starts."
+    ),
+    "upload_bytes_per_s": (
+        "The total bandwidth limit for replicating volumes to other nodes; 0 means no limit."
+    ),
+    "share_percent": (
+        "The share of cores, memory, disk and replicas that one other member may use, together with the "
+        "members they recently invited."
+    ),
+    "own_only": "Whether only this member's own services may run here.",
+    "unsandboxed": (
+        "Whether `process` may run programs without a sandbox when neither bubblewrap nor Landlock works. "
+        "This is dangerous."
+    ),
+    "replicas_max": "The maximum number of replicas on this node.",
+    "labels": (
+        "Key-value pairs such as `site=home`. Replicas are spread across sites, and services can "
+        "require labels."
+    ),
+    "gateway": (
+        "The `ADDRESS:PORT` of the contributed gateway, which serves public services to anyone and private "
+        "ones to LAN devices with an access token. The address `lan` means this node's private addresses. "
+        "Empty disables it."
+    ),
+    "address": (
+        "This node's public address, as `NAME` or `NAME:PORT`. Set it if the node cannot detect it, such as "
+        "behind a manually forwarded port."
+    ),
+    "relay": (
+        "The URL of the relay that this node runs for nodes that cannot connect directly, such as "
+        "`http://203.0.113.7:3340`. Empty disables it."
+    ),
+    "denied_members": (
+        "The members whose services never run here. It has the format of `allowed_members` and overrides it."
+    ),
+    "allowed_labels": (
+        "Labels such as `gpu=yes`. Only services that require one of them run here; empty allows all."
+    ),
+    "denied_labels": "Services that require one of these labels do not run here.",
+    "min_isolation": (
+        "The minimum isolation for services of members other than the owner and `allowed_members`: "
+        "`landlock`, `bubblewrap`, `container`, `webassembly` or `nothing-executed`. Empty allows any."
+    ),
+    "egress": (
+        "Whether services that use `network:internet` may reach the Internet through this node's egress "
+        "proxy. Default: no."
+    ),
+    "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
+    "exec": (
+        "Whether a service's owner and administrators may run `colla exec` in its replicas on this node. "
+        "Default: no."
+    ),
+    "draining": "Whether the node refuses new replicas and moves its current ones away (`colla node drain`).",
+    "paused": "Whether the node has stopped running anything for the group (`colla node pause`).",
 }
 
-PROGRAM = {
-    "kind": "The kind of services that it runs.",
-    "command": "The command that starts it, with whole paths.",
+CUSTOM_ENVIRONMENT = {
+    "kind": "The environment's name, by which services select it.",
+    "command": "The command that starts the environment, with absolute paths.",
 }
 
-FOLDER = {
-    "name": "The service's name; else the folder's. A DNS label: small letters, digits, single hyphens.",
-    "environment": "`static` or `process`; else recognised.",
-    "command": "What starts the program: a line (run by `/bin/sh -c` where it needs a shell) or a list of words.",
-    "replicas": "How many replicas, 1 to 64. Left out: 3 for a new web site, 1 for a new program, unchanged for one that exists.",
-    "secrets": "The names of secrets without which it must not start. Their values never stand here: `colla secret set`.",
-    "env": "Variables for the program. Every member can read them: no place for secrets.",
-    "uses": "Names of services that its program may reach, at the address in `COLLA_USES_NAME`; `network:internet` is a proxy to the Internet.",
-    "protocol": "`http` for HTTP/1.1 and WebSocket, or `tcp` for any other protocol. A `tcp` service receives raw bytes and no identity headers.",
-    "socket_activation": "Whether it is handed a listening socket as by systemd (`LISTEN_FDS`), instead of opening a port.",
-    "used_by": "The services whose programs may use it: your own by name, others as `NAME--MEMBER`. Left out: all of your own.",
-    "allowed_origins": "Sites whose pages may ask it as the member who looks at them: `https://example.org`, or `http://NAME.localhost` for a service.",
-    "public": "Whether contributed gateways may show it to everybody.",
-    "domains": "Domains under which contributed gateways serve it.",
-    "stop_grace_s": "Seconds between SIGTERM and the end of the whole process tree.",
-    "labels": 'Labels that a computer must have to run it, as `site = "home"`.',
-    "runs_on": "Who may run it, and so read its secrets, beside you: members, `node:NAME`; or `mine`; or `any`. Left out: `any` for a new service, unchanged for one that exists.",
+PROJECT = {
+    "name": (
+        "The service's name, as a DNS label: lowercase letters, digits and single hyphens. Default: the "
+        "directory's name."
+    ),
+    "environment": (
+        "The execution environment, such as `static` or `process`. Default: detected from the files."
+    ),
+    "command": (
+        "The command that starts the program: a string (run by `/bin/sh -c` if it needs a shell) or a list "
+        "of arguments."
+    ),
+    "replicas": (
+        "The number of replicas, 1 to 64. Default: 3 for a new static site, 1 for a new program, and "
+        "unchanged for an existing service."
+    ),
+    "secrets": (
+        "The names of the secrets that the service needs in order to start. Set their values with `colla "
+        "secret set`, never here."
+    ),
+    "env": "Environment variables for the program. Every member can read them, so do not put secrets here.",
+    "uses": (
+        "The services that the program may connect to, each at the address in `COLLA_USES_NAME`. "
+        "`network:internet` provides an egress proxy."
+    ),
+    "protocol": (
+        "`http` for HTTP/1.1 and WebSocket, or `tcp` for any other protocol. A `tcp` service receives raw "
+        "bytes and no identity headers."
+    ),
+    "socket_activation": (
+        "Whether the program inherits a listening socket, as with systemd (`LISTEN_FDS`), instead of "
+        "opening a port."
+    ),
+    "used_by": (
+        "The services that may connect to this one: your own by name, and others as `NAME--MEMBER`. "
+        "Default: all of your own."
+    ),
+    "allowed_origins": (
+        "The origins whose pages may send requests as the visiting member: `https://example.org`, or "
+        "`http://NAME.localhost` for a service."
+    ),
+    "public": "Whether contributed gateways may serve the service to anyone.",
+    "domains": "The domains under which contributed gateways serve the service.",
+    "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
+    "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
+    "runs_on": (
+        "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
+        "`node:NAME`, `mine` or `any`. Default: `any` for a new service, and unchanged for an existing one."
+    ),
     "limits": "See `[limits]`.",
     "healthcheck": "See `[healthcheck]`.",
     "python": "See `[python]`.",
     "volume": "See `[volume]`.",
 }
 
-KEEPS = {
-    "paths": "The folder, or a list of them, as the program sees it: `/data`; or inside the deployed folder: `instance`, or `.` for all of it. `COLLA_DATA` tells the first. A folder that was kept once stays kept.",
-    "consistency": "`consistent` or `available`. Left out: `consistent` if three computers can vote at the first deploy; unchanged later.",
-    "replicas": "How many computers keep the data, 1 to 7. Left out: 3, or as it is.",
-    "exclude": "Patterns from each kept folder (`logs`, `*.log`, `*/cache`) of what is not worth keeping: lost with the computer, and never a reason to wait.",
-    "size": 'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB, or the current limit.',
+VOLUME = {
+    "paths": (
+        "The persistent directory, or a list of them: absolute as the program sees it (`/data`), or "
+        "relative to the deployed directory (`instance`, or `.` for all of it). `COLLA_DATA` holds the "
+        "first. A path that was once in the volume stays in it."
+    ),
+    "consistency": (
+        "`consistent` or `available`. Default: `consistent` if three nodes can vote at the first deploy, "
+        "and unchanged afterward."
+    ),
+    "replicas": "The number of volume replicas, 1 to 7. Default: 3, or the current number.",
+    "exclude": (
+        "Patterns of files that are not replicated, relative to each path (`logs`, `*.log`, `*/cache`). "
+        "They are lost with the node and never delay a response."
+    ),
+    "size": (
+        'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB, or the '
+        "current limit."
+    ),
 }
 
 PYTHON = {
-    "versions": "Versions of Python (`3.12`) for which the packages of `requirements.txt` are bundled. Left out: this computer's.",
-    "platforms": "Platforms likewise: `linux-x86_64`, `linux-aarch64`, `darwin-aarch64`, `darwin-x86_64`.",
+    "versions": (
+        "The Python versions (`3.12`) for which the packages in `requirements.txt` are bundled. Default: "
+        "this machine's."
+    ),
+    "platforms": (
+        "The platforms for which the packages are bundled: `linux-x86_64`, `linux-aarch64`, "
+        "`darwin-aarch64`, `darwin-x86_64`."
+    ),
 }
 
 LIMITS = {
-    "cpus": "Cores that one replica is expected to use, by which replicas are spread; from 1 on also the most that it may use. Never reserved: those who have work share equally.",
-    "memory_bytes": "Memory that placement reserves, and the most that it may use.",
-    "processes": "Processes and threads at most.",
+    "cpus": (
+        "The cores that one replica is expected to use, for spreading replicas. A value of 1 or more is "
+        "also a limit. Cores are not reserved: busy replicas share them equally."
+    ),
+    "memory_bytes": "The memory limit of one replica, which placement also reserves.",
+    "processes": "The maximum number of processes and threads.",
 }
 
-HEALTH = {
-    "path": "An HTTP path that answers below 400 when the program is well. Left out: it must accept connections.",
-    "start_period_s": "Seconds that the program may take until it answers.",
-    "tcp": "Instead of a path: connections must be taken and kept.",
-    "command": "Instead of a path: a list of words, run beside the program in its sandbox (`process`); 0 is well.",
+HEALTHCHECK = {
+    "path": (
+        "An HTTP path that returns a status below 400 while the program is healthy. Default: the program "
+        "only has to accept connections."
+    ),
+    "start_period_s": "The seconds that the program may take to start responding.",
+    "tcp": "Instead of `path`: the program is healthy if it accepts a connection and keeps it open.",
+    "command": (
+        "Instead of `path`: a list of arguments to run in the program's sandbox (`process`). Exit code 0 "
+        "means healthy."
+    ),
     "interval_s": "Seconds between two checks.",
     "timeout_s": "Seconds that a check may take.",
-    "retries": "So many failed checks in a row make a replica unhealthy: no requests come to it until it is well.",
+    "retries": (
+        "The number of consecutive failed checks that make a replica unhealthy. It then gets no requests "
+        "until it recovers."
+    ),
 }
 
-NOTICES = {
-    "audit_entry_corrupt": "A line of this computer's audit could not be read from the disk.",
-    "address_cache_corrupt": "The last address of a computer could not be read from the disk.",
-    "node_joined": "A computer joined the group.",
-    "agents_restarted": "The agents of this node began anew from the disk, after a fault or when the disk refused a write.",
-    "object_repair_started": "An object had too few copies; more are being made.",
-    "database_corrupt": "The database was damaged; what could be read of it was kept, and the group sends what is missing.",
-    "disk_full": "This computer's disk is full: its node only reads until there is room.",
-    "volume_branched": "Two states of a service's data had parted; the one that lost is kept as a branch.",
-    "volume_corrupt": "A page of a service's data is damaged on this disk, and no other seat that is here has it.",
-    "volume_nearly_full": "A service keeps 80 % of what it may.",
-    "volume_capture_failed": "Something that a program writes is not saved; the text says what, and what to do.",
-    "disk_space_recovered": "There is room again: the node writes, masters and starts replicas again.",
-    "clock_skew": "This computer's clock, or a neighbour's, is wrong by more than two minutes.",
-    "founding_file_repaired": "The founding file was damaged, and was written anew from the database.",
-    "duplicate_node_key": "Two computers run with one key: a folder was copied, or a key stolen.",
-    "object_lost": "No computer that is here has a whole copy of a service's files, or of a named object.",
-    "chunk_corrupt": "A piece of an object rotted on this disk and was put aside.",
-    "replica_files_corrupt": "Files that a replica ran from changed on this disk; it is replaced.",
-    "listener_failed": "A port of the contributed gateway cannot be opened at an address in the house; it is tried on.",
-    "gateway_moved": "Another program has the port of this computer's gateway, which took another one.",
-    "administrator_promoted": "No administrator was left: this computer's member is one now.",
-    "secret_keys_shared": "This computer gave keys of a service's secrets to one that was chosen to run it.",
-    "log_forked": "An old disk came back: both branches of a log are kept.",
-    "member_unknown": "The settings name a member whose id could not be put in the name's place; nothing is allowed to that name.",
-    "missing_replicas": "A service has fewer replicas than wanted, and no willing computer is free.",
-    "missing_secrets": "A service cannot start: secrets that it needs are not set.",
-    "snapshot_failed": "A state of a service's data could not be put into its history; it is tried again in the next hour.",
-    "key_write_delayed": "Keys or names of what a program keeps could not be written; it is tried again.",
-    "node_offline": "A computer is gone.",
-    "node_left": "A computer said goodbye.",
-    "node_online": "A computer is here.",
-    "node_suspected": "A computer is silent; others are being asked.",
-    "peer_misbehaved": "Something that a computer sent was wrong and was dropped.",
-    "quota_exceeded": "A computer wrote more than one member's may; what was too much is not kept.",
-    "reactivated": "A computer claimed a term that only a lie leads to: this one activated the service anew.",
-    "record_quarantined": "Colla failed to read records about one matter, and goes on without it.",
-    "records_corrupt": "Records on this disk were damaged; the group sends them again.",
-    "records_rejected": "Records that a computer sent were not valid.",
-    "replica_refused": "This computer refused a replica, as its owner decided.",
-    "refused_by_peer": "A computer of the group refused this one.",
+NODE_EVENTS = {
+    "audit_entry_corrupt": "An entry of this node's audit log is corrupt on disk.",
+    "address_cache_corrupt": "The cached address of a node is corrupt on disk.",
+    "node_joined": "A node joined the group.",
+    "agents_restarted": "This node's agents restarted from disk after an internal error or a failed write.",
+    "object_repair_started": "An object has too few copies, and more are being made.",
+    "database_corrupt": (
+        "The database was corrupt. The readable part was salvaged, and the rest is fetched from the group."
+    ),
+    "disk_full": "This node's disk is full. The node is read-only until space is freed.",
+    "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
+    "volume_corrupt": "A page of a volume is corrupt on this disk, and no online volume replica has it.",
+    "volume_nearly_full": "A volume has reached 80 % of its size limit.",
+    "volume_capture_failed": (
+        "Some of a program's writes are not being saved. The message says which, and what to do."
+    ),
+    "disk_space_recovered": (
+        "Disk space is available again. The node resumes writing, acting as master and starting replicas."
+    ),
+    "clock_skew": "The clock of this node or of a neighbor is off by more than two minutes.",
+    "founding_file_repaired": (
+        "The file with the group's founding record was corrupt and was restored from the database."
+    ),
+    "duplicate_node_key": "Two nodes use the same key. A data directory was copied, or the key was stolen.",
+    "object_lost": "No online node has a complete copy of a service's files or of a named object.",
+    "chunk_corrupt": "A chunk of an object is corrupt on this disk and was quarantined.",
+    "replica_files_corrupt": "A replica's files changed on this disk, so the replica is being replaced.",
+    "listener_failed": "The contributed gateway cannot listen on a LAN address. It keeps retrying.",
+    "gateway_moved": (
+        "The gateway's port is in use by another program, so the gateway moved to a different port."
+    ),
+    "administrator_promoted": "The group had no administrator left, so this node's member was promoted.",
+    "secret_keys_shared": (
+        "This node sent the keys of a service's secrets to a node that was chosen to run it."
+    ),
+    "log_forked": "A record log forked because an old disk was restored. Both branches are kept.",
+    "member_unknown": (
+        "A member name in the settings could not be resolved to an id. That entry allows nothing."
+    ),
+    "missing_replicas": "A service has fewer replicas than desired, and no eligible node has capacity.",
+    "missing_secrets": "A service cannot start because required secrets are not set.",
+    "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",
+    "key_write_delayed": (
+        "Keys or object names that a program stores could not be written. The write is retried."
+    ),
+    "node_offline": "A node is offline.",
+    "node_left": "A node shut down gracefully.",
+    "node_online": "A node is online.",
+    "node_suspected": "A node is not responding, and other nodes are being asked about it.",
+    "peer_misbehaved": "A node sent invalid data, which was dropped.",
+    "quota_exceeded": "A node wrote more than its quota allows. The excess is discarded.",
+    "reactivated": (
+        "A node claimed a term that no correct node could have reached, so this node reactivated the service."
+    ),
+    "record_quarantined": (
+        "The records about one subject could not be processed. They are quarantined, and the node continues "
+        "without them."
+    ),
+    "records_corrupt": "Records on this disk were corrupt and are fetched from the group again.",
+    "records_rejected": "A node sent invalid records.",
+    "replica_refused": "This node refused a replica because of its owner's settings.",
+    "refused_by_peer": "Another node of the group refused this node.",
     "repaired": "A service has all its replicas again.",
-    "replica_exited": "A replica on this computer ended by itself.",
-    "replica_reported": "A service's program, or its environment, told something that people should know.",
-    "replica_ready": "A replica on this computer answers.",
-    "replica_stopped": "A replica on this computer was stopped.",
-    "spare_started": "A computer fell silent: one replica more was offered to another, to be safe.",
-    "master_stepped_down": "This node masters a service no more.",
-    "stop_failed": "A replica on this computer could not be stopped.",
-    "unpersisted_write": "A replica writes where nothing is kept; the text says what to add to colla.toml.",
-    "master_elected": "This node masters a service from now on.",
-    "surplus_replica_stopped": "A replica more than wanted is stopped.",
+    "replica_exited": "A replica on this node exited by itself.",
+    "replica_reported": "A service's program or its environment reported a message for users.",
+    "replica_ready": "A replica on this node is ready.",
+    "replica_stopped": "A replica on this node was stopped.",
+    "spare_started": "A node stopped responding, so a spare replica was offered to another node.",
+    "master_stepped_down": "This node is no longer the master of a service.",
+    "stop_failed": "A replica on this node could not be stopped.",
+    "unpersisted_write": "A replica writes outside any volume. The message says what to add to colla.toml.",
+    "master_elected": "This node became the master of a service.",
+    "surplus_replica_stopped": "A surplus replica is being stopped.",
 }

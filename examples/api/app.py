@@ -1,4 +1,6 @@
-"""A pinboard: notes that every replica shows, as an ASGI application. What it keeps lies in the group, as named objects."""
+"""A pinboard: notes that every replica shows, as an ASGI application. What it keeps lies in the group, as
+named objects.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,9 @@ async def shown(request: Request) -> Response:
 
 
 async def taken_down(request: Request) -> Response:
-    """Take a note down. Done twice it is as well: a gateway may ask a second replica when the first one is slow."""
+    """Take a note down. Done twice it is as well: a gateway may ask a second replica when the first one is
+    slow.
+    """
     try:
         await ask(request, "DELETE", f"keys/notes/{quote(request.path_params['note'])}")
     except HTTPException as error:

@@ -1,7 +1,9 @@
 """The service's own named objects, asked of the group through the door that colla gives every replica.
 
-All replicas of a service see the same names, and no other service does. A name leads to an immutable object, whose id
-is its ETag; `expected` makes a change only if the name still leads where the caller saw it. See the environment
+All replicas of a service see the same names, and no other service does. A name leads to an immutable object,
+whose id
+is its ETag; `expected` makes a change only if the name still leads where the caller saw it. See the
+environment
 protocol of colla, calls `/v1/group/…`.
 """
 

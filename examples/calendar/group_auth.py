@@ -1,6 +1,7 @@
 """Who asks: a member of the group, as the node that runs this replica says. No password anywhere.
 
-Replicas are reached through their node only; it strips the header from what comes in, and sets it to whom the link proves.
+Replicas are reached through their node only; it strips the header from what comes in, and sets it to whom the
+link proves.
 All members share the calendars of one user, so that every client finds them by itself.
 """
 

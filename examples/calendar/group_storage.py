@@ -1,14 +1,20 @@
 """Radicale's storage, kept as the service's named objects, so that all replicas have the same calendars.
 
-A collection `everyone/calendar` is the name `everyone/calendar/.props` (its properties, as JSON); its items are the
-names beside it, `everyone/calendar/lunch.ics`. Nothing is kept in the replica but copies of immutable objects.
+A collection `everyone/calendar` is the name `everyone/calendar/.props` (its properties, as JSON); its items
+are the
+names beside it, `everyone/calendar/lunch.ics`. Nothing is kept in the replica but copies of immutable
+objects.
 
-- Every request works on one look at the names, taken when Radicale takes the storage's lock. An item's ETag is a hash
+- Every request works on one look at the names, taken when Radicale takes the storage's lock. An item's ETag
+is a hash
   of its text, the sync token one over names and objects: alike at every replica.
-- A write says what that look showed (compare-and-set). If another replica was faster, `ChangedMeanwhile` leaves here
+- A write says what that look showed (compare-and-set). If another replica was faster, `ChangedMeanwhile`
+leaves here
   and the client gets 412, as for an ETag that no longer holds.
-- Two replicas that write before they have heard of each other both succeed. The group orders the two records by stamp,
-  the same way on every computer: within a moment all replicas show the later one. The other is kept as a conflict.
+- Two replicas that write before they have heard of each other both succeed. The group orders the two records
+by stamp,
+  the same way on every computer: within a moment all replicas show the later one. The other is kept as a
+  conflict.
 """
 
 from __future__ import annotations
@@ -36,7 +42,9 @@ KEPT_ITEMS_MAX = 20_000
 """Items that are kept parsed; the least recently used one goes."""
 KEPT_PROPS_MAX = 1_000
 KEPT_TOKENS_MAX = 200
-"""Sync tokens whose state is known here; with an older one the client looks at everything again (RFC 6578, 3.6)."""
+"""Sync tokens whose state is known here; with an older one the client looks at everything again (RFC 6578,
+3.6).
+"""
 TOKEN = "http://radicale.org/ns/sync/"
 SAFE = " !$&'()+,;=@~"
 """Characters beside letters and digits that stand in names as they are."""
@@ -191,7 +199,9 @@ class Storage(BaseStorage):
 
     @contextmanager
     def acquire_lock(self, mode: str, user: str = "", *args: object, **kwargs: object) -> Iterator[None]:
-        """Requests that write come one after the other at this replica; for the others there is compare-and-set."""
+        """Requests that write come one after the other at this replica; for the others there is
+        compare-and-set.
+        """
         if mode == "w":
             self._writing.acquire()
         try:
@@ -267,7 +277,8 @@ class Storage(BaseStorage):
         with self.acquire_lock("r"):
             return all(self._door.read(name)[0] for name in self.look.names)
 
-    # -- what collections ask ---------------------------------------------------------------------------------
+    # -- what collections ask
+    # ---------------------------------------------------------------------------------
 
     def parsed(self, name: Name, collection: Collection) -> Parsed | None:
         """The item that a name leads to; None when it was removed since this request looked."""
@@ -279,7 +290,8 @@ class Storage(BaseStorage):
             object_id, content = self._door.read(name.name)
         except KeyError:
             return None
-        # It may lead elsewhere since this request looked: then that is what it sees, and what a write compares with.
+        # It may lead elsewhere since this request looked: then that is what it sees, and what a write
+        # compares with.
         self.look.names[name.name] = replace(name, object=object_id)
         item = radicale_item.Item(collection=collection, text=content.decode())
         parsed = Parsed(
@@ -312,7 +324,9 @@ class Storage(BaseStorage):
         return props
 
     def changes(self, path: str, state: dict[str, str], token: str, old_token: str) -> list[str]:
-        """What differs between the states of two sync tokens; `state` is that of `token`. Raises `ValueError`."""
+        """What differs between the states of two sync tokens; `state` is that of `token`. Raises
+        `ValueError`.
+        """
         with self._keeping:
             old = self._tokens.get((path, old_token)) if old_token else {}
             self._tokens[path, token] = state
@@ -323,7 +337,9 @@ class Storage(BaseStorage):
         return [href for href in sorted({**old, **state}) if old.get(href) != state.get(href)]
 
     def write(self, name: str, text: str) -> None:
-        """Let a name lead to this text, if it still leads where this request saw it. Raises `ChangedMeanwhile`."""
+        """Let a name lead to this text, if it still leads where this request saw it. Raises
+        `ChangedMeanwhile`.
+        """
         seen = self.look.names.get(name)
         object_id = self._door.write(name, text.encode(), seen.object if seen is not None else NOTHING)
         self.look.names[name] = Name(name, object_id, time.time())

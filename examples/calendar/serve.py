@@ -20,10 +20,14 @@ PROPS = {"tag": "VCALENDAR", "D:displayname": "Our calendar"}
 
 
 class Calendars(Application):  # type: ignore[misc]
-    """Radicale; what lost against a write through another replica is answered like an ETag that holds no more."""
+    """Radicale; what lost against a write through another replica is answered like an ETag that holds no
+    more.
+    """
 
     def found(self) -> None:
-        """The calendar of the group, when its first replica starts. One that was deleted later stays deleted."""
+        """The calendar of the group, when its first replica starts. One that was deleted later
+        stays deleted.
+        """
         with self._storage.acquire_lock("w"):
             if not self._storage.look.has(EVERYONE):
                 self._storage.found(CALENDAR, PROPS)

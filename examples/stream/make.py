@@ -2,8 +2,10 @@
 
     python3 make.py [VIDEO]
 
-Without a video a moving test picture of a minute is made. The whole stream is one fragmented MP4 file; the playlist says
-which range of its bytes is which two seconds of it, and the player asks for one range after the other. So every
+Without a video a moving test picture of a minute is made. The whole stream is one fragmented MP4 file; the
+playlist says
+which range of its bytes is which two seconds of it, and the player asks for one range after the other. So
+every
 request is small, may be answered by another replica than the one before, and can be repeated.
 """
 
@@ -46,7 +48,9 @@ def test_picture(seconds: int) -> list[str]:
 
 
 def encode(inputs: list[str], folder: Path, codec: str) -> None:
-    """Write `video.m3u8` and `video.mp4`. Every segment begins with a picture of its own, so that it stands alone."""
+    """Write `video.m3u8` and `video.mp4`. Every segment begins with a picture of its own, so that it stands
+    alone.
+    """
     every = str(SEGMENT_S * FRAMES_PER_SECOND)
     pictures = [
         "-r",

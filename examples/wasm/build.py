@@ -1,7 +1,9 @@
 """Builds the modules: `python3 build.py` both, `python3 build.py mandelbrot` one of them.
 
-C needs clang, lld and wasi-libc (`apt install clang lld wasi-libc libclang-rt-dev-wasm32`), or Zig, which brings all of it. Zig comes
-from PyPI: `pip install ziglang==0.15.2`. The same compiler makes the same bytes; those here are clang 14's and Zig 0.15.2's.
+C needs clang, lld and wasi-libc (`apt install clang lld wasi-libc libclang-rt-dev-wasm32`), or Zig, which
+brings all of it. Zig comes
+from PyPI: `pip install ziglang==0.15.2`. The same compiler makes the same bytes; those here are clang 14's
+and Zig 0.15.2's.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
-"""Makes a web site of the project's own documentation: every page as HTML, in a folder that `colla deploy` takes.
+"""Makes a web site of the project's own documentation: every page as HTML, in a folder that `colla deploy`
+takes.
 
     python3 build.py [INTO]
 
-The pages keep their places, so that links between them hold: `docs/how-to/index.md` becomes `docs/how-to/index.html`. What a page
-links to that is no page (the licence, an API's document) is copied along as text. Markdown is read by markdown-it-py, which is there wherever
+The pages keep their places, so that links between them hold: `docs/how-to/index.md` becomes
+`docs/how-to/index.html`. What a page
+links to that is no page (the licence, an API's document) is copied along as text. Markdown is read by
+markdown-it-py, which is there wherever
 colla is.
 """
 

@@ -15,8 +15,8 @@ DEMO_TIMEOUT_S = 300
 
 
 @pytest.mark.parametrize("election", ["hashing", "contention"])
-def test_the_demo_keeps_its_promises(tmp_path: Path, election: str) -> None:
-    command = [sys.executable, "-m", "colla.cli.demo", "--json", "--election", election]
+def test_demo_succeeds(tmp_path: Path, election: str) -> None:
+    command = [sys.executable, "-m", "demo", "--json", "--election", election]
     environment = {"HOME": str(tmp_path), "PATH": "/usr/local/bin:/usr/bin:/bin", "TMPDIR": str(tmp_path)}
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEMO_TIMEOUT_S, env=environment)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]

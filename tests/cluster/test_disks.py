@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from computers import Computer, deploy, everything, located, page, sees
-from hardware import fill, own_disk, slow_disk
-from patience import eventually
+from hardware_faults import fill_disk, private_disk, slow_disk
+from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations, sees_nodes
+from waiting import eventually
 
-from colla.client import types
-from colla.core.contract.bounds import Config
+from colla.api import types
+from colla.core.contract.config import CoreConfig
 from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
@@ -20,12 +20,12 @@ FULL = "This computer's disk is full"
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> Iterator[tuple[Computer, Computer]]:
-    attic, cellar = Computer(tmp_path, "attic"), Computer(tmp_path, "cellar")
-    attic.found("choir", "hashing", everything())
+def pair(tmp_path: Path) -> Iterator[tuple[RealNode, RealNode]]:
+    attic, cellar = RealNode(tmp_path, "attic"), RealNode(tmp_path, "cellar")
+    attic.create_group("choir", "hashing", everything())
     yield attic, cellar
-    attic.unplug()
-    cellar.unplug()
+    attic.cut_power()
+    cellar.cut_power()
 
 
 @pytest.fixture
@@ -35,66 +35,72 @@ def site(tmp_path: Path) -> Path:
     return tmp_path / "site"
 
 
-async def begin(attic: Computer, cellar: Computer, site: Path) -> None:
+async def begin(attic: RealNode, cellar: RealNode, site: Path) -> None:
     """Start both nodes, and run `web` on `attic`, the only one that has an environment."""
     await attic.up()
     await deploy(attic, site, "web", 1)
-    invited = await attic.ask(lambda client: client.invite(types.InviteRequest()))
-    cellar.prepare(invited.ticket, everything(()))
+    invited = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+    cellar.prepare_to_join(invited.join_token, everything(()))
     await cellar.up()
-    await eventually(lambda: page(cellar, "web"), "the site is served")
+    await eventually(lambda: fetch_front_page(cellar, "web"), "the site is served")
 
 
-async def says_full(computer: Computer) -> bool:
-    return any(FULL in warning for warning in (await computer.ask(lambda client: client.status())).warnings)
+async def reports_full_disk(node: RealNode) -> bool:
+    return any(FULL in warning for warning in (await node.ask(lambda client: client.get_status())).warnings)
 
 
 @pytest.mark.partition  # It needs namespaces.
-async def test_a_full_disk_leaves_the_node_readable(pair: tuple[Computer, Computer], site: Path) -> None:
+async def test_a_full_disk_leaves_the_node_readable(pair: tuple[RealNode, RealNode], site: Path) -> None:
     attic, cellar = pair
 
     async def refused() -> CollaError | None:
-        fill(attic)
+        fill_disk(attic)
         try:
             await attic.ask(lambda client: client.publish("songs", "la" * 500))
         except CollaError as error:
             return error
         return None
 
-    with own_disk(attic):
+    with private_disk(attic):
         await begin(attic, cellar, site)
         await eventually(refused, "the disk takes no more")
         await deploy(cellar, site, "later", 1)
-        await eventually(lambda: attic.ask(lambda client: client.service("later")), "it hears what is new")
-        assert FULL in str(await refused()) and await says_full(attic)
-        for computer in pair:
-            await eventually(lambda one=computer: sees(one, 2), "both are here")
-            await eventually(lambda one=computer: page(one, "web"), "its replica serves on")
+        await eventually(
+            lambda: attic.ask(lambda client: client.get_service("later")), "it hears what is new"
+        )
+        assert FULL in str(await refused()) and await reports_full_disk(attic)
+        for node in pair:
+            await eventually(lambda one=node: sees_nodes(one, 2), "both are here")
+            await eventually(lambda one=node: fetch_front_page(one, "web"), "its replica serves on")
 
         await attic.stop()
-        ballast = fill(attic)
+        ballast = fill_disk(attic)
         await attic.up()
         await cellar.ask(lambda client: client.contribute(everything()))
-        await eventually(lambda: page(attic, "later"), "started on the full disk, its gateway finds others")
+        await eventually(
+            lambda: fetch_front_page(attic, "later"), "started on the full disk, its gateway finds others"
+        )
 
         ballast.unlink()
         await eventually(lambda: attic.ask(lambda client: client.scale("web", 2)), "it writes again")
-        assert not await says_full(attic)
+        assert not await reports_full_disk(attic)
 
 
-async def test_a_slow_disk_costs_no_copy_and_holds_up_no_look_up(
-    pair: tuple[Computer, Computer], site: Path
+async def test_slow_disk_still_counts_as_copy_and_does_not_block_lookups(
+    pair: tuple[RealNode, RealNode], site: Path
 ) -> None:
     attic, cellar = pair
-    marks = [slow_disk(computer) for computer in pair]
+    marks = [slow_disk(node) for node in pair]
     await begin(attic, cellar, site)
     for replicas, mark in enumerate(marks, 2):
         mark.touch()
         writing = asyncio.create_task(attic.ask(lambda client, count=replicas: client.scale("web", count)))
         # Keep the disk blocked for longer than the timeout for copies.
-        await asyncio.wait([writing], timeout=1.5 * Config().records.copies_timeout_s)
-        for computer in pair:
-            await eventually(lambda one=computer: one.ask(lambda client: client.why("web")), "it is told why")
-            assert list(await located(computer, "web")) == ["attic"]
+        await asyncio.wait([writing], timeout=1.5 * CoreConfig().records.copies_timeout_s)
+        for node in pair:
+            await eventually(
+                lambda one=node: one.ask(lambda client: client.explain_placement("web")), "it is told why"
+            )
+            assert list(await get_replica_locations(node, "web")) == ["attic"]
         mark.unlink()
         assert (await writing).copies == 2

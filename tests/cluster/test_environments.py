@@ -12,8 +12,8 @@ import aiohttp
 import oci
 import psutil
 import pytest
-from computers import Computer, everything
-from patience import eventually
+from real_nodes import RealNode, everything
+from waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -47,8 +47,8 @@ def deploy(home: Path, *words: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-async def page(computer: Computer, service: str) -> tuple[int, str]:
-    gateway = (await computer.ask(lambda client: client.node())).gateway
+async def page(node: RealNode, service: str) -> tuple[int, str]:
+    gateway = (await node.ask(lambda client: client.get_node())).gateway
     async with (
         aiohttp.ClientSession() as session,
         session.get(f"http://{gateway}/", headers={"Host": f"{service}.localhost"}) as response,
@@ -57,16 +57,16 @@ async def page(computer: Computer, service: str) -> tuple[int, str]:
 
 
 @pytest.fixture
-async def attic(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Computer]:
-    computer = Computer(tmp_path, "attic")
-    computer.found("circle", "hashing", everything((request.param,)))
-    await computer.up()
-    yield computer
-    computer.unplug()
+async def attic(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[RealNode]:
+    node = RealNode(tmp_path, "attic")
+    node.create_group("circle", "hashing", everything((request.param,)))
+    await node.up()
+    yield node
+    node.cut_power()
 
 
 @pytest.mark.parametrize("attic", ["wasm"], indirect=True)
-async def test_a_module_is_deployed(tmp_path: Path, attic: Computer) -> None:
+async def test_wasm_module_is_deployed(tmp_path: Path, attic: RealNode) -> None:
     wasmtime = pytest.importorskip("wasmtime", reason="wasmtime is not installed")
     (tmp_path / "hello.wasm").write_bytes(wasmtime.wat2wasm(ANSWERING))
     await asyncio.to_thread(deploy, attic.home, str(tmp_path / "hello.wasm"))
@@ -82,7 +82,7 @@ def podman(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 @pytest.mark.parametrize("attic", ["container"], indirect=True)
-async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Computer) -> None:
+async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: RealNode) -> None:
     # A container's first process only exits on SIGTERM if it installs a handler.
     script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 8080 -h /www & wait"
     site = ["/bin/sh", "-c", script]
@@ -91,7 +91,7 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Compute
     )
     await asyncio.to_thread(deploy, attic.home, str(archive))
     assert await page(attic, "shop") == (200, "from a container")
-    await attic.ask(lambda client: client.eliminate("shop"))
+    await attic.ask(lambda client: client.remove_service("shop"))
 
     def left() -> list[str]:
         commands = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
@@ -107,15 +107,20 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Compute
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 @pytest.mark.parametrize("attic", ["container"], indirect=True)
-async def test_a_folder_with_a_dockerfile_is_built(tmp_path: Path, podman: None, attic: Computer) -> None:
-    recipe = 'FROM scratch\nADD root.tar /\nCOPY index.html /www/\nVOLUME /notes\nCMD ["/bin/sh", "-uc", "echo $TITLE; /bin/busybox httpd -f -h /www"]'
+async def test_a_directory_with_a_dockerfile_is_built(tmp_path: Path, podman: None, attic: RealNode) -> None:
+    recipe = (
+        'FROM scratch\nADD root.tar /\nCOPY index.html /www/\nVOLUME /notes\nCMD ["/bin/sh", "-uc", "echo '
+        '$TITLE; /bin/busybox httpd -f -h /www"]'
+    )
     files = {"Dockerfile": recipe.encode(), "root.tar": oci.layer({}), "index.html": b"built"}
-    folder = str(oci.write_folder(tmp_path / "shop", files))
+    directory = str(oci.write_directory(tmp_path / "shop", files))
     with pytest.raises(AssertionError, match="failed to start: the variable TITLE is not set"):
-        await asyncio.to_thread(deploy, attic.home, folder)
-    await asyncio.to_thread(deploy, attic.home, folder, "--env", "TITLE=x")
+        await asyncio.to_thread(deploy, attic.home, directory)
+    await asyncio.to_thread(deploy, attic.home, directory, "--env", "TITLE=x")
     assert await page(attic, "shop") == (200, "built")
-    assert (await attic.ask(lambda client: client.service("shop"))).specification.keeps.folders == ("/notes",)
+    assert (await attic.ask(lambda client: client.get_service("shop"))).specification.volume.paths == (
+        "/notes",
+    )
     await attic.ask(lambda client: client.deactivate("shop"))
     await eventually(
         lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the container is removed"

@@ -11,9 +11,9 @@ import caldav
 import pytest
 import requests
 from caldav.lib.error import DAVError
-from computers import Computer, located, make_group
-from example_folders import DirectDoor, copied, deployed, endpoint_of, with_packages
-from patience import eventually
+from example_apps import ReplicaProxy, copy_example, deploy_example, endpoint_of, vendor_packages
+from real_nodes import RealNode, get_replica_locations, make_group
+from waiting import eventually
 
 pytestmark = [
     pytest.mark.extended,
@@ -38,7 +38,7 @@ END:VCALENDAR
 """
 
 
-class Diary:
+class CalendarClient:
     """A blocking CalDAV client for one address."""
 
     def __init__(self, address: str, headers: dict[str, str]) -> None:
@@ -82,45 +82,45 @@ class Diary:
 
 
 @pytest.fixture
-async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
-    computers = await make_group(tmp_path, "hashing", 2, ("process",))
-    yield computers
-    for computer in computers:
-        computer.unplug()
+async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    nodes = await make_group(tmp_path, "hashing", 2, ("process",))
+    yield nodes
+    for node in nodes:
+        node.cut_power()
 
 
-async def both_run(computer: Computer) -> dict[str, str] | None:
-    replicas = await located(computer, "calendar")
+async def both_run(node: RealNode) -> dict[str, str] | None:
+    replicas = await get_replica_locations(node, "calendar")
     return replicas if len(replicas) == 2 else None
 
 
-async def all_show(diaries: list[Diary], wanted: dict[str, str]) -> None:
-    for diary in diaries:
+async def wait_until_all_show(clients: list[CalendarClient], wanted: dict[str, str]) -> None:
+    for calendar in clients:
 
-        async def shows(diary: Diary = diary) -> bool:
+        async def shows(calendar: CalendarClient = calendar) -> bool:
             try:
-                return await asyncio.to_thread(diary.summaries) == wanted
+                return await asyncio.to_thread(calendar.summaries) == wanted
             except (DAVError, OSError):  # The replica that received the request has just died.
                 return False
 
-        await eventually(shows, f"{wanted} at {diary.url}")
+        await eventually(shows, f"{wanted} at {calendar.url}")
 
 
-async def edited_at_once(diaries: list[Diary]) -> str:
+async def edit_concurrently(clients: list[CalendarClient]) -> str:
     """Edit one event on both replicas at once, and return the version on which they converge."""
-    seen = [await asyncio.to_thread(diary.etag, "lunch") for diary in diaries]
+    seen = [await asyncio.to_thread(calendar.etag, "lunch") for calendar in clients]
     assert seen[0] is not None and seen[0] == seen[1]
     texts = ["Lunch with Anna", "Lunch with Ben"]
     puts = [
-        asyncio.to_thread(diary.put, "lunch", text, If_Match=seen[0])
-        for diary, text in zip(diaries, texts, strict=True)
+        asyncio.to_thread(calendar.put, "lunch", text, If_Match=seen[0])
+        for calendar, text in zip(clients, texts, strict=True)
     ]
     statuses = await asyncio.gather(*puts)
     assert set(statuses) <= {204, 412} and 204 in statuses
     written = {text for text, status in zip(texts, statuses, strict=True) if status == 204}
 
     async def agreed() -> str | None:
-        shown = {(await asyncio.to_thread(diary.summaries))["lunch"] for diary in diaries}
+        shown = {(await asyncio.to_thread(calendar.summaries))["lunch"] for calendar in clients}
         return shown.pop() if len(shown) == 1 else None
 
     found = await eventually(agreed, "all replicas show the same one of two concurrent edits")
@@ -128,37 +128,37 @@ async def edited_at_once(diaries: list[Diary]) -> str:
     return found
 
 
-async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp_path: Path) -> None:
-    folder = copied("calendar", tmp_path)
-    with_packages(folder, "radicale")
-    await deployed(group[0], folder, 2)
+async def test_a_calendar_edited_through_two_replicas(group: list[RealNode], tmp_path: Path) -> None:
+    directory = copy_example("calendar", tmp_path)
+    vendor_packages(directory, "radicale")
+    await deploy_example(group[0], directory, 2)
     replicas = await eventually(lambda: both_run(group[0]), "two replicas run")
-    doors = [DirectDoor(endpoint_of(computer, replicas[computer.name])) for computer in group]
-    one, two = diaries = [Diary(await door.open(), SENT_BY_NODES) for door in doors]
+    proxies = [ReplicaProxy(endpoint_of(node, replicas[node.name])) for node in group]
+    one, two = clients = [CalendarClient(await proxy.open(), SENT_BY_NODES) for proxy in proxies]
 
     await asyncio.to_thread(one.create, "lunch", "Lunch")
-    await all_show(diaries, {"lunch": "Lunch"})
+    await wait_until_all_show(clients, {"lunch": "Lunch"})
     first = await asyncio.to_thread(one.etag, "lunch")
     assert first and first == await asyncio.to_thread(two.etag, "lunch")
     token, _ = await asyncio.to_thread(two.changed_since, "")
     await asyncio.to_thread(two.edit, "lunch", "Late lunch")
-    await all_show(diaries, {"lunch": "Late lunch"})
+    await wait_until_all_show(clients, {"lunch": "Late lunch"})
     assert (await asyncio.to_thread(two.changed_since, token))[1] == {"lunch.ics"}
     # A client with a stale ETag cannot overwrite the edit on any replica.
     assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_Match=first) == 412
     assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_None_Match="*") == 412
-    agreed = await edited_at_once(diaries)
+    agreed = await edit_concurrently(clients)
 
     await asyncio.to_thread(two.create, "dinner", "Dinner")
-    await all_show(diaries, {"lunch": agreed, "dinner": "Dinner"})
+    await wait_until_all_show(clients, {"lunch": agreed, "dinner": "Dinner"})
     await asyncio.to_thread(one.delete, "lunch")
-    await all_show(diaries, {"dinner": "Dinner"})
+    await wait_until_all_show(clients, {"dinner": "Dinner"})
 
     # Writes made through the failed node survive, and the calendar keeps working through the gateway.
-    doors[1].close()
-    group[1].unplug()
-    left = Diary((await group[0].ask(lambda client: client.node())).gateway, SENT_BY_CLIENTS)
-    await all_show([left], {"dinner": "Dinner"})
+    proxies[1].close()
+    group[1].cut_power()
+    left = CalendarClient((await group[0].ask(lambda client: client.get_node())).gateway, SENT_BY_CLIENTS)
+    await wait_until_all_show([left], {"dinner": "Dinner"})
 
     async def edited() -> bool:
         # The gateway never retries a conditional write, so the client must retry if it reached the dead node.
@@ -169,10 +169,10 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
         return True
 
     await eventually(edited, "an edit at the replica that is left")
-    await all_show([left, one], {"dinner": "Supper"})
+    await wait_until_all_show([left, one], {"dinner": "Supper"})
     # It also works on the forwarded port that `colla open` offers to programs that cannot resolve
     # `*.localhost`.
-    forward = await group[0].ask(lambda client: client.forward("calendar"))
-    await asyncio.to_thread(Diary(f"127.0.0.1:{forward.port}", {}).edit, "dinner", "Feast")
-    await all_show([left], {"dinner": "Feast"})
-    doors[0].close()
+    forward = await group[0].ask(lambda client: client.open_port_forward("calendar"))
+    await asyncio.to_thread(CalendarClient(f"127.0.0.1:{forward.port}", {}).edit, "dinner", "Feast")
+    await wait_until_all_show([left], {"dinner": "Feast"})
+    proxies[0].close()

@@ -13,11 +13,11 @@ from pathlib import Path
 import aiohttp
 import oci
 import pytest
-from computers import Computer, everything, located, sees
-from example_folders import FOLDER
-from patience import eventually
+from example_apps import EXAMPLES_DIRECTORY
+from real_nodes import RealNode, everything, get_replica_locations, sees_nodes
+from waiting import eventually
 
-from colla.client import types
+from colla.api import types
 
 pytestmark = [
     pytest.mark.cluster,
@@ -25,14 +25,14 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
 ]
-EXAMPLE = FOLDER / "compose"
+EXAMPLE = EXAMPLES_DIRECTORY / "compose"
 
 
 class Engine:
     """Podman with its own storage directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.settings = oci.podman_settings(folder)
+    def __init__(self, directory: Path) -> None:
+        self.settings = oci.podman_settings(directory)
 
     async def run(self, *command: str) -> str:
         environment = dict(os.environ) | self.settings
@@ -46,30 +46,30 @@ class Engine:
 @pytest.fixture
 async def group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[list[tuple[Computer, Engine]]]:
-    found: list[tuple[Computer, Engine]] = []
+) -> AsyncIterator[list[tuple[RealNode, Engine]]]:
+    found: list[tuple[RealNode, Engine]] = []
     for name in ("home1", "home2"):
-        computer, engine = Computer(tmp_path, name), Engine(tmp_path / f"podman-{name}")
+        node, engine = RealNode(tmp_path, name), Engine(tmp_path / f"podman-{name}")
         for variable, value in engine.settings.items():
             monkeypatch.setenv(variable, value)
         if found:
-            answer = await found[0][0].ask(lambda client: client.invite(types.InviteRequest()))
-            computer.prepare(answer.ticket, everything(("container",)))
+            answer = await found[0][0].ask(lambda client: client.create_invite(types.InviteRequest()))
+            node.prepare_to_join(answer.join_token, everything(("container",)))
         else:
-            computer.found("circle", "hashing", everything(("container",)))
-        await computer.up()
-        found.append((computer, engine))
-    for computer, _ in found:
-        await eventually(lambda one=computer: sees(one, 2), f"{computer.name} sees both")
+            node.create_group("circle", "hashing", everything(("container",)))
+        await node.up()
+        found.append((node, engine))
+    for node, _ in found:
+        await eventually(lambda one=node: sees_nodes(one, 2), f"{node.name} sees both")
     yield found
-    for computer, engine in found:
-        computer.unplug()
+    for node, engine in found:
+        node.cut_power()
         # Containers are not descendants of the node, so they would outlive it.
         await engine.run("podman", "rm", "--all", "--force", "--time", "0")
 
 
-async def asked(computer: Computer, service: str, path: str) -> tuple[int, str]:
-    gateway = (await computer.ask(lambda client: client.node())).gateway
+async def http_get(node: RealNode, service: str, path: str) -> tuple[int, str]:
+    gateway = (await node.ask(lambda client: client.get_node())).gateway
     async with (
         aiohttp.ClientSession() as session,
         session.get(f"http://{gateway}{path}", headers={"Host": f"{service}.localhost"}) as response,
@@ -77,10 +77,10 @@ async def asked(computer: Computer, service: str, path: str) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-async def both_answer(computer: Computer) -> bool:
-    status, page = await asked(computer, "garden", "/")
-    planted, beds = await asked(computer, "garden", "/beds.txt")
-    rolled, number = await asked(computer, "garden", "/cgi-bin/roll")
+async def both_answer(node: RealNode) -> bool:
+    status, page = await http_get(node, "garden", "/")
+    planted, beds = await http_get(node, "garden", "/beds.txt")
+    rolled, number = await http_get(node, "garden", "/cgi-bin/roll")
     if status != 200 or planted != 200 or rolled != 200:
         return False
     assert "tomatoes" in beds, "what the Compose file mounts is there"
@@ -89,20 +89,20 @@ async def both_answer(computer: Computer) -> bool:
     return True
 
 
-async def test_two_containers_survive_the_loss_of_a_computer(
-    group: list[tuple[Computer, Engine]], tmp_path: Path
+async def test_two_containers_survive_the_loss_of_a_node(
+    group: list[tuple[RealNode, Engine]], tmp_path: Path
 ) -> None:
     (first, engine), (second, _) = group
-    shutil.copy(oci.BUSYBOX, folder := shutil.copytree(EXAMPLE, tmp_path / "example"))
-    deploy = ["deploy", str(folder), "--replicas", "2", "--home", str(first.home), "--timeout", "240"]
+    shutil.copy(oci.BUSYBOX, directory := shutil.copytree(EXAMPLE, tmp_path / "example"))
+    deploy = ["deploy", str(directory), "--replicas", "2", "--home", str(first.home), "--timeout", "240"]
     await engine.run(sys.executable, "-m", "colla", *deploy)
 
     async def two_of_each() -> bool:
-        return len(await located(second, "garden")) == 2
+        return len(await get_replica_locations(second, "garden")) == 2
 
     await eventually(two_of_each, "two replicas of each run")
     await eventually(lambda: both_answer(second), "both answer")
-    rolled = {(await asked(second, "garden", "/cgi-bin/roll"))[1] for _ in range(40)}
+    rolled = {(await http_get(second, "garden", "/cgi-bin/roll"))[1] for _ in range(40)}
     assert len(rolled) > 3
-    first.unplug()
+    first.cut_power()
     await eventually(lambda: both_answer(second), "both answer on the computer that is left")

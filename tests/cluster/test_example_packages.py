@@ -13,9 +13,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from computers import Computer, make_group
-from example_folders import FOLDER
-from patience import eventually
+from example_apps import EXAMPLES_DIRECTORY
+from real_nodes import RealNode, make_group
+from waiting import eventually
 
 from colla.uv_program import find_uv
 
@@ -29,15 +29,15 @@ pytestmark = [
 
 
 @pytest.fixture
-async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
-    computers = await make_group(tmp_path, "hashing", 2, ("process",))
-    yield computers
-    for computer in computers:
-        computer.unplug()
+async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    nodes = await make_group(tmp_path, "hashing", 2, ("process",))
+    yield nodes
+    for node in nodes:
+        node.cut_power()
 
 
-async def deploy_by_command(computer: Computer, folder: Path) -> None:
-    words = ["deploy", str(folder), "--replicas", "2", "--home", str(computer.home), "--timeout", "240"]
+async def deploy_by_command(node: RealNode, directory: Path) -> None:
+    words = ["deploy", str(directory), "--replicas", "2", "--home", str(node.home), "--timeout", "240"]
     command = [sys.executable, "-m", "colla", *words]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
     if done.returncode != 0 and "uv cannot resolve" in done.stderr:
@@ -45,10 +45,10 @@ async def deploy_by_command(computer: Computer, folder: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-async def asked(
-    computer: Computer, service: str, path: str, method: str = "GET", **more: Any
+async def http_request(
+    node: RealNode, service: str, path: str, method: str = "GET", **more: Any
 ) -> tuple[int, str, Any]:
-    gateway = (await computer.ask(lambda client: client.node())).gateway
+    gateway = (await node.ask(lambda client: client.get_node())).gateway
     async with (
         aiohttp.ClientSession() as session,
         session.request(
@@ -58,30 +58,30 @@ async def asked(
         return response.status, await response.text(), response.headers
 
 
-async def test_an_api_with_packages_keeps_its_notes(group: list[Computer]) -> None:
-    await deploy_by_command(group[0], FOLDER / "api")
-    status, _, headers = await asked(group[0], "pinboard", "/notes", "POST", data="Milk")
+async def test_api_example_keeps_notes_after_node_loss(group: list[RealNode]) -> None:
+    await deploy_by_command(group[0], EXAMPLES_DIRECTORY / "api")
+    status, _, headers = await http_request(group[0], "pinboard", "/notes", "POST", data="Milk")
     assert status == 201
-    assert (await asked(group[0], "pinboard", "/notes", "POST", data=""))[0] == 400
+    assert (await http_request(group[0], "pinboard", "/notes", "POST", data=""))[0] == 400
 
     async def shown() -> bool:
-        status, text, _ = await asked(group[1], "pinboard", headers["Location"])
+        status, text, _ = await http_request(group[1], "pinboard", headers["Location"])
         return status == 200 and json.loads(text) == {"text": "Milk", "by": "anna"}
 
     await eventually(shown, "the note is shown")
-    group[0].unplug()
+    group[0].cut_power()
     await eventually(shown, "the note is still shown")
-    assert (await asked(group[1], "pinboard", headers["Location"], "DELETE"))[0] == 204
-    assert (await asked(group[1], "pinboard", headers["Location"]))[0] == 404
-    assert json.loads((await asked(group[1], "pinboard", "/"))[1]) == {"notes": []}
+    assert (await http_request(group[1], "pinboard", headers["Location"], "DELETE"))[0] == 204
+    assert (await http_request(group[1], "pinboard", headers["Location"]))[0] == 404
+    assert json.loads((await http_request(group[1], "pinboard", "/"))[1]) == {"notes": []}
 
 
-async def test_the_calendar_brings_its_packages(group: list[Computer]) -> None:
-    await deploy_by_command(group[0], FOLDER / "calendar")
+async def test_calendar_example_survives_node_loss(group: list[RealNode]) -> None:
+    await deploy_by_command(group[0], EXAMPLES_DIRECTORY / "calendar")
 
     async def there() -> bool:
-        return (await asked(group[1], "calendar", "/everyone/calendar/"))[0] == 200
+        return (await http_request(group[1], "calendar", "/everyone/calendar/"))[0] == 200
 
     await eventually(there, "the calendar is there")
-    group[0].unplug()
+    group[0].cut_power()
     await eventually(there, "the calendar is still there")

@@ -10,15 +10,15 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from computers import Computer, deploy, everything, located, sees
-from example_folders import FOLDER
-from patience import eventually
+from example_apps import EXAMPLES_DIRECTORY
 from playwright.async_api import Page, Response, async_playwright
+from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from waiting import eventually
 
-from colla.client import types
+from colla.api import types
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-PLAYER = FOLDER / "stream" / "node_modules" / "hls.js"
+PLAYER = EXAMPLES_DIRECTORY / "stream" / "node_modules" / "hls.js"
 
 pytestmark = [
     pytest.mark.cluster,
@@ -30,23 +30,23 @@ pytestmark = [
 
 
 @pytest.fixture
-async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
+async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
     """Yield one node that only watches and two that serve."""
-    viewer, *serving = computers = [Computer(tmp_path, name) for name in ("viewer", "home1", "home2")]
-    viewer.found("circle", "hashing", everything(()))
+    viewer, *serving = nodes = [RealNode(tmp_path, name) for name in ("viewer", "home1", "home2")]
+    viewer.create_group("circle", "hashing", everything(()))
     await viewer.up()
-    for computer in serving:
-        answer = await viewer.ask(lambda client: client.invite(types.InviteRequest()))
-        computer.prepare(answer.ticket, everything(), member=f"member-of-{computer.name}")
-        await computer.up()
-    await eventually(lambda: sees(viewer, 3), "the viewer sees all")
-    yield computers
-    for computer in computers:
-        computer.unplug()
+    for node in serving:
+        answer = await viewer.ask(lambda client: client.create_invite(types.InviteRequest()))
+        node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
+        await node.up()
+    await eventually(lambda: sees_nodes(viewer, 3), "the viewer sees all")
+    yield nodes
+    for node in nodes:
+        node.cut_power()
 
 
-async def two_replicas(viewer: Computer) -> dict[str, str] | None:
-    replicas = await located(viewer, "stream")
+async def two_replicas(viewer: RealNode) -> dict[str, str] | None:
+    replicas = await get_replica_locations(viewer, "stream")
     return replicas if len(replicas) == 2 else None
 
 
@@ -55,14 +55,21 @@ async def plays_until(page: Page, seconds: float) -> None:
     await page.wait_for_function(f"document.getElementById('video').currentTime >= {seconds}", timeout=90_000)
 
 
-async def test_the_stream_plays_on_when_its_computer_dies(group: list[Computer], tmp_path: Path) -> None:
+async def test_playback_continues_when_serving_node_dies(group: list[RealNode], tmp_path: Path) -> None:
     viewer, *serving = group
-    folder = tmp_path / "public"
-    make = [sys.executable, str(FOLDER / "stream" / "make.py"), "--seconds", "40", "--into", str(folder)]
+    directory = tmp_path / "public"
+    make = [
+        sys.executable,
+        str(EXAMPLES_DIRECTORY / "stream" / "make.py"),
+        "--seconds",
+        "40",
+        "--into",
+        str(directory),
+    ]
     await asyncio.to_thread(subprocess.run, make, check=True)
-    await deploy(viewer, folder, "stream", 2)
+    await deploy(viewer, directory, "stream", 2)
     replicas = await eventually(lambda: two_replicas(viewer), "two replicas run")
-    gateway = (await viewer.ask(lambda client: client.node())).gateway
+    gateway = (await viewer.ask(lambda client: client.get_node())).gateway
     port = gateway.rpartition(":")[2]
     served: list[tuple[int, str]] = []
 
@@ -82,7 +89,7 @@ async def test_the_stream_plays_on_when_its_computer_dies(group: list[Computer],
         replica = served[-1][1]
         (victim,) = [one for one in serving if replicas[one.name].startswith(replica)]
         asked_before = len(served)
-        victim.unplug()
+        victim.cut_power()
         died_at = float(await page.evaluate("document.getElementById('video').currentTime"))
         # This is longer than the buffer, so the player must have fetched from another replica.
         await plays_until(page, died_at + 16)

@@ -11,24 +11,24 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from computers import Computer, everything
-from patience import eventually
+from real_nodes import RealNode, everything
+from waiting import eventually
 
-from colla.client import types
-from colla.model.contribution import GIVES_NOTHING
+from colla.api import types
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.node.settings import Peer, read_settings, write_settings
+from colla.node.settings import BootstrapPeer, read_settings, write_settings
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-async def founder(tmp_path: Path) -> AsyncIterator[Computer]:
-    computer = Computer(tmp_path, "attic")
-    computer.found("circle", "hashing", everything())
-    await computer.up()
-    yield computer
-    computer.unplug()
+async def founder(tmp_path: Path) -> AsyncIterator[RealNode]:
+    node = RealNode(tmp_path, "attic")
+    node.create_group("circle", "hashing", everything())
+    await node.up()
+    yield node
+    node.cut_power()
 
 
 def colla(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
@@ -45,10 +45,10 @@ async def page(gateway: str, service: str) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path, founder: Computer) -> None:
-    ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
-    second = Computer(tmp_path, "laptop")
-    second.prepare(ticket, GIVES_NOTHING, member="ben")
+async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path, founder: RealNode) -> None:
+    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    second = RealNode(tmp_path, "laptop")
+    second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     try:
         await second.up()
         site = tmp_path / "site"
@@ -58,61 +58,61 @@ async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path
             colla, second.home, "deploy", str(site), "--name", "web", "--replicas", "1"
         )
         assert done.returncode == 0, done.stdout + done.stderr
-        gateway = (await second.ask(lambda client: client.node())).gateway
+        gateway = (await second.ask(lambda client: client.get_node())).gateway
         status, text = await page(gateway, "web")
         assert status == 200
         assert "ben's page" in text
         # The laptop contributes nothing, so the replica runs on `attic`. Both gateways reach it.
-        assert (await second.ask(lambda client: client.node())).replicas == 0
-        assert (await founder.ask(lambda client: client.node())).replicas == 1
-        assert (await page((await founder.ask(lambda client: client.node())).gateway, "web"))[0] == 200
+        assert (await second.ask(lambda client: client.get_node())).replicas == 0
+        assert (await founder.ask(lambda client: client.get_node())).replicas == 1
+        assert (await page((await founder.ask(lambda client: client.get_node())).gateway, "web"))[0] == 200
     finally:
-        second.unplug()
+        second.cut_power()
 
 
-async def test_a_ticket_admits_one_person_only(tmp_path: Path, founder: Computer) -> None:
-    ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
-    second, third = Computer(tmp_path, "laptop"), Computer(tmp_path, "tower")
-    second.prepare(ticket, GIVES_NOTHING, member="ben")
-    third.prepare(ticket, GIVES_NOTHING, member="cleo")
+async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: RealNode) -> None:
+    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    second, third = RealNode(tmp_path, "laptop"), RealNode(tmp_path, "tower")
+    second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
+    third.prepare_to_join(join_token, NO_CONTRIBUTION, member="cleo")
     try:
         await second.up()
         with pytest.raises(AssertionError, match="joined with this ticket already"):
             await third.up()
     finally:
-        second.unplug()
-        third.unplug()
+        second.cut_power()
+        third.cut_power()
 
 
 @pytest.mark.extended
-async def test_killed_again_and_again_while_joining(tmp_path: Path, founder: Computer) -> None:
+async def test_join_survives_repeated_crashes(tmp_path: Path, founder: RealNode) -> None:
     """Whenever the power fails, the join token stays valid for this node, which joins exactly once."""
-    ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
-    second = Computer(tmp_path, "laptop")
-    second.prepare(ticket, everything(), member="ben")
+    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    second = RealNode(tmp_path, "laptop")
+    second.prepare_to_join(join_token, everything(), member="ben")
     try:
         for after_s in (0.5, 0.7, 0.9, 1.1):
             second.start()
             # This sleep chooses the moment of the power failure; it does not wait for a condition.
             await asyncio.sleep(after_s)
-            second.unplug()
+            second.cut_power()
         assert (await second.up()).joined
-        entries = await founder.ask(lambda client: client.computers())
+        entries = await founder.ask(lambda client: client.list_nodes())
         assert sorted(entry.name for entry in entries) == ["attic", "laptop"]
     finally:
-        second.unplug()
+        second.cut_power()
 
 
-async def test_a_strangers_node_is_refused(tmp_path: Path, founder: Computer) -> None:
+async def test_node_without_join_token_is_refused(tmp_path: Path, founder: RealNode) -> None:
     """The node knows the group id and a member's address, but has no join token."""
-    report = await founder.ask(lambda client: client.node())
-    stranger = Computer(tmp_path, "stranger")
-    stranger.found("circle", "hashing", everything(), member="eve")
-    settings = read_settings(stranger.folder)
-    contact = Peer(report.node, (f"127.0.0.1:{report.port}",))
-    (stranger.folder / "founding.msgpack").unlink()
+    report = await founder.ask(lambda client: client.get_node())
+    outsider = RealNode(tmp_path, "stranger")
+    outsider.create_group("circle", "hashing", everything(), member="eve")
+    settings = read_settings(outsider.directory)
+    contact = BootstrapPeer(report.node, (f"127.0.0.1:{report.port}",))
+    (outsider.directory / "founding.msgpack").unlink()
     write_settings(
-        stranger.folder,
+        outsider.directory,
         type(settings)(
             group=report.group,
             group_name="circle",
@@ -123,11 +123,11 @@ async def test_a_strangers_node_is_refused(tmp_path: Path, founder: Computer) ->
         ),
     )
     try:
-        stranger.start()
+        outsider.start()
 
         async def refused() -> bool:
-            async with stranger.client() as client:
-                async for notice in client.notices():
+            async with outsider.client() as client:
+                async for notice in client.follow_node_events():
                     if notice.kind == "refused_by_peer":
                         return True
             return False
@@ -135,45 +135,43 @@ async def test_a_strangers_node_is_refused(tmp_path: Path, founder: Computer) ->
         try:
             assert await eventually(refused, "the stranger is refused")
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{stranger.log_tail()}") from None
-        names = [entry.name for entry in await founder.ask(lambda client: client.computers())]
+            raise AssertionError(f"{error}\n{outsider.log_tail()}") from None
+        names = [entry.name for entry in await founder.ask(lambda client: client.list_nodes())]
         assert names == ["attic"]
         with pytest.raises(CollaError):
-            await stranger.ask(lambda client: client.invite(types.InviteRequest()))
+            await outsider.ask(lambda client: client.create_invite(types.InviteRequest()))
     finally:
-        stranger.unplug()
+        outsider.cut_power()
 
 
-async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founder: Computer) -> None:
-    before = await founder.ask(lambda client: client.node())
+async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founder: RealNode) -> None:
+    before = await founder.ask(lambda client: client.get_node())
     assert await founder.stop() == 0
     after = await founder.up()
     assert (after.port, after.node, after.group) == (before.port, before.node, before.group)
 
 
 @pytest.mark.extended
-async def test_a_joiner_whom_nobody_answers_asks_again_until_somebody_does(
-    tmp_path: Path, founder: Computer
-) -> None:
-    ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
+async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, founder: RealNode) -> None:
+    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
     await founder.stop()
-    second = Computer(tmp_path, "laptop")
-    second.prepare(ticket, GIVES_NOTHING, member="ben")
+    second = RealNode(tmp_path, "laptop")
+    second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     try:
         second.start()
 
-        async def report() -> types.NodeReport:
-            return await second.ask(lambda client: client.node())
+        async def report() -> types.LocalNodeInfo:
+            return await second.ask(lambda client: client.get_node())
 
-        async def told() -> bool:
-            return "answered" in (await report()).join_problem
+        async def reports_no_response() -> bool:
+            return "answered" in (await report()).join_error
 
         async def joined() -> bool:
             return (await report()).joined
 
-        await eventually(told, "the joiner says that nobody answers")
+        await eventually(reports_no_response, "the joiner says that nobody answers")
         await founder.up()
         await eventually(joined, "the joiner is let in after all")
-        assert (await report()).join_problem == ""
+        assert (await report()).join_error == ""
     finally:
-        second.unplug()
+        second.cut_power()

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 import requests
 import schemathesis
-from computers import Computer, deploy, everything
 from hypothesis import HealthCheck, Phase, given, settings
+from real_nodes import RealNode, deploy, everything
 from requests.adapters import BaseAdapter, HTTPAdapter
 from schemathesis import GenerationMode
 from schemathesis.checks import (
@@ -33,13 +33,13 @@ from schemathesis.checks import (
 )
 from urllib3 import HTTPResponse
 
-from colla.client import types
+from colla.api import types
 from colla.node.api import ROUTES
-from colla.node.api.routes import document
+from colla.node.api.routes import build_openapi_document
 
 pytestmark = [pytest.mark.cluster]
 
-LEFT_OUT = {
+EXCLUDED_OPERATIONS = {
     "post_leave": "the node would end",
     "post_shutdown": "the node would end",
     "post_contribute": "the node would stop serving what the other requests ask for",
@@ -60,9 +60,9 @@ REQUEST_TIMEOUT_S = 45.0
 EXAMPLES = 10
 """The number of valid requests per operation, and also the number of invalid ones."""
 SERVICE = "web"
-DOCUMENT = json.loads(json.dumps(document(ROUTES)))
+DOCUMENT = json.loads(json.dumps(build_openapi_document(ROUTES)))
 OPERATIONS: dict[str, Any] = {
-    operation.definition.raw["operationId"]: operation
+    operation.definition.raw_tcp["operationId"]: operation
     for result in schemathesis.openapi.from_dict(DOCUMENT).get_all_operations()
     for operation in [result.ok()]
 }
@@ -105,39 +105,39 @@ class SocketAdapter(BaseAdapter):
 
 
 @pytest.fixture(scope="module")
-def computer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Computer]:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
     base = tmp_path_factory.mktemp("api")
-    computer = Computer(base, "attic")
-    computer.found("circle", "hashing", everything())
+    node = RealNode(base, "attic")
+    node.create_group("circle", "hashing", everything())
     site = base / SERVICE
     site.mkdir()
     (site / "index.html").write_text("<h1>here</h1>")
 
     async def begin() -> None:
-        await computer.up()
-        await deploy(computer, site, SERVICE, 1)
+        await node.up()
+        await deploy(node, site, SERVICE, 1)
 
     try:
         asyncio.run(begin())
-        yield computer
+        yield node
     finally:
-        computer.unplug()
+        node.cut_power()
 
 
 @pytest.fixture(scope="module")
-def session(computer: Computer) -> requests.Session:
+def session(node: RealNode) -> requests.Session:
     session = requests.Session()
     session.adapters.clear()
-    session.mount("http://", SocketAdapter(computer.folder / types.SOCKET_NAME))
+    session.mount("http://", SocketAdapter(node.directory / types.SOCKET_NAME))
     return session
 
 
 @pytest.fixture(scope="module")
-def token(computer: Computer) -> dict[str, str]:
-    return {types.TOKEN_HEADER: (computer.folder / types.TOKEN_NAME).read_text()}
+def token(node: RealNode) -> dict[str, str]:
+    return {types.TOKEN_HEADER: (node.directory / types.TOKEN_FILE_NAME).read_text()}
 
 
-def test_the_node_serves_this_description(session: requests.Session, token: dict[str, str]) -> None:
+def test_node_serves_its_openapi_document(session: requests.Session, token: dict[str, str]) -> None:
     assert session.get("http://colla/v1/openapi.json", headers=token).json() == DOCUMENT
 
 
@@ -149,26 +149,26 @@ def test_no_route_answers_without_the_token(session: requests.Session, wrong: di
         assert (answer.status_code, answer.json()["code"]) == (403, "not_allowed"), route.path
 
 
-def test_the_routes_that_are_left_out_exist() -> None:
-    assert set(LEFT_OUT) < set(OPERATIONS)
+def test_excluded_operations_exist() -> None:
+    assert set(EXCLUDED_OPERATIONS) < set(OPERATIONS)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
-@pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in LEFT_OUT])
-def test_the_api_does_what_its_description_says(
-    name: str, mode: GenerationMode, session: requests.Session, token: dict[str, str], computer: Computer
+@pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in EXCLUDED_OPERATIONS])
+def test_api_conforms_to_openapi_document(
+    name: str, mode: GenerationMode, session: requests.Session, token: dict[str, str], node: RealNode
 ) -> None:
     @given(case=OPERATIONS[name].as_strategy(generation_mode=mode))
     @settings(SETTINGS, max_examples=EXAMPLES)
     def ask(case: schemathesis.Case) -> None:
-        with_what_exists(name, case, computer)
-        case.call_and_validate(session=session, base_url="http://colla", headers=token, checks=CHECKS)
+        substitute_existing_names(name, case, node)
+        case.call_and_validate(session=session, base_url="http://colla", headers=token, checker=CHECKS)
 
     ask()
 
 
-def with_what_exists(name: str, case: schemathesis.Case, computer: Computer) -> None:
+def substitute_existing_names(name: str, case: schemathesis.Case, node: RealNode) -> None:
     """Point some random names at existing resources, and keep random paths away from this machine's files."""
     if len(str(case.path_parameters.get("name", ""))) % 2 and name != "delete_services_name":
         case.path_parameters["name"] = SERVICE
@@ -176,7 +176,7 @@ def with_what_exists(name: str, case: schemathesis.Case, computer: Computer) -> 
         case.query["follow"] = False  # A followed stream never ends.
     body = case.body if isinstance(case.body, dict) else {}
     there: dict[str, Any] = {
-        "path": str(computer.home.parent / SERVICE),
+        "path": str(node.home.parent / SERVICE),
         "service": SERVICE,
         "object": "00" * 32,
     }

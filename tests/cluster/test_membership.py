@@ -6,116 +6,126 @@ import time
 from pathlib import Path
 
 import pytest
-from computers import Computer, deploy, everything, located, make_group, page, sees
 from namespaces import Network
-from patience import eventually
+from real_nodes import (
+    RealNode,
+    deploy,
+    everything,
+    fetch_front_page,
+    get_replica_locations,
+    make_group,
+    sees_nodes,
+)
+from waiting import eventually
 
-from colla.client import types
+from colla.api import types
 from colla.model.contribution import AgentKind
 
 pytestmark = [pytest.mark.cluster]
 
 
-async def catalogue(computer: Computer) -> dict[str, tuple[str, bool]]:
+async def catalog(node: RealNode) -> dict[str, tuple[str, bool]]:
     """Return service name -> (owner, whether it is active)."""
-    services = await computer.ask(lambda client: client.services())
+    services = await node.ask(lambda client: client.list_services())
     return {service.name: (service.owner, service.active) for service in services}
 
 
-async def members(computer: Computer) -> dict[str, str]:
-    return {one.name: one.role for one in await computer.ask(lambda client: client.members())}
+async def members(node: RealNode) -> dict[str, str]:
+    return {one.name: one.role for one in await node.ask(lambda client: client.list_members())}
 
 
-async def cut_off(computer: Computer) -> str | None:
+async def get_exclusion_reason(node: RealNode) -> str | None:
     """Return why the node is no longer in the group, or None while it is a member or has a link."""
-    report = await computer.ask(lambda client: client.node())
-    others = [one for one in await computer.ask(lambda client: client.computers()) if not one.me]
-    return report.join_problem if not report.joined and not any(one.path for one in others) else None
+    report = await node.ask(lambda client: client.get_node())
+    others = [one for one in await node.ask(lambda client: client.list_nodes()) if not one.me]
+    return report.join_error if not report.joined and not any(one.path for one in others) else None
 
 
 def site(tmp_path: Path) -> Path:
-    folder = tmp_path / "site"
-    folder.mkdir(exist_ok=True)
-    (folder / "index.html").write_text("<h1>our site</h1>")
-    return folder
+    directory = tmp_path / "site"
+    directory.mkdir(exist_ok=True)
+    (directory / "index.html").write_text("<h1>our site</h1>")
+    return directory
 
 
-async def test_a_removed_member_is_cut_off_and_its_service_stops_until_it_is_adopted(tmp_path: Path) -> None:
-    computers = await make_group(tmp_path, "hashing", 3)
-    first, second, third = computers
+async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_path: Path) -> None:
+    nodes = await make_group(tmp_path, "hashing", 3)
+    first, second, third = nodes
     try:
         await deploy(second, site(tmp_path), "web", 2)
-        await eventually(lambda: page(third, "web"), "the service answers")
+        await eventually(lambda: fetch_front_page(third, "web"), "the service answers")
         removed = await first.ask(lambda client: client.remove_member("member-of-home2", "moved away"))
         began = time.monotonic()
-        assert removed.copies >= 1
-        why = await eventually(lambda: cut_off(second), "the removed computer has no link left")
+        assert removed.durable_nodes >= 1
+        why = await eventually(lambda: get_exclusion_reason(second), "the removed computer has no link left")
         print(f"cut off {time.monotonic() - began:.2f} s after the answer")
         assert why == "anna removed member-of-home2 from the group: moved away."
         assert await members(third) == {"anna": "administrator", "member-of-home3": "member"}
-        assert await sees(third, 2)
-        assert await catalogue(third) == {"web": ("member-of-home2", False)}
+        assert await sees_nodes(third, 2)
+        assert await catalog(third) == {"web": ("member-of-home2", False)}
 
         async def at_rest() -> bool:
-            return all([(await one.ask(lambda client: client.node())).replicas == 0 for one in computers])
+            return all([(await one.ask(lambda client: client.get_node())).replicas == 0 for one in nodes])
 
         await eventually(at_rest, "its service stops everywhere, on its own computer too")
-        await first.ask(lambda client: client.adopt("web"))
-        await eventually(lambda: page(third, "web"), "the adopted service answers")
-        assert await catalogue(third) == {"web": ("anna", True)}
+        await first.ask(lambda client: client.transfer_service("web"))
+        await eventually(lambda: fetch_front_page(third, "web"), "the adopted service answers")
+        assert await catalog(third) == {"web": ("anna", True)}
     finally:
-        for computer in computers:
-            computer.unplug()
+        for node in nodes:
+            node.cut_power()
 
 
-async def test_a_guest_who_gives_everything_is_given_nothing(tmp_path: Path) -> None:
-    owner, guest = Computer(tmp_path, "home1"), Computer(tmp_path, "home2")
+async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) -> None:
+    owner, guest = RealNode(tmp_path, "home1"), RealNode(tmp_path, "home2")
     try:
-        owner.found("circle", "hashing", everything())
+        owner.create_group("circle", "hashing", everything())
         await owner.up()
-        answer = await owner.ask(lambda client: client.invite(types.InviteRequest(role="guest")))
-        guest.prepare(answer.ticket, everything())
+        answer = await owner.ask(lambda client: client.create_invite(types.InviteRequest(role="guest")))
+        guest.prepare_to_join(answer.join_token, everything())
         await guest.up()
-        await eventually(lambda: sees(owner, 2), "the guest is here")
+        await eventually(lambda: sees_nodes(owner, 2), "the guest is here")
         services = [f"web{number}" for number in range(4)]
         for name in services:
             await deploy(owner, site(tmp_path), name, 2)
         for name in services:
-            await eventually(lambda name=name: page(guest, name), "a guest uses what members offer")
-            assert list(await located(owner, name)) == ["home1"]
-            why = await owner.ask(lambda client, name=name: client.why(name))
-            assert [line.node for line in why.lines] == ["home1"]
-        report = await guest.ask(lambda client: client.node())
+            await eventually(
+                lambda name=name: fetch_front_page(guest, name), "a guest uses what members offer"
+            )
+            assert list(await get_replica_locations(owner, name)) == ["home1"]
+            why = await owner.ask(lambda client, name=name: client.explain_placement(name))
+            assert [line.node for line in why.nodes] == ["home1"]
+        report = await guest.ask(lambda client: client.get_node())
         assert report.contribution.agents == (AgentKind.USER,) and report.replicas == 0
     finally:
-        owner.unplug()
-        guest.unplug()
+        owner.cut_power()
+        guest.cut_power()
 
 
 @pytest.mark.extended
 @pytest.mark.partition
-async def test_what_a_removed_member_wrote_during_a_partition_vanishes(tmp_path: Path) -> None:
+async def test_removed_members_writes_during_partition_are_discarded(tmp_path: Path) -> None:
     with Network() as network:
-        computers = [Computer(tmp_path, f"home{n}", network.add(f"home{n}")) for n in (1, 2, 3)]
-        first, second, third = computers
+        nodes = [RealNode(tmp_path, f"home{n}", network.add(f"home{n}")) for n in (1, 2, 3)]
+        first, second, third = nodes
         try:
-            first.found("circle", "hashing", everything())
+            first.create_group("circle", "hashing", everything())
             await first.up()
-            for computer in (second, third):
-                answer = await first.ask(lambda client: client.invite(types.InviteRequest()))
-                computer.prepare(answer.ticket, everything(), member=f"member-of-{computer.name}")
-                await computer.up()
-            for computer in computers:
-                await eventually(lambda one=computer: sees(one, 3), f"{computer.name} sees all")
+            for node in (second, third):
+                answer = await first.ask(lambda client: client.create_invite(types.InviteRequest()))
+                node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
+                await node.up()
+            for node in nodes:
+                await eventually(lambda one=node: sees_nodes(one, 3), f"{node.name} sees all")
             await deploy(third, site(tmp_path), "before", 1)
-            for computer in computers:
-                await eventually(lambda one=computer: knows(one, "before"), "all know what was before")
+            for node in nodes:
+                await eventually(lambda one=node: knows(one, "before"), "all know what was before")
 
-            network.cut(["home2", "home3"])
+            network.partition(["home2", "home3"])
             await deploy(third, site(tmp_path), "during", 1)
-            ticket = await third.ask(lambda client: client.invite(types.InviteRequest()))
+            join_token = await third.ask(lambda client: client.create_invite(types.InviteRequest()))
             await eventually(lambda: knows(second, "during"), "its side knows what it wrote")
-            assert ticket.ticket
+            assert join_token.join_token
             await first.ask(lambda client: client.remove_member("member-of-home3"))
             assert not await knows(first, "during")
 
@@ -123,20 +133,20 @@ async def test_what_a_removed_member_wrote_during_a_partition_vanishes(tmp_path:
             healed = time.monotonic()
             await eventually(lambda: settled(second), "the other side knows of the removal")
             print(f"known everywhere {time.monotonic() - healed:.1f} s after healing")
-            for computer in (first, second):
-                assert await catalogue(computer) == {"before": ("member-of-home3", False)}
-                fates = [one.fate for one in await computer.ask(lambda client: client.tickets())]
+            for node in (first, second):
+                assert await catalog(node) == {"before": ("member-of-home3", False)}
+                fates = [one.status for one in await node.ask(lambda client: client.list_invites())]
                 assert "open" not in fates
-            why = await eventually(lambda: cut_off(third), "the removed one is told")
+            why = await eventually(lambda: get_exclusion_reason(third), "the removed one is told")
             assert why == "anna removed member-of-home3 from the group."
         finally:
-            for computer in computers:
-                computer.unplug()
+            for node in nodes:
+                node.cut_power()
 
 
-async def knows(computer: Computer, service: str) -> bool:
-    return service in await catalogue(computer)
+async def knows(node: RealNode, service: str) -> bool:
+    return service in await catalog(node)
 
 
-async def settled(computer: Computer) -> bool:
-    return "member-of-home3" not in await members(computer) and not await knows(computer, "during")
+async def settled(node: RealNode) -> bool:
+    return "member-of-home3" not in await members(node) and not await knows(node, "during")

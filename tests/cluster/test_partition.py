@@ -8,11 +8,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from computers import Computer, deploy, everything, sees
 from namespaces import Network, fetch
-from patience import eventually
+from real_nodes import RealNode, deploy, everything, sees_nodes
+from waiting import eventually
 
-from colla.client import Client, types
+from colla.api import types
+from colla.client import Client
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 
@@ -20,57 +21,57 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 @asynccontextmanager
 async def group_of(
     tmp_path: Path, election: str, count: int
-) -> AsyncIterator[tuple[Network, list[Computer]]]:
+) -> AsyncIterator[tuple[Network, list[RealNode]]]:
     """Start a group of `count` nodes, each in its own network namespace."""
     with Network() as network:
-        computers = [Computer(tmp_path, f"home{n}", network.add(f"home{n}")) for n in range(1, count + 1)]
+        nodes = [RealNode(tmp_path, f"home{n}", network.add(f"home{n}")) for n in range(1, count + 1)]
         try:
-            first = computers[0]
-            first.found("circle", election, everything())
+            first = nodes[0]
+            first.create_group("circle", election, everything())
             await first.up()
-            for computer in computers[1:]:
-                answer = await first.ask(lambda client: client.invite(types.InviteRequest()))
-                computer.prepare(answer.ticket, everything(), member=f"member-of-{computer.name}")
-                await computer.up()
-            for computer in computers:
-                await eventually(lambda computer=computer: sees(computer, count), f"{computer.name} sees all")
-            yield network, computers
+            for node in nodes[1:]:
+                answer = await first.ask(lambda client: client.create_invite(types.InviteRequest()))
+                node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
+                await node.up()
+            for node in nodes:
+                await eventually(lambda node=node: sees_nodes(node, count), f"{node.name} sees all")
+            yield network, nodes
         finally:
-            for computer in computers:
-                computer.unplug()
+            for node in nodes:
+                node.cut_power()
 
 
-async def running(computer: Computer, name: str) -> int:
+async def running(node: RealNode, name: str) -> int:
     """Return the number of running replicas that the master reports to this node."""
-    async with computer.client() as client:
-        return len((await client.service(name)).locations)
+    async with node.client() as client:
+        return len((await client.get_service(name)).locations)
 
 
-async def facts(client: Client) -> list[tuple[str, bool, int, int]]:
+async def list_services(client: Client) -> list[tuple[str, bool, int, int]]:
     """Return this node's service catalog as (name, active, replica count, version)."""
-    return [(s.name, s.active, s.replicas_wanted, s.version) for s in await client.services()]
+    return [(s.name, s.active, s.desired_replicas, s.version) for s in await client.list_services()]
 
 
 @pytest.mark.parametrize("election", ["hashing", pytest.param("contention", marks=pytest.mark.extended)])
-async def test_both_sides_of_a_cut_keep_the_service_and_agree_after_healing(
+async def test_both_sides_of_partition_serve_and_converge_after_healing(
     tmp_path: Path, election: str
 ) -> None:
     site = tmp_path / "site"
     site.mkdir()
     (site / "index.html").write_text("<h1>our site</h1>")
-    async with group_of(tmp_path, election, 4) as (network, computers):
-        left, right = computers[:2], computers[2:]
-        await deploy(computers[0], site, "web", 2)
-        for computer in computers:
-            await eventually(lambda c=computer: fetch(c, "web"), f"{computer.name} is served")
+    async with group_of(tmp_path, election, 4) as (network, nodes):
+        left, right = nodes[:2], nodes[2:]
+        await deploy(nodes[0], site, "web", 2)
+        for node in nodes:
+            await eventually(lambda c=node: fetch(c, "web"), f"{node.name} is served")
 
-        network.cut([computer.name for computer in right])
-        for computer in computers:
-            await eventually(lambda c=computer: sees(c, 2), f"{computer.name} sees its side only")
+        network.partition([node.name for node in right])
+        for node in nodes:
+            await eventually(lambda c=node: sees_nodes(c, 2), f"{node.name} sees its side only")
         for side in (left, right):
             await eventually(lambda s=side: full(s[0]), "each side runs the full number")
-        for computer in computers:
-            page = await eventually(lambda c=computer: fetch(c, "web"), f"{computer.name} is served")
+        for node in nodes:
+            page = await eventually(lambda c=node: fetch(c, "web"), f"{node.name} is served")
             assert "our site" in page
 
         # Both sides change the service catalog during the partition.
@@ -79,31 +80,31 @@ async def test_both_sides_of_a_cut_keep_the_service_and_agree_after_healing(
 
         network.heal()
         healed_at = time.monotonic()
-        for computer in computers:
-            await eventually(lambda c=computer: sees(c, 4), f"{computer.name} sees all again")
-        await eventually(lambda: agree(computers), "all catalogues are equal")
-        await eventually(lambda: one_master(computers, "web"), "one master remains")
-        await eventually(lambda: exactly(computers, "web", 2), "the surplus is trimmed")
+        for node in nodes:
+            await eventually(lambda c=node: sees_nodes(c, 4), f"{node.name} sees all again")
+        await eventually(lambda: agree(nodes), "all catalogues are equal")
+        await eventually(lambda: one_master(nodes, "web"), "one master remains")
+        await eventually(lambda: runs_exactly(nodes, "web", 2), "the surplus is trimmed")
         print(f"{election}: agreed {time.monotonic() - healed_at:.1f} s after healing")
 
 
-async def full(computer: Computer) -> bool:
-    return await running(computer, "web") >= 2
+async def full(node: RealNode) -> bool:
+    return await running(node, "web") >= 2
 
 
-async def agree(computers: list[Computer]) -> bool:
-    catalogues = [sorted(await computer.ask(facts)) for computer in computers]
-    names = [name for name, *_ in catalogues[0]]
-    return all(catalogue == catalogues[0] for catalogue in catalogues) and names == ["left", "right", "web"]
+async def agree(nodes: list[RealNode]) -> bool:
+    catalogs = [sorted(await node.ask(list_services)) for node in nodes]
+    names = [name for name, *_ in catalogs[0]]
+    return all(catalog == catalogs[0] for catalog in catalogs) and names == ["left", "right", "web"]
 
 
-async def one_master(computers: list[Computer], name: str) -> bool:
-    masters = {(await computer.ask(lambda client: client.service(name))).master for computer in computers}
+async def one_master(nodes: list[RealNode], name: str) -> bool:
+    masters = {(await node.ask(lambda client: client.get_service(name))).master for node in nodes}
     return len(masters) == 1 and "" not in masters
 
 
-async def exactly(computers: list[Computer], name: str, count: int) -> bool:
+async def runs_exactly(nodes: list[RealNode], name: str, count: int) -> bool:
     """Return whether exactly `count` replicas run, according to the nodes' own reports."""
-    reports = [await computer.ask(lambda client: client.node()) for computer in computers]
+    reports = [await node.ask(lambda client: client.get_node()) for node in nodes]
     others = 2  # the services "left" and "right", one replica each
     return sum(report.replicas for report in reports) == count + others

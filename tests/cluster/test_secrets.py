@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from computers import Computer, deploy, located, make_group, page
-from patience import eventually
+from real_nodes import RealNode, deploy, fetch_front_page, get_replica_locations, make_group
+from waiting import eventually
 
 from colla.model.errors import CollaError
 
@@ -34,24 +34,24 @@ FIRST, SECOND = "correct-horse-battery", "staple-of-another-kind"
 
 
 @pytest.fixture
-async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
-    computers = await make_group(tmp_path, "hashing", 3, ("process",))
-    yield computers
-    for computer in computers:
-        computer.unplug()
+async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    nodes = await make_group(tmp_path, "hashing", 3, ("process",))
+    yield nodes
+    for node in nodes:
+        node.cut_power()
 
 
-def colla(computer: Computer, *words: str, said: str) -> None:
+def colla(node: RealNode, *words: str, stdin_text: str) -> None:
     """Run the CLI as a subprocess with this text on its standard input."""
-    command = [sys.executable, "-m", "colla", *words, "--home", str(computer.home)]
-    done = subprocess.run(command, input=said, capture_output=True, text=True)
+    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+    done = subprocess.run(command, input=stdin_text, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def betrayals(computers: list[Computer]) -> list[str]:
+def find_leaks(nodes: list[RealNode]) -> list[str]:
     """Return the files and command lines that contain a secret value."""
     values = [value.encode() for value in (FIRST, SECOND)]
-    files = [path for one in computers for path in one.home.rglob("*") if path.is_file()]
+    files = [path for one in nodes for path in one.home.rglob("*") if path.is_file()]
     found = [str(path) for path in files if any(value in path.read_bytes() for value in values)]
     for process in psutil.process_iter(["cmdline"]):
         line = " ".join(process.info["cmdline"] or []).encode()
@@ -59,40 +59,42 @@ def betrayals(computers: list[Computer]) -> list[str]:
     return found
 
 
-async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: list[Computer]) -> None:
-    folder = tmp_path / "app"
-    folder.mkdir()
-    (folder / "app.py").write_text(PROGRAM)
+async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: list[RealNode]) -> None:
+    directory = tmp_path / "app"
+    directory.mkdir()
+    (directory / "app.py").write_text(PROGRAM)
     owner, *others = group
     more = {"environment": "process", "command": ("python3", "app.py"), "secrets": ("PASSWORD",)}
-    await deploy(owner, folder, "shop", 2, env={"MODE": "live"}, **more)
-    assert (await owner.ask(lambda client: client.service("shop"))).secrets_missing == ("PASSWORD",)
+    await deploy(owner, directory, "shop", 2, env={"MODE": "live"}, **more)
+    assert (await owner.ask(lambda client: client.get_service("shop"))).secrets_missing == ("PASSWORD",)
     with pytest.raises(CollaError, match="another member"):
         await others[0].ask(lambda client: client.set_secrets("shop", {"PASSWORD": "mine"}))
 
-    await asyncio.to_thread(colla, owner, "secret", "set", "shop", "PASSWORD", "--no-wait", said=FIRST + "\n")
+    await asyncio.to_thread(
+        colla, owner, "secret", "set", "shop", "PASSWORD", "--no-wait", stdin_text=FIRST + "\n"
+    )
     await eventually(lambda: answers(group, f"live {FIRST}"), "it runs with its secret")
     await owner.ask(lambda client: client.set_secrets("shop", {"PASSWORD": SECOND}))
     await eventually(lambda: answers(group, f"live {SECOND}"), "the change is everywhere")
-    assert await owner.ask(lambda client: client.secret_values("shop")) == {"PASSWORD": SECOND}
+    assert await owner.ask(lambda client: client.get_secret_values("shop")) == {"PASSWORD": SECOND}
     for other in others:
         with pytest.raises(CollaError, match="owner only"):
-            await other.ask(lambda client: client.secret_values("shop"))
-    assert betrayals(group) == []
+            await other.ask(lambda client: client.get_secret_values("shop"))
+    assert find_leaks(group) == []
 
-    running = await located(owner, "shop")
+    running = await get_replica_locations(owner, "shop")
     victim = next(one for one in others if one.name in running)
-    victim.unplug()
+    victim.cut_power()
     left = [one for one in group if one is not victim]
     await eventually(lambda: runs_on(left), "another has it")
     await eventually(lambda: answers(left, f"live {SECOND}"), "with its secret")
-    assert betrayals(group) == []
+    assert find_leaks(group) == []
 
 
-async def answers(computers: list[Computer], text: str) -> bool:
+async def answers(nodes: list[RealNode], text: str) -> bool:
     """Return whether the service responds with `text` through every node's gateway."""
-    return all([await page(computer, "shop") == text for computer in computers])
+    return all([await fetch_front_page(node, "shop") == text for node in nodes])
 
 
-async def runs_on(computers: list[Computer]) -> bool:
-    return sorted(await located(computers[0], "shop")) == sorted(one.name for one in computers)
+async def runs_on(nodes: list[RealNode]) -> bool:
+    return sorted(await get_replica_locations(nodes[0], "shop")) == sorted(one.name for one in nodes)

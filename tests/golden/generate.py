@@ -11,7 +11,6 @@ import time
 from pathlib import Path
 
 import msgspec
-from computers import Computer, deploy, page, sees
 from golden_files import (
     DATA_DIRECTORY_NAME,
     EXPECTED_NAME,
@@ -23,14 +22,22 @@ from golden_files import (
     serialized_types,
 )
 from golden_values import SampleBuilder
-from patience import eventually
+from real_nodes import RealNode, deploy, fetch_front_page, sees_nodes
+from waiting import eventually
 
-from colla.client import types
-from colla.core.members.tickets import TicketText, write_ticket
-from colla.environments.bridge import changes
-from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, Contribution
-from colla.model.service import HealthCheck, Keeps, Limits, Mount, Port, Program
-from colla.node.settings import Settings, write_settings
+from colla.api import types
+from colla.capture import protocol
+from colla.core.members.join_tokens import JoinTokenPayload, encode_join_token
+from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, Contribution
+from colla.model.service import (
+    ContainerMount,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    ResourceLimits,
+    VolumeSpec,
+)
+from colla.node.settings import NodeSettings, write_settings
 
 # The program prepares its files before it listens, so a response proves that they were replicated.
 PROGRAM = """
@@ -52,8 +59,8 @@ CONTRIBUTION = Contribution(
     replicas_max=9,
     labels=(("site", "attic"),),
     denied_labels=(("kind", "miner"),),
-    strangers="bubblewrap",
-    outgoing=True,
+    min_isolation="bubblewrap",
+    egress=True,
     exec=True,
     share_percent=70,
     upload_bytes_per_s=50_000_000,
@@ -73,46 +80,50 @@ def write_samples(target: Path) -> None:
 
 def write_small_files(target: Path) -> None:
     """Write a settings file with every key, an invite, and one frame of each file change."""
-    settings = SampleBuilder().build_samples(Settings)[0]
-    contribution = msgspec.structs.replace(settings.contribution, agents=ALL_AGENTS, strangers="container")
-    write_settings(target, msgspec.structs.replace(settings, contribution=contribution))
-    (target / "invite.txt").write_text(write_ticket(SampleBuilder().build_samples(TicketText)[0]) + "\n")
-    frames = (
-        changes.Entry(b"data/file", changes.FILE, 0o640, 11, 12, 13, 14),
-        changes.Entry(b"data/link", changes.LINK, 0o777, 11, 12, target=b"file"),
-        changes.Entry(b"data/directory", changes.FOLDER, 0o750, 11, 12),
-        changes.Pages(b"data/file", 2, b"content"),
-        changes.Gone(b"data/old"),
-        changes.Hashes(b"data/file", b"h" * changes.HASH_BYTES),
-        changes.Listed(),
+    settings = SampleBuilder().build_samples(NodeSettings)[0]
+    contribution = msgspec.structs.replace(
+        settings.contribution, agents=ALL_AGENTS, min_isolation="container"
     )
-    (target / "change-frames.txt").write_text("".join(changes.encode(one).hex() + "\n" for one in frames))
+    write_settings(target, msgspec.structs.replace(settings, contribution=contribution))
+    (target / "invite.txt").write_text(
+        encode_join_token(SampleBuilder().build_samples(JoinTokenPayload)[0]) + "\n"
+    )
+    frames = (
+        protocol.FileEntry(b"data/file", protocol.FILE, 0o640, 11, 12, 13, 14),
+        protocol.FileEntry(b"data/link", protocol.SYMLINK, 0o777, 11, 12, target=b"file"),
+        protocol.FileEntry(b"data/directory", protocol.DIRECTORY, 0o750, 11, 12),
+        protocol.PageWrite(b"data/file", 2, b"content"),
+        protocol.PathDeletion(b"data/old"),
+        protocol.BlockHashes(b"data/file", b"h" * protocol.HASH_BYTES),
+        protocol.InventoryEnd(),
+    )
+    (target / "change-frames.txt").write_text("".join(protocol.encode(one).hex() + "\n" for one in frames))
 
 
-async def deploy_services(node: Computer, base: Path) -> None:
+async def deploy_services(node: RealNode, base: Path) -> None:
     """Deploy a static site, a service with a volume and a snapshot, and an inactive pod."""
     for name, file, text in (("site", "index.html", "golden site"), ("notes", "app.py", PROGRAM)):
         (base / name).mkdir()
         (base / name / file).write_text(text)
     await deploy(node, base / "site", "site", 1, public=True, domains=("site.example.org",))
-    await eventually(lambda: page(node, "site"), "the site responds")
+    await eventually(lambda: fetch_front_page(node, "site"), "the site responds")
     for note in ("in the snapshot", "in the volume"):
         await deploy(
             node, base / "notes", "notes", 1, environment="process", command=("python3", "app.py"),
-            env={"NOTE": note}, uses=("site",), limits=Limits(0.5, 200 << 20, 33), stop_grace_s=1.5,
-            health=HealthCheck("/", 3.0, 4.0, 60.0, failures_max=5), labels={"site": "attic"},
-            keeps=Keeps(("/data",), "consistent", 1, ("*.tmp",), 5 << 20), used_by=("site",),
-            origins=("https://example.org",), home="http://localhost:3000",
+            env={"NOTE": note}, uses=("site",), limits=ResourceLimits(0.5, 200 << 20, 33), stop_grace_s=1.5,
+            healthcheck=HealthCheck("/", 3.0, 4.0, 60.0, retries=5), labels={"site": "attic"},
+            volume=VolumeSpec(("/data",), "consistent", 1, ("*.tmp",), 5 << 20), used_by=("site",),
+            allowed_origins=("https://example.org",), base_url="http://localhost:3000",
         )  # fmt: skip
 
         async def serves_note(note: str = note) -> bool:
-            return await page(node, "notes") == note
+            return await fetch_front_page(node, "notes") == note
 
         await eventually(serves_note, f"notes responds with {note!r}")
-    web = Program(
-        "web", "web", ("serve",), {"KEY": "{{secret:API_KEY}}"}, Limits(1.0, 64 << 20, 7),
+    web = ContainerSpec(
+        "web", "web", ("serve",), {"KEY": "{{secret:API_KEY}}"}, ResourceLimits(1.0, 64 << 20, 7),
         HealthCheck(command=("true",)), ("/init",), "www", ("staff",), "/srv",
-        (Mount("volume", "/srv", "files", read_only=True, no_copy=True), Mount("tmpfs", "/tmp", size_bytes=4096)),
+        (ContainerMount("volume", "/srv", "files", read_only=True, no_copy=True), ContainerMount("tmpfs", "/tmp", size_bytes=4096)),
         "front", ("www",), ("inner",), extra_hosts={"db": "10.0.0.9"}, restart="always", read_only=True,
         init=True, tty=True, stdin_open=True, stop_signal="SIGINT", shm_bytes=1 << 20, capabilities=("CHOWN",),
         no_new_privileges=True, ulimits={"nofile": (64, 128)}, sysctls={"net.core.somaxconn": "9"},
@@ -121,46 +132,48 @@ async def deploy_services(node: Computer, base: Path) -> None:
         "pod",
         "container",
         secrets=("API_KEY",),
-        programs=(web,),
-        ports=(Port("web", 80, "tcp", 8080),),
-        raw=True,
+        containers=(web,),
+        ports=(ContainerPort("web", 80, "tcp", 8080),),
+        raw_tcp=True,
     )
     async with node.client() as client:
-        put = await client.put(base / "site")
+        put = await client.put_object(base / "site")
         await client.deploy(types.DeployRequest(pod, put.object, put.size_bytes, 2, activate=False))
         await client.set_secrets("pod", {"API_KEY": "golden secret"})
-        await client.delegate("pod", ["ben"])
-        await client.runs_on("pod", ["ben"])
+        await client.set_delegates("pod", ["ben"])
+        await client.set_allowed_nodes("pod", ["ben"])
         # An inactive service lets the tests read the volume on machines that have no sandbox.
         await client.deactivate("notes")
 
     async def is_stopped() -> bool:
-        return not (await node.ask(lambda client: client.service("notes"))).locations
+        return not (await node.ask(lambda client: client.get_service("notes"))).locations
 
     await eventually(is_stopped, "notes stops")
 
 
-async def fill_group(node: Computer, guest: Computer, base: Path, target: Path) -> dict[str, object]:
+async def fill_group(node: RealNode, guest: RealNode, base: Path, target: Path) -> dict[str, object]:
     """Create records of many kinds, and return the values that differ from one run to the next."""
-    node.found("golden", "hashing", CONTRIBUTION)
+    node.create_group("golden", "hashing", CONTRIBUTION)
     await node.up()
-    invite = await node.ask(lambda client: client.invite(types.InviteRequest()))
-    guest.prepare(invite.ticket, GIVES_NOTHING, "ben")
+    invite = await node.ask(lambda client: client.create_invite(types.InviteRequest()))
+    guest.prepare_to_join(invite.join_token, NO_CONTRIBUTION, "ben")
     await guest.up()
-    await eventually(lambda: sees(guest, 2))
-    await guest.ask(lambda client: client.send("golden message", ["anna"]))
+    await eventually(lambda: sees_nodes(guest, 2))
+    await guest.ask(lambda client: client.send_message("golden message", ["anna"]))
     await deploy_services(node, base)
     (base / "file").write_text("golden object")
     async with node.client() as client:
-        await client.invite(types.InviteRequest(role="guest", uses=3))
-        await client.give_pass(types.PassRequest("phone", ("site",)))
-        await client.give_role("ben", "administrator")
-        await client.rename_computer("laptop", "tablet")
-        await client.put(base / "file", "plain.txt")
-        await client.put(base / "file", "encrypted.txt", sealed_for=())
+        await client.create_invite(types.InviteRequest(role="guest", uses=3))
+        await client.create_token(types.TokenCreateRequest("phone", ("site",)))
+        await client.set_role("ben", "administrator")
+        await client.rename_node("laptop", "tablet")
+        await client.put_object(base / "file", "plain.txt")
+        await client.put_object(base / "file", "encrypted.txt", encrypted_for=())
         await client.publish("golden", {"number": 7})
-        await client.export_data("notes", target / "export.tar")
-        snapshot = next(one.name for one in (await client.data("notes")).history if one.occasion == "update")
+        await client.export_volume("notes", target / "export.tar")
+        snapshot = next(
+            one.name for one in (await client.get_volume("notes")).snapshots if one.trigger == "update"
+        )
     await guest.stop()
     await node.stop()
     return {"written_at_s": time.time(), "snapshot": snapshot}
@@ -170,17 +183,17 @@ async def write_data_directory(target: Path) -> None:
     """Run two real nodes, and archive the data directory of the first one. This needs bubblewrap."""
     with tempfile.TemporaryDirectory(prefix="golden-") as scratch:
         base = Path(scratch)
-        node, guest = Computer(base, "attic"), Computer(base, "laptop")
+        node, guest = RealNode(base, "attic"), RealNode(base, "laptop")
         try:
             expected = await fill_group(node, guest, base, target)
         except BaseException:
             print(node.log_tail())
             raise
         finally:
-            node.unplug()
-            guest.unplug()
+            node.cut_power()
+            guest.cut_power()
         with tarfile.open(target / DATA_DIRECTORY_NAME, "w:gz") as archive:
-            for path in sorted(node.folder.iterdir()):
+            for path in sorted(node.directory.iterdir()):
                 if path.name not in TRANSIENT:
                     archive.add(path, path.name)
     (target / EXPECTED_NAME).write_text(json.dumps(expected, indent=1) + "\n")

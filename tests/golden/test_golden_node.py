@@ -12,16 +12,16 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from computers import Computer, page
 from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN
-from patience import eventually
+from real_nodes import RealNode, fetch_front_page
+from waiting import eventually
 
 from colla.client import Client
 from colla.model.errors import CollaError
-from colla.model.service import HealthCheck, Keeps, Limits, Port
-from colla.node.history.archive import Archive
-from colla.node.real_node import Node
-from colla.node.settings import KeptSettings
+from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
+from colla.node.daemon import NodeDaemon
+from colla.node.settings import SettingsStore
+from colla.node.volumes.snapshots.tar import VolumeArchive
 
 pytestmark = pytest.mark.cluster
 TEN_YEARS_S = 10 * 365 * 24 * 3600.0
@@ -33,24 +33,24 @@ class GoldenDirectory:
     def __init__(self, source: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.source, self.base, self._monkeypatch = source, base, monkeypatch
         self.expected = json.loads((source / EXPECTED_NAME).read_bytes())
-        self.machine = Computer(base, "attic")
-        self.path = self.machine.folder = self.machine.home / "golden"
+        self.machine = RealNode(base, "attic")
+        self.path = self.machine.directory = self.machine.home / "golden"
         with tarfile.open(source / DATA_DIRECTORY_NAME) as archive:
             archive.extractall(self.path, filter="data")
 
     @contextlib.asynccontextmanager
-    async def run_node(self, age_s: float = 60.0) -> AsyncIterator[tuple[Node, Client]]:
+    async def run_node(self, age_s: float = 60.0) -> AsyncIterator[tuple[NodeDaemon, Client]]:
         """Run a node whose wall clock shows `age_s` seconds after the directory was written."""
         real_time = time.time
         offset_s = self.expected["written_at_s"] + age_s - real_time()
         self._monkeypatch.setattr(time, "time", lambda: real_time() + offset_s)
-        KeptSettings(self.path).change(port=0)  # The stored port may be in use on this machine.
-        node = await Node.open(self.path)
+        SettingsStore(self.path).update(port=0)  # The stored port may be in use on this machine.
+        node = await NodeDaemon.open(self.path)
         running = asyncio.create_task(node.run())
 
         async def responds() -> bool:
             try:
-                return (await self.machine.ask(lambda client: client.node())).joined
+                return (await self.machine.ask(lambda client: client.get_node())).joined
             except CollaError:
                 return False
 
@@ -59,18 +59,18 @@ class GoldenDirectory:
             async with self.machine.client() as client:
                 yield node, client
         finally:
-            node.stop_wanted.set()
+            node.stop_requested.set()
             await running
 
     async def read_notes(self, client: Client, snapshot: str = "") -> tuple[str, list[str]]:
         """Return the text file and the database rows of the volume, or of one of its snapshots."""
 
         async def is_volume_open() -> bool:
-            return any(one.has_data for one in (await client.data("notes")).seats)
+            return any(one.has_data for one in (await client.get_volume("notes")).replicas)
 
         await eventually(is_volume_open, "the node opens its volume replica")
         target = self.base / f"export-{snapshot}"
-        await client.export_data("notes", target.with_suffix(".tar"), snapshot)
+        await client.export_volume("notes", target.with_suffix(".tar"), snapshot)
         with tarfile.open(target.with_suffix(".tar")) as archive:
             archive.extractall(target, filter="data")
         with contextlib.closing(sqlite3.connect(target / "data/notes.db")) as database:
@@ -85,18 +85,24 @@ def golden(
     return GoldenDirectory(GOLDEN / request.param, tmp_path, monkeypatch)
 
 
-def check_specifications(node: Node) -> None:
-    site, notes, pod = (node.core.catalogue.by_name(name) for name in ("site", "notes", "pod"))
+def check_specifications(node: NodeDaemon) -> None:
+    site, notes, pod = (node.core.catalog.by_name(name) for name in ("site", "notes", "pod"))
     assert (site.specification.public, site.specification.domains) == (True, ("site.example.org",))
     stateful = notes.specification
-    assert stateful.keeps == Keeps(("/data",), "consistent", 1, ("*.tmp",), 5 << 20)
-    assert stateful.limits == Limits(0.5, 200 << 20, 33)
-    assert stateful.health == HealthCheck("/", 3.0, 4.0, 60.0, False, (), 5)
+    assert stateful.volume == VolumeSpec(("/data",), "consistent", 1, ("*.tmp",), 5 << 20)
+    assert stateful.limits == ResourceLimits(0.5, 200 << 20, 33)
+    assert stateful.healthcheck == HealthCheck("/", 3.0, 4.0, 60.0, False, (), 5)
     assert (stateful.env, stateful.version) == ({"NOTE": "in the volume"}, 2)
-    assert (stateful.home, stateful.origins) == ("http://localhost:3000", ("https://example.org",))
+    assert (stateful.base_url, stateful.allowed_origins) == (
+        "http://localhost:3000",
+        ("https://example.org",),
+    )
     assert stateful.used_by == (site.id.hex(),)
-    assert (pod.specification.ports, pod.specification.raw) == ((Port("web", 80, "tcp", 8080),), True)
-    assert [mount.target for mount in pod.specification.programs[0].mounts] == ["/srv", "/tmp"]
+    assert (pod.specification.ports, pod.specification.raw_tcp) == (
+        (ContainerPort("web", 80, "tcp", 8080),),
+        True,
+    )
+    assert [mount.target for mount in pod.specification.containers[0].mounts] == ["/srv", "/tmp"]
     assert [node.core.member_name(member) for member in pod.delegates] == ["ben"]
 
 
@@ -105,22 +111,25 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
     async with golden.run_node(age_s) as (node, client):
         check_specifications(node)
         contribution = node.core.contribution
-        assert (contribution.strangers, contribution.outgoing) == ("bubblewrap", True)
+        assert (contribution.min_isolation, contribution.egress) == ("bubblewrap", True)
         assert (contribution.share_percent, contribution.labels) == (70, (("site", "attic"),))
-        members = {(one.name, one.role, one.nodes) for one in await client.members()}
+        members = {(one.name, one.role, one.nodes) for one in await client.list_members()}
         assert members == {("anna", "administrator", ("attic",)), ("ben", "administrator", ("tablet",))}
-        assert await client.secret_values("pod") == {"API_KEY": "golden secret"}
+        assert await client.get_secret_values("pod") == {"API_KEY": "golden secret"}
         if age_s < TEN_YEARS_S:  # Tokens, messages and snapshots expire.
-            assert [(one.name, one.services) for one in await client.passes()] == [("phone", ("site",))]
-            assert ("guest", 3) in [(one.role, one.uses) for one in await client.tickets()]
-            assert [one.text for one in (await client.messages()).messages] == ["golden message"]
+            assert [(one.name, one.services) for one in await client.list_tokens()] == [("phone", ("site",))]
+            assert ("guest", 3) in [(one.role, one.uses) for one in await client.list_invites()]
+            assert [one.text for one in (await client.list_messages()).messages] == ["golden message"]
             snapshot = await golden.read_notes(client, golden.expected["snapshot"])
             assert snapshot == ("in the snapshot", ["in the snapshot"])
         assert await golden.read_notes(client) == ("in the volume", ["in the snapshot", "in the volume"])
         for name in ("plain.txt", "encrypted.txt"):
-            await client.get(name, golden.base / name)
+            await client.get_object(name, golden.base / name)
             assert (golden.base / name).read_text() == "golden object"
-        assert await eventually(lambda: page(golden.machine, "site"), "the site responds") == "golden site"
+        assert (
+            await eventually(lambda: fetch_front_page(golden.machine, "site"), "the site responds")
+            == "golden site"
+        )
     assert not list(golden.path.rglob("*.corrupt-*"))
 
 
@@ -133,13 +142,15 @@ async def test_a_node_leaves_a_newer_volume_replica_alone(golden: GoldenDirector
         await client.activate("notes")
 
         async def reports_the_reason() -> bool:
-            return any("newer colla" in one.trouble for one in (await client.data("notes")).seats)
+            return any("newer colla" in one.error for one in (await client.get_volume("notes")).replicas)
 
         await eventually(reports_the_reason, "the node reports why it cannot open the volume")
     assert path.read_bytes() == before
 
 
 async def test_a_golden_export_can_be_restored(golden: GoldenDirectory) -> None:
-    with contextlib.closing(Archive(golden.source / "export.tar", ["/data"], owners=False)) as archive:
-        last_changes = {change.path: change async for change in archive.tree()}
+    with contextlib.closing(
+        VolumeArchive(golden.source / "export.tar", ["/data"], keep_owners=False)
+    ) as archive:
+        last_changes = {change.path: change async for change in archive.read_tree()}
     assert last_changes[b"data/index.html"].data == b"in the volume"

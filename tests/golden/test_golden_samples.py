@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from golden_files import GOLDEN, codec_for, load_samples, preserves, reencode, serialized_types
 
+from colla.capture import protocol
 from colla.core.members import facts
-from colla.core.members.tickets import TicketText, read_ticket
-from colla.environments.bridge import changes
+from colla.core.members.join_tokens import JoinTokenPayload, decode_join_token
 from colla.node.settings import read_settings, write_settings
 
 TYPES = serialized_types()
@@ -85,21 +85,23 @@ def test_settings_keep_every_value(path: Path, tmp_path: Path) -> None:
 
 @golden_paths("invite.txt")
 def test_an_invite_is_read(path: Path) -> None:
-    expected = [msgspec.msgpack.decode(samples[0], type=TicketText) for samples in SAMPLES["join-token"]]
-    assert read_ticket(path.read_text()) in expected
+    expected = [
+        msgspec.msgpack.decode(samples[0], type=JoinTokenPayload) for samples in SAMPLES["join-token"]
+    ]
+    assert decode_join_token(path.read_text()) in expected
 
 
 @golden_paths("change-frames.txt")
 def test_change_frames_are_read_and_written_unchanged(path: Path) -> None:
     frames = [bytes.fromhex(line) for line in path.read_text().split()]
-    decoded = [changes.decode(frame[changes.LENGTH.size :]) for frame in frames]
-    assert [changes.encode(change) for change in decoded] == frames
+    decoded = [protocol.decode(frame[protocol.LENGTH.size :]) for frame in frames]
+    assert [protocol.encode(change) for change in decoded] == frames
     file = decoded[0]
-    assert (file.path, file.kind, file.mode) == (b"data/file", changes.FILE, 0o640)
+    assert (file.path, file.kind, file.mode) == (b"data/file", protocol.FILE, 0o640)
     assert (file.uid, file.gid, file.mtime_ns, file.size) == (11, 12, 13, 14)
     assert [type(change) for change in decoded[3:7]] == [
-        changes.Pages,
-        changes.Gone,
-        changes.Hashes,
-        changes.Listed,
+        protocol.PageWrite,
+        protocol.PathDeletion,
+        protocol.BlockHashes,
+        protocol.InventoryEnd,
     ]

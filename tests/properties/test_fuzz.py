@@ -44,8 +44,8 @@ def mutated(data: bytes, other: bytes, rng: Random) -> bytes:
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in (FUZZ / "corpus").iterdir()))
-def test_no_bytes_break_what_reads_them(name: str, targets: Any) -> None:
-    feed = targets[name].make()
+def test_parsers_survive_corpus_and_mutations(name: str, targets: Any) -> None:
+    feed = targets[name].install()
     inputs = corpus(name)
     for data in inputs:
         feed(data)

@@ -7,18 +7,23 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from colla.core.services.decision import Candidate, Verdict, choose, judge
-from colla.core.services.messages import Capacity
+from colla.core.services.messages import ExecutorCapacity
+from colla.core.services.placement import (
+    PlacementCandidate,
+    PlacementVerdict,
+    choose_executor,
+    rank_candidates,
+)
 from colla.model.contribution import Contribution
 from colla.model.ids import MemberId, NodeId, ObjectId
-from colla.model.service import Limits, SignedSpecification
+from colla.model.service import ResourceLimits, SignedSpecification
 
 OWNERS = [MemberId(bytes([number]) * 32) for number in range(4)]
 NAMES = {owner: f"m{number}" for number, owner in enumerate(OWNERS)}
 
 
 @st.composite
-def candidates(draw: st.DrawFn, number: int = 0) -> Candidate:
+def candidates(draw: st.DrawFn, number: int = 0) -> PlacementCandidate:
     cpus = draw(st.sampled_from([0.0, 1.0, 2.0]))
     labels = draw(st.sampled_from([(), (("site", "home"),), (("site", "lab"), ("arch", "arm"))]))
     members = draw(st.sampled_from([(), ("m0",), (OWNERS[1].hex(), "m2")]))
@@ -26,16 +31,16 @@ def candidates(draw: st.DrawFn, number: int = 0) -> Candidate:
         cpus=cpus,
         memory_bytes=1000,
         environments=draw(st.sampled_from([("static",), ("static", "wasm"), ()])),
-        members=members,
+        allowed_members=members,
         denied_members=draw(st.sampled_from([(), (), tuple(NAMES.values())[:1]])),
-        only_labels=draw(st.sampled_from([(), (), (("arch", "arm"),)])),
+        allowed_labels=draw(st.sampled_from([(), (), (("arch", "arm"),)])),
         denied_labels=draw(st.sampled_from([(), (), (("arch", "arm"),)])),
         own_only=draw(st.sampled_from([False, False, True])),
         labels=labels,
         draining=draw(st.sampled_from([False, False, False, True])),
         paused=draw(st.sampled_from([False, False, False, True])),
     )
-    capacity = Capacity(
+    capacity = ExecutorCapacity(
         cpus=cpus,
         cpus_reserved=draw(st.sampled_from([0.0, 0.5, 0.9])),
         memory_bytes=1000,
@@ -45,19 +50,19 @@ def candidates(draw: st.DrawFn, number: int = 0) -> Candidate:
         replicas_max=draw(st.integers(1, 4)),
     )
     attached = tuple(kind for kind in contribution.environments if draw(st.integers(0, 9)))
-    return Candidate(
+    return PlacementCandidate(
         node=NodeId(bytes([number]) * 32),
         member=draw(st.sampled_from(OWNERS)),
         contribution=contribution,
         environments=attached,
         capacity=capacity,
-        holds=draw(st.booleans()),
+        has_object=draw(st.booleans()),
         present_s=draw(st.sampled_from([0.0, 60.0, 1e5])),
     )
 
 
 @st.composite
-def groups(draw: st.DrawFn) -> list[Candidate]:
+def groups(draw: st.DrawFn) -> list[PlacementCandidate]:
     return [draw(candidates(number)) for number in range(draw(st.integers(0, 8)))]
 
 
@@ -70,41 +75,43 @@ def specifications(draw: st.DrawFn) -> SignedSpecification:
         object=ObjectId(b"o" * 32),
         object_bytes=100,
         environment=draw(st.sampled_from(["static", "wasm"])),
-        limits=Limits(draw(st.sampled_from([0.1, 0.5, 1.0])), draw(st.sampled_from([50, 500]))),
+        limits=ResourceLimits(draw(st.sampled_from([0.1, 0.5, 1.0])), draw(st.sampled_from([50, 500]))),
         labels=dict(draw(st.sampled_from([(), (), (("arch", "arm"),)]))),
     )
 
 
-def naively_fit(one: Candidate, wanted: SignedSpecification) -> bool:
+def naively_fit(one: PlacementCandidate, wanted: SignedSpecification) -> bool:
     """Return whether a candidate is eligible, with one line per constraint."""
-    gives, capacity, limits = one.contribution, one.capacity, wanted.limits
+    contribution, capacity, limits = one.contribution, one.capacity, wanted.limits
     assert capacity is not None
     rules = [
-        not gives.paused,
-        not gives.draining,
-        wanted.environment in gives.environments,
+        not contribution.paused,
+        not contribution.draining,
+        wanted.environment in contribution.environments,
         wanted.environment in one.environments,
-        one.member == wanted.owner or not gives.own_only,
-        gives.members == () or wanted.owner.hex() in gives.members,
-        not {wanted.owner.hex(), NAMES[wanted.owner]} & set(gives.denied_members),
-        gives.only_labels == () or set(gives.only_labels) & set(wanted.labels.items()),
-        not set(gives.denied_labels) & set(wanted.labels.items()),
-        all(dict(gives.labels).get(key) == value for key, value in wanted.labels.items()),
+        one.member == wanted.owner or not contribution.own_only,
+        contribution.allowed_members == () or wanted.owner.hex() in contribution.allowed_members,
+        not {wanted.owner.hex(), NAMES[wanted.owner]} & set(contribution.denied_members),
+        contribution.allowed_labels == () or set(contribution.allowed_labels) & set(wanted.labels.items()),
+        not set(contribution.denied_labels) & set(wanted.labels.items()),
+        all(dict(contribution.labels).get(key) == value for key, value in wanted.labels.items()),
         capacity.replicas + 1 <= capacity.replicas_max,
-        gives.cpus > 0,
+        contribution.cpus > 0,
         capacity.memory_reserved_bytes + limits.memory_bytes <= capacity.memory_bytes,
-        one.holds or wanted.object_bytes <= capacity.disk_free_bytes,
+        one.has_object or wanted.object_bytes <= capacity.disk_free_bytes,
     ]
     return all(rules)
 
 
-def judged(group: list[Candidate], wanted: SignedSpecification, placed: list[Candidate]) -> list[Verdict]:
-    return judge(group, wanted, NAMES[wanted.owner], placed)
+def judged(
+    group: list[PlacementCandidate], wanted: SignedSpecification, placed: list[PlacementCandidate]
+) -> list[PlacementVerdict]:
+    return rank_candidates(group, wanted, NAMES[wanted.owner], placed)
 
 
 @given(groups(), specifications())
-def test_the_same_executors_are_fit_and_each_unfit_one_has_its_reason(
-    group: list[Candidate], wanted: SignedSpecification
+def test_eligibility_matches_reference_model_and_has_a_reason(
+    group: list[PlacementCandidate], wanted: SignedSpecification
 ) -> None:
     verdicts = {verdict.node: verdict for verdict in judged(group, wanted, [])}
     assert len(verdicts) == len(group)
@@ -114,12 +121,12 @@ def test_the_same_executors_are_fit_and_each_unfit_one_has_its_reason(
 
 
 @given(groups(), specifications(), st.integers(0, 3), st.integers(0, 99))
-def test_the_chosen_one_spreads_best_and_is_among_the_best_three(
-    group: list[Candidate], wanted: SignedSpecification, keeping: int, seed: int
+def test_choice_has_best_spread_and_a_top_three_score(
+    group: list[PlacementCandidate], wanted: SignedSpecification, keeping: int, seed: int
 ) -> None:
     placed, others = group[:keeping], group[keeping:]
     verdicts = judged(others, wanted, placed)
-    chosen = choose(verdicts, Random(seed), 3)
+    chosen = choose_executor(verdicts, Random(seed), 3)
     fit = [one for one in others if naively_fit(one, wanted)]
     if not fit:
         assert chosen is None
@@ -127,7 +134,7 @@ def test_the_chosen_one_spreads_best_and_is_among_the_best_three(
     assert chosen is not None
     by_node = {one.node: one for one in fit}
 
-    def spread(one: Candidate) -> tuple[int, int]:
+    def spread(one: PlacementCandidate) -> tuple[int, int]:
         site = one.contribution.label("site")
         members = sum(other.member == one.member for other in placed)
         return members, sum(bool(site) and other.contribution.label("site") == site for other in placed)
@@ -140,21 +147,19 @@ def test_the_chosen_one_spreads_best_and_is_among_the_best_three(
 
 @given(groups(), specifications(), st.integers(0, 3))
 def test_the_order_of_the_candidates_does_not_matter(
-    group: list[Candidate], wanted: SignedSpecification, keeping: int
+    group: list[PlacementCandidate], wanted: SignedSpecification, keeping: int
 ) -> None:
     placed = group[:keeping]
     assert judged(group, wanted, placed) == judged(group[::-1], wanted, placed[::-1])
 
 
 @given(groups(), specifications())
-def test_what_is_better_in_one_respect_never_scores_lower(
-    group: list[Candidate], wanted: SignedSpecification
-) -> None:
+def test_score_is_monotonic(group: list[PlacementCandidate], wanted: SignedSpecification) -> None:
     from msgspec.structs import replace
 
     for one in group:
         assert one.capacity is not None
-        holding = replace(one, holds=True)
+        holding = replace(one, has_object=True)
         long = replace(one, present_s=1e6)
         idle = replace(one, capacity=replace(one.capacity, cpus_reserved=0.0, memory_reserved_bytes=0))
         (before,) = judged([one], wanted, [])
@@ -164,7 +169,7 @@ def test_what_is_better_in_one_respect_never_scores_lower(
 
 
 def test_all_of_the_best_three_are_chosen_sometimes() -> None:
-    verdicts = [Verdict(NodeId(bytes([n]) * 32), True, 5.0 - n, "fit") for n in range(5)]
+    verdicts = [PlacementVerdict(NodeId(bytes([n]) * 32), True, 5.0 - n, "fit") for n in range(5)]
     rng = Random(1)
-    chosen = {choose(verdicts, rng, 3).node[0] for _ in range(60)}  # type: ignore[union-attr]
+    chosen = {choose_executor(verdicts, rng, 3).node[0] for _ in range(60)}  # type: ignore[union-attr]
     assert chosen == {0, 1, 2}

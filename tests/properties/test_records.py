@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from colla.core.records.topic import Retention
+from colla.core.records.topic import StreamRetention
 
 pytestmark = pytest.mark.extended
 
 AUTHORS = 3
 NUMBERS_MAX = 5
-KEPT = Retention(3, 700)
+SMALL_RETENTION = StreamRetention(3, 700)
 """A retention so small that longer runs drop records, both by count and by size."""
-both = pytest.mark.parametrize("retention", [None, KEPT], ids=["by key", "stream"])
+both = pytest.mark.parametrize("retention", [None, SMALL_RETENTION], ids=["by key", "stream"])
 
 # (author, log, number, key, tombstone, body, the position that the author claims to have seen of each log)
 CONTENT = st.tuples(
@@ -48,16 +48,16 @@ def forged(lab: ModuleType, contents: list[Any]) -> list[Any]:
 @both
 @given(contents=st.lists(CONTENT, max_size=12), data=st.data())
 @settings(max_examples=200)
-def test_merge_is_a_function_of_the_set(
-    retention: Retention | None, lab: ModuleType, contents: list[Any], data: st.DataObject
+def test_merge_is_independent_of_arrival_order(
+    retention: StreamRetention | None, lab: ModuleType, contents: list[Any], data: st.DataObject
 ) -> None:
     records = forged(lab, contents)
     expected = lab.twin(records, retention)
-    order = data.draw(st.permutations(records + records[: len(records) // 2]))
+    order = data.draw_figure(st.permutations(records + records[: len(records) // 2]))
     book = lab.make_book(9, retention=retention)
     start = 0
     while start < len(order):
-        size = data.draw(st.integers(1, 4))
+        size = data.draw_figure(st.integers(1, 4))
         received = book.receive([record.signed for record in order[start : start + size]])
         assert received.rejected == 0
         start += size
@@ -81,7 +81,7 @@ def test_equal_sets_have_equal_views_and_hashes(
     books = []
     for number in (8, 9):
         book = lab.make_book(number)
-        for record in data.draw(st.permutations(records)):
+        for record in data.draw_figure(st.permutations(records)):
             book.receive([record.signed])
         books.append(book)
     one, other = books
@@ -95,13 +95,15 @@ def test_equal_sets_have_equal_views_and_hashes(
 @both
 @given(contents=st.lists(CONTENT, max_size=12), data=st.data())
 @settings(max_examples=60)
-def test_forged_sets_become_equal_in_sessions(
-    retention: Retention | None, lab: ModuleType, contents: list[Any], data: st.DataObject
+def test_forged_record_sets_converge_in_one_session(
+    retention: StreamRetention | None, lab: ModuleType, contents: list[Any], data: st.DataObject
 ) -> None:
     """One anti-entropy session makes any two nodes equal, even with forked or dishonest logs."""
     records = forged(lab, contents)
     pair = lab.Lab(2, retention=retention)
-    given_to = data.draw(st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records)))
+    given_to = data.draw_figure(
+        st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records))
+    )
     for record, who in zip(records, given_to, strict=True):
         for box in pair.boxes:
             if who in (box.number, 2):
@@ -133,7 +135,7 @@ OPERATION = st.one_of(
 )
 
 
-def carry_out(group: Any, lab: ModuleType, operation: tuple[str, int, Any, bool], serial: int) -> None:
+def apply_operation(group: Any, lab: ModuleType, operation: tuple[str, int, Any, bool], serial: int) -> None:
     what, one, two, slowly = operation
     boxes = group.boxes
     if what == "write":
@@ -195,13 +197,13 @@ def check_frontiers(group: Any, lab: ModuleType) -> None:
 @both
 @given(operations=st.lists(OPERATION, max_size=60), seed=st.integers(0, 99))
 @settings(max_examples=150)
-def test_nodes_that_crash_and_lose_messages_become_equal(
-    retention: Retention | None, lab: ModuleType, operations: list[Any], seed: int
+def test_nodes_converge_despite_crashes_and_message_loss(
+    retention: StreamRetention | None, lab: ModuleType, operations: list[Any], seed: int
 ) -> None:
     group = lab.Lab(3, seed, retention=retention)
     acknowledged: dict[int, tuple[str, int]] = {}
     for serial, operation in enumerate(operations):
-        carry_out(group, lab, operation, serial)
+        apply_operation(group, lab, operation, serial)
         check_frontiers(group, lab)
         for box in group.boxes:
             for request, copies in box.concluded:
@@ -225,11 +227,11 @@ def test_nodes_that_crash_and_lose_messages_become_equal(
 @given(operations=st.lists(OPERATION, max_size=40), seed=st.integers(0, 99))
 @settings(max_examples=60)
 def test_a_restart_from_disk_gives_the_same_view(
-    retention: Retention | None, lab: ModuleType, operations: list[Any], seed: int
+    retention: StreamRetention | None, lab: ModuleType, operations: list[Any], seed: int
 ) -> None:
     group = lab.Lab(3, seed, retention=retention)
     for serial, operation in enumerate(operations):
-        carry_out(group, lab, operation, serial)
+        apply_operation(group, lab, operation, serial)
     group.run()
     for box in list(group.boxes):
         before = (lab.contents(box.book), box.book.summary((lab.TOPIC,), hashes=True))
@@ -245,8 +247,8 @@ def test_a_restart_from_disk_gives_the_same_view(
     seed=st.integers(0, 99),
 )
 @settings(max_examples=80)
-def test_an_old_disk_that_comes_back_loses_nothing(
-    retention: Retention | None,
+def test_restoring_an_old_disk_loses_no_records(
+    retention: StreamRetention | None,
     lab: ModuleType,
     before: list[Any],
     between: list[Any],
@@ -255,16 +257,16 @@ def test_an_old_disk_that_comes_back_loses_nothing(
 ) -> None:
     group = lab.Lab(3, seed, retention=retention)
     for serial, operation in enumerate(before):
-        carry_out(group, lab, operation, serial)
+        apply_operation(group, lab, operation, serial)
     group.perform_all()
-    old = lab.Durable(dict(group.boxes[0].durable.records), dict(group.boxes[0].durable.cells))
+    old = lab.Durable(dict(group.boxes[0].durable.records), dict(group.boxes[0].durable.local_entries))
     for serial, operation in enumerate(between):
-        carry_out(group, lab, operation, 100 + serial)
+        apply_operation(group, lab, operation, 100 + serial)
     group.restart(group.boxes[0], old)
     group.forget_lost()
     group.wire.clear()
     for serial, operation in enumerate(after):
-        carry_out(group, lab, operation, 200 + serial)
+        apply_operation(group, lab, operation, 200 + serial)
     group.run()
     group.meet_all()
     group.meet_all()
@@ -274,7 +276,7 @@ def test_an_old_disk_that_comes_back_loses_nothing(
         assert {record.digest for record in box.book.all_records(lab.TOPIC)} == set(expected)
 
 
-def test_the_laboratory_is_deterministic(lab: ModuleType) -> None:
+def test_harness_is_deterministic(lab: ModuleType) -> None:
     def run() -> list[bytes]:
         group = lab.Lab(3, 5)
         rng = Random(5)

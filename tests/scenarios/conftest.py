@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 import pytest
 
-from colla.core.contract.views import Election
+from colla.core.contract.views import ElectionKind
 from colla.model.ids import ServiceId
-from colla.sim.checkers import SafetyChecks
-from colla.sim.consistency import settle
-from colla.sim.group import SimGroup
+from sim.checkers import SafetyChecker
+from sim.consistency import run_until_consistent
+from sim.group import SimGroup
 
 SEEDS = int(os.environ.get("COLLA_SCENARIO_SEEDS", "2"))
 MEETING_S = 5.0
@@ -28,7 +28,7 @@ class Scenario:
 
     def __init__(self, group: SimGroup) -> None:
         self.group = group
-        self.checks = SafetyChecks(group)
+        self.checks = SafetyChecker(group)
         self.services: dict[str, ServiceId] = {}
 
     def settle(self, within_s: float, stays_s: float = 3.0) -> float:
@@ -36,15 +36,15 @@ class Scenario:
 
         It also checks that no acknowledged write was lost.
         """
-        return settle(self.group, within_s, self.checks, stays_s)
+        return run_until_consistent(self.group, within_s, self.checks, stays_s)
 
 
 NewScenario = Callable[..., Scenario]
 
 
 @pytest.fixture(params=["hashing", pytest.param("contention", marks=pytest.mark.extended)])
-def election(request: pytest.FixtureRequest) -> Election:
-    return Election(request.param)
+def election(request: pytest.FixtureRequest) -> ElectionKind:
+    return ElectionKind(request.param)
 
 
 @pytest.fixture(params=[0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, SEEDS))])
@@ -54,12 +54,12 @@ def seed(request: pytest.FixtureRequest) -> int:
 
 
 @pytest.fixture
-def new_scenario(request: pytest.FixtureRequest, election: Election, seed: int) -> NewScenario:
+def new_scenario(request: pytest.FixtureRequest, election: ElectionKind, seed: int) -> NewScenario:
     """Return a factory for groups with one member per node, which run `web` unless `replicas` is 0."""
 
     def new(nodes: int, replicas: int = 3, **options: object) -> Scenario:
         name = request.node.nodeid
-        scenario = Scenario(SimGroup(seed, election, replay=f"pytest '{name}'", **options))  # type: ignore[arg-type]
+        scenario = Scenario(SimGroup(seed, election, replay_command=f"pytest '{name}'", **options))  # type: ignore[arg-type]
         scenario.group.grow(nodes)
         scenario.group.run(MEETING_S)
         if replicas:

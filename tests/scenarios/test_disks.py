@@ -7,12 +7,12 @@ import pytest
 
 from colla.core.contract.effects import LaunchReplica, Persist, StopReplica
 from colla.core.contract.events import MessageReceived
-from colla.core.services.locating import LocateService
+from colla.core.messaging.group_events import AuditExec
+from colla.core.services.discovery import LocateService
 from colla.core.services.messages import Offer
-from colla.core.talk.happenings import TraceCommand
 from colla.model.contribution import AgentKind
-from colla.sim.computer import Observer
-from colla.sim.disk import DiskSpeed
+from sim.disk import DiskSpeed
+from sim.host import HostObserver
 
 ONE_SEED = pytest.mark.parametrize("seed", [0])
 """A sweep over crash points needs only one seed."""
@@ -28,11 +28,11 @@ def claims(effect):
     )
 
 
-def without(computer, agent):
+def withdraw_agent(node, agent):
     """Remove an agent from a node's contribution, so that the crash hits a different node."""
-    gives = computer.settings.contribution
-    agents = tuple(kind for kind in gives.agents if kind is not agent)
-    computer.contribute(msgspec.structs.replace(gives, agents=agents))
+    contribution = node.settings.contribution
+    agents = tuple(kind for kind in contribution.agents if kind is not agent)
+    node.contribute(msgspec.structs.replace(contribution, agents=agents))
 
 
 @ONE_SEED
@@ -41,15 +41,15 @@ def test_a_crash_between_any_two_effects_of_a_launch(new_scenario, number):
     """An executor crashes at its n-th effect after an offer, and restarts."""
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
-    without(group[0], AgentKind.EXECUTOR)
+    withdraw_agent(group[0], AgentKind.EXECUTOR)
     group.run(1.0)
-    crash = group.crash_at_effect(number, power=number % 2 == 0, begin=is_offer)
+    crash = group.crash_at_effect(number, power=number % 2 == 0, on_event=is_offer)
     web = group.deploy("web", replicas=2, at=group[0])
-    group.until(lambda: crash.computer is not None, 20.0, "an executor crashed")
+    group.run_until(lambda: crash.host is not None, 20.0, "an executor crashed")
     group.run(1.0)
-    group.restart(crash.computer)
+    group.restart(crash.host)
     scenario.settle(75.0)
-    assert group.running(web) == 2
+    assert group.count_serving(web) == 2
 
 
 @ONE_SEED
@@ -58,15 +58,15 @@ def test_a_crash_between_any_two_effects_of_a_claim(new_scenario, number):
     """A dispatcher crashes at its n-th effect after it starts to persist its ballot."""
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
-    without(group[0], AgentKind.DISPATCHER)
+    withdraw_agent(group[0], AgentKind.DISPATCHER)
     group.run(1.0)
     crash = group.crash_at_effect(number, power=True, effect=claims)
     web = group.deploy("web", replicas=2, at=group[0])
-    group.until(lambda: crash.computer is not None, 20.0, "the dispatcher crashed")
+    group.run_until(lambda: crash.host is not None, 20.0, "the dispatcher crashed")
     group.run(1.0)
-    group.restart(crash.computer)
+    group.restart(crash.host)
     scenario.settle(75.0)
-    assert group.running(web) == 2
+    assert group.count_serving(web) == 2
 
 
 @ONE_SEED
@@ -74,148 +74,145 @@ def test_a_crash_between_any_two_effects_of_a_claim(new_scenario, number):
 def test_a_crash_while_stopping(new_scenario, number):
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
-    without(group[0], AgentKind.EXECUTOR)
+    withdraw_agent(group[0], AgentKind.EXECUTOR)
     group.run(1.0)
     web = group.deploy("web", replicas=3, at=group[0])
     scenario.settle(15.0)
     crash = group.crash_at_effect(number, power=False, effect=lambda effect: isinstance(effect, StopReplica))
-    group.eliminate(web, at=group[0])
-    group.until(lambda: crash.computer is not None, 20.0, "an executor crashed")
+    group.remove_service(web, at=group[0])
+    group.run_until(lambda: crash.host is not None, 20.0, "an executor crashed")
     group.run(1.0)
-    group.restart(crash.computer)
+    group.restart(crash.host)
     scenario.settle(75.0)
-    assert not group.running(web)
+    assert not group.count_serving(web)
 
 
-class CrashAfterLaunch(Observer):
+class CrashAfterLaunch(HostObserver):
     """Kills the first node that launches a replica, before its next effect."""
 
     def __init__(self):
-        self.computer = None
+        self.node = None
 
-    def performed(self, computer, effect):
-        if self.computer is None and isinstance(effect, LaunchReplica):
-            self.computer = computer
-            computer.process.trap = lambda later: computer.kill() or True
+    def on_effect(self, host, effect):
+        if self.node is None and isinstance(effect, LaunchReplica):
+            self.node = host
+            host.process.crash_hook = lambda later: host.kill() or True
 
 
-def test_a_crash_in_the_launch_itself_leaves_no_stray(new_scenario):
+def test_crash_during_launch_leaves_no_orphaned_replica(new_scenario):
     """The replica runs but its node never learned that. It must be adopted or stopped, never duplicated."""
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
-    without(group[0], AgentKind.EXECUTOR)
+    withdraw_agent(group[0], AgentKind.EXECUTOR)
     group.run(1.0)
     crash = CrashAfterLaunch()
     group.observers.append(crash)
     web = group.deploy("web", replicas=2, at=group[0])
-    group.until(lambda: crash.computer is not None, 20.0, "an executor crashed")
+    group.run_until(lambda: crash.node is not None, 20.0, "an executor crashed")
     group.run(0.2)
-    assert crash.computer.environment.replicas
-    group.restart(crash.computer)
+    assert crash.node.environment.replicas
+    group.restart(crash.node)
     scenario.settle(75.0)
-    assert all(len(computer.environment.replicas) <= 1 for computer in group.computers)
-    assert group.running(web) == 2
+    assert all(len(node.environment.replicas) <= 1 for node in group.hosts)
+    assert group.count_serving(web) == 2
 
 
-def answer(group, computer, request, within_s=5.0):
-    asked = computer.ask(request)
-    group.until(lambda: asked.answered, within_s, "it is answered")
+def answer(group, node, request, within_s=5.0):
+    asked = node.submit(request)
+    group.run_until(lambda: asked.answered, within_s, "it is answered")
     return asked.result
 
 
 @ONE_SEED
-def test_a_lone_computer_with_a_full_disk_serves_on(new_scenario):
+def test_single_node_with_full_disk_keeps_serving(new_scenario):
     scenario = new_scenario(1, replicas=1)
     group, web, full = scenario.group, scenario.services["web"], scenario.group[0]
     running = list(full.environment.replicas)
     full.disk.fill()
-    answer(group, full, group.creation("mine", full))
+    answer(group, full, group.make_create_request("mine", full))
     group.run(300.0)
-    assert answer(group, full, TraceCommand(full.node, web, ("env",))).code == "disk_full"
+    assert answer(group, full, AuditExec(full.node, web, ("env",))).code == "disk_full"
     answer(group, full, LocateService(web))
     assert [one.replica for one in full.core.user.locations(web)] == running
-    full.disk.free()
+    full.disk.free_space()
     scenario.settle(30.0)
     assert list(full.environment.replicas) == running
 
 
 @ONE_SEED
-def test_a_full_disk_is_no_copy_even_when_it_is_asked(new_scenario):
+def test_full_disk_never_counts_as_a_copy(new_scenario):
     group = new_scenario(2, replicas=0).group
     group[1].disk.fill()
-    assert answer(group, group[0], group.creation("first", group[0])).copies == 1
+    assert answer(group, group[0], group.make_create_request("first", group[0])).copies == 1
     group.run(10.0)
-    assert answer(group, group[0], group.creation("unasked", group[0]), 1.0).copies == 1
+    assert answer(group, group[0], group.make_create_request("unasked", group[0]), 1.0).copies == 1
     group[0].core.writes._disk_full = lambda node: False
-    assert answer(group, group[0], group.creation("asked", group[0])).copies == 1
-    assert group[1].core.catalogue.by_name("asked") is not None
+    assert answer(group, group[0], group.make_create_request("asked", group[0])).copies == 1
+    assert group[1].core.catalog.by_name("asked") is not None
 
 
 @ONE_SEED
 @pytest.mark.parametrize(("slow", "slow_s", "copies"), [(0, 8.0, 2), (1, 8.0, 2), (1, 3600.0, 1)])
-def test_writes_wait_for_a_slow_disk_for_a_while_and_look_ups_do_not(new_scenario, slow, slow_s, copies):
+def test_slow_disk_delays_writes_but_not_lookups(new_scenario, slow, slow_s, copies):
     scenario = new_scenario(2, replicas=2)
     group, web = scenario.group, scenario.services["web"]
-    group[slow].disk.speed = DiskSpeed(slow_share=1.0, slow_s=slow_s)
-    written = group[0].ask(group.creation("more", group[0]))
+    group[slow].disk.speed = DiskSpeed(slow_probability=1.0, slow_s=slow_s)
+    written = group[0].submit(group.make_create_request("more", group[0]))
     group.run(5.0)
-    for computer in group.computers:
-        assert answer(group, computer, LocateService(web), 0.5).fresh
-        assert len(computer.core.user.locations(web)) == 2
-    group.until(lambda: written.answered, 30.0, "the write is answered")
+    for node in group.hosts:
+        assert answer(group, node, LocateService(web), 0.5).fresh
+        assert len(node.core.user.locations(web)) == 2
+    group.run_until(lambda: written.answered, 30.0, "the write is answered")
     assert written.result.copies == copies
 
 
-def test_a_full_disk_on_one_node(new_scenario):
+def test_full_disk_makes_only_that_node_read_only(new_scenario):
     """The node is read-only until space is freed. Other nodes are unaffected, and nothing is lost."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
-    full = group.running_on(web)[0]
+    full = group.get_serving_hosts(web)[0]
     full.disk.fill()
-    writers = [computer for computer in group.computers if computer is not full]
+    writers = [node for node in group.hosts if node is not full]
     for number in range(3):
         group.deploy(f"s{number}", replicas=1, at=writers[number])
         group.run(3.0)
-    refused = full.ask(group.creation("mine", full))
-    group.until(lambda: refused.answered, 45.0, "the owner of the full disk is told")
+    refused = full.submit(group.make_create_request("mine", full))
+    group.run_until(lambda: refused.answered, 45.0, "the owner of the full disk is told")
     assert refused.refusal.code == "disk_full"
-    assert all(computer.core.presence.is_present(full.node) for computer in writers)
-    assert full.core.catalogue.fingerprint() == writers[0].core.catalogue.fingerprint()
+    assert all(node.core.presence.is_present(full.node) for node in writers)
+    assert full.core.catalog.fingerprint() == writers[0].core.catalog.fingerprint()
     answer(group, full, LocateService(web))
     assert len({one.node for one in full.core.user.locations(web)} - {full.node}) >= 3
-    assert group.running(web) >= 3
-    full.disk.free()
+    assert group.count_serving(web) >= 3
+    full.disk.free_space()
     scenario.settle(90.0)
-    assert full.core.catalogue.fingerprint() == group[0].core.catalogue.fingerprint()
+    assert full.core.catalog.fingerprint() == group[0].core.catalog.fingerprint()
 
 
-def test_a_slow_disk_causes_no_false_death(new_scenario):
+def test_slow_disk_does_not_trigger_failure_detection(new_scenario):
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
-    for computer in group.computers[:2]:
-        computer.disk.speed = DiskSpeed(flush_s=0.6, slow_share=0.3, slow_s=2.5)
+    for node in group.hosts[:2]:
+        node.disk.speed = DiskSpeed(flush_s=0.6, slow_probability=0.3, slow_s=2.5)
     for number in range(4):
         group.deploy(f"s{number}", replicas=1, at=group[number])
         group.run(4.0)
-        assert group.running(web) >= 3
+        assert group.count_serving(web) >= 3
     absences = [
-        notice.text
-        for computer in group.computers
-        for _, notice in computer.notices
-        if notice.kind == "node_absent"
+        notice.text for node in group.hosts for _, notice in node.notices if notice.kind == "node_absent"
     ]
     assert not absences
     scenario.settle(120.0)
 
 
-def test_a_wiped_disk_comes_back_empty(new_scenario):
+def test_wiped_node_rejoins_and_catches_up(new_scenario):
     """A node with a new disk rejoins using its key and receives all records."""
     scenario = new_scenario(4)
     group = scenario.group
     wiped = group[2]
     wiped.wipe()
     group.run(10.0)
-    wiped.settings.peers = tuple((one.node, (one.address,)) for one in group.computers if one is not wiped)
+    wiped.settings.peers = tuple((one.node, (one.address,)) for one in group.hosts if one is not wiped)
     wiped.start()
-    group.until(lambda: group.joined(wiped), 60.0, "it is known to belong")
+    group.run_until(lambda: group.has_joined(wiped), 60.0, "it is known to belong")
     scenario.settle(90.0)

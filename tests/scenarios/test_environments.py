@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from colla.sim.environment import CRASHES, FLAPS, HANGS, SLOW_TO_START, STUBBORN, WELL_BEHAVED, Behaviour
+from sim.environment import CRASHES, FLAPS, HANGS, IGNORES_STOP, SLOW_TO_START, WELL_BEHAVED, ReplicaBehavior
 
 SURVEYED_S = 75.0
 """Enough time for an inventory, a retried stop, and trimming the surplus."""
 
 
-def bad_on_one(scenario, behaviour):
+def break_one_environment(scenario, behavior):
     """Make all future replicas on one node of `web` misbehave, crash the current one, and return the node."""
-    one = scenario.group.running_on(scenario.services["web"])[0]
-    one.environment.behaviour = behaviour
+    one = scenario.group.get_serving_hosts(scenario.services["web"])[0]
+    one.environment.behavior = behavior
     one.environment.crash(scenario.services["web"])
     return one
 
@@ -19,71 +19,73 @@ def bad_on_one(scenario, behaviour):
 def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
-    for behaviour in (CRASHES, Behaviour(fails_to_launch="no memory", fails_share=0.7)):
-        bad = bad_on_one(scenario, behaviour)
-        group.until(
-            lambda bad=bad: sum(one is not bad for one in group.running_on(web)) == 3, 30.0, "runs elsewhere"
+    for behavior in (CRASHES, ReplicaBehavior(launch_error="no memory", launch_error_probability=0.7)):
+        bad = break_one_environment(scenario, behavior)
+        group.run_until(
+            lambda bad=bad: sum(one is not bad for one in group.get_serving_hosts(web)) == 3,
+            30.0,
+            "runs elsewhere",
         )
         launches = bad.environment.launches
         group.run(60.0)
         assert bad.environment.launches - launches <= 4, "tries there become rare"
-        bad.environment.behaviour = WELL_BEHAVED
+        bad.environment.behavior = WELL_BEHAVED
     scenario.settle(SURVEYED_S)
 
 
 def test_slow_starts_are_waited_for(new_scenario):
     scenario = new_scenario(4, replicas=0)
-    for computer in scenario.group.computers:
-        computer.environment.behaviour = SLOW_TO_START
+    for node in scenario.group.hosts:
+        node.environment.behavior = SLOW_TO_START
     scenario.group.deploy("slow", replicas=3)
     scenario.settle(75.0, stays_s=40.0)
-    launches = sum(computer.environment.launches for computer in scenario.group.computers)
+    launches = sum(node.environment.launches for node in scenario.group.hosts)
     assert launches == 3, "slow is not dead"
 
 
 def test_hanging_and_flapping_replicas_are_replaced(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
-    for behaviour in (HANGS, FLAPS):
-        bad_on_one(scenario, behaviour)
-    group.until(lambda: group.running(web) >= 3, 30.0, "all begin")
+    for behavior in (HANGS, FLAPS):
+        break_one_environment(scenario, behavior)
+    group.run_until(lambda: group.count_serving(web) >= 3, 30.0, "all begin")
     group.run(40.0)
     for _ in range(60):
         group.run(2.0)
-        assert group.running(web) >= 2, "two that are sound are always there"
-    for computer in group.computers:
-        computer.environment.behaviour = WELL_BEHAVED
-        computer.environment.crash(web)
+        assert group.count_serving(web) >= 2, "two that are sound are always there"
+    for node in group.hosts:
+        node.environment.behavior = WELL_BEHAVED
+        node.environment.crash(web)
     scenario.settle(120.0)
 
 
-def test_an_environment_goes_away_while_its_replicas_must_stop(new_scenario):
+def test_environment_disconnects_while_replicas_must_stop(new_scenario):
     """A running replica must not count as stopped, nor be duplicated when the environment reconnects."""
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
-    away = group.running_on(web)[0]
+    away = group.get_serving_hosts(web)[0]
     away.detach_environments(25.0)
     group.set_active(web, False)
     group.run(10.0)
-    assert group.running_on(web) == [away]
+    assert group.get_serving_hosts(web) == [away]
     group.set_active(web, True)
     group.run(20.0)
     scenario.settle(SURVEYED_S)
 
 
-def test_replicas_that_end_while_their_environment_is_away_are_missed(new_scenario):
+def test_replica_exit_is_detected_after_environment_reconnects(new_scenario):
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
-    away = group.running_on(web)[0]
+    away = group.get_serving_hosts(web)[0]
     away.detach_environments(5.0)
     away.environment.crash(web)
     scenario.settle(SURVEYED_S)
 
 
-def test_stubborn_replicas_are_killed(new_scenario):
+def test_replicas_that_ignore_stop_are_killed(new_scenario):
     scenario = new_scenario(3)
     group, web = scenario.group, scenario.services["web"]
-    for computer in group.computers:
-        computer.environment.behaviour = STUBBORN
-    group.eliminate(web)
+    for node in group.hosts:
+        node.environment.behavior = IGNORES_STOP
+    group.remove_service(web)
     scenario.settle(40.0)

@@ -12,27 +12,29 @@ from mutations import MUTATIONS, Mutation
 
 pytestmark = pytest.mark.extended
 
-SCENES = {(mutation.plays, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
+SCENARIOS = {(mutation.run_scenario, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
-def test_the_checkers_catch(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutation.breaks(monkeypatch)
+def test_checkers_catch_mutation(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutation.apply_patch(monkeypatch)
     with pytest.raises(AssertionError, match=mutation.caught_by):
         for seed in mutation.seeds:
-            mutation.plays(seed)
+            mutation.run_scenario(seed)
 
 
-@pytest.mark.parametrize(("scene", "seed"), SCENES, ids=lambda value: getattr(value, "__name__", str(value)))
-def test_nothing_is_caught_when_nothing_is_broken(scene, seed) -> None:
+@pytest.mark.parametrize(
+    ("scene", "seed"), SCENARIOS, ids=lambda value: getattr(value, "__name__", str(value))
+)
+def test_scenario_passes_without_mutation(scene, seed) -> None:
     scene(seed)
 
 
-def test_the_documentation_lists_them_all() -> None:
+def test_documentation_lists_every_mutation() -> None:
     page = Path(__file__).parents[2] / "docs/explanation/validation.md"
     rows = [line.split(" | ") for line in page.read_text("utf-8").splitlines() if line.startswith("| ")]
     listed = {cells[0].removeprefix("| "): cells for cells in rows if len(cells) == 3}
     for mutation in MUTATIONS:
         cells = listed[mutation.name[0].upper() + mutation.name[1:]]
         how = cells[2].removesuffix(" |")
-        assert f"{cells[1]}: {how[0].lower()}{how[1:]}" == mutation.means
+        assert f"{cells[1]}: {how[0].lower()}{how[1:]}" == mutation.description

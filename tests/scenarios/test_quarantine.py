@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 
-from colla.core.contract.views import Election
+from colla.core.contract.views import ElectionKind
 from colla.core.members import facts
-from colla.core.members.requests import RenameComputer
-from colla.core.services.catalogue import KIND_WANTED, Catalogue, decode_wanted
-from colla.core.talk import happenings, letters
-from colla.core.talk.happenings import EventsFound, FindEvents, PublishEvent
-from colla.core.talk.letters import SendMessage
+from colla.core.members.requests import RenameNode
+from colla.core.messaging import group_events, mailbox
+from colla.core.messaging.group_events import EventPage, ListEvents, PublishEvent
+from colla.core.messaging.mailbox import SendMessage
+from colla.core.services.catalog import KIND_WANTED, ServiceCatalog, decode_activation
 from colla.model.ids import ServiceId
-from colla.sim.computer import Computer
+from sim.host import SimHost
 
 
 @pytest.fixture
-def election() -> Election:
+def election() -> ElectionKind:
     """Use one election method, since it does not affect these tests."""
-    return Election.HASHING
+    return ElectionKind.HASHING
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def seed() -> int:
     return 0
 
 
-def breaks(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, bad: Any) -> None:
+def inject_exception(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, bad: Any) -> None:
     """Patch a function so that it raises for the arguments that satisfy `bad`."""
     original = getattr(owner, name)
 
@@ -43,74 +43,78 @@ def breaks(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, bad: Any) -> 
     monkeypatch.setattr(owner, name, faulty)
 
 
-def told(computer: Computer) -> list[str]:
-    return [notice.text for _, notice in computer.notices if notice.kind == "record_quarantined"]
+def quarantine_texts(node: SimHost) -> list[str]:
+    return [notice.text for _, notice in node.notices if notice.kind == "record_quarantined"]
 
 
-def is_inactive(held: Catalogue, service: ServiceId, *_: Any) -> bool:
+def is_inactive(held: ServiceCatalog, service: ServiceId, *_: Any) -> bool:
     """Return whether the service is inactive, which identifies the poisoned one in this test."""
-    return any(not decode_wanted(one.body).active for one in held._versions(KIND_WANTED, service))
+    return any(not decode_activation(one.body).active for one in held._versions(KIND_WANTED, service))
 
 
-def test_a_service_that_cannot_be_read_breaks_no_other(new_scenario: Any, monkeypatch: Any) -> None:
+def test_unreadable_service_does_not_affect_others(new_scenario: Any, monkeypatch: Any) -> None:
     scenario = new_scenario(3, replicas=2)
     scenario.checks.faults_expected = True
     group = scenario.group
     web = scenario.services["web"]
     with monkeypatch.context() as broken:
-        breaks(broken, Catalogue, "_merge", is_inactive)
+        inject_exception(broken, ServiceCatalog, "_merge", is_inactive)
         poison = group.deploy("poison", replicas=1, active=False)
         group.run(20.0)
-        for computer in group.up():
-            assert computer.core.catalogue.service(poison) is None
-            assert len(told(computer)) == 1 and "ZeroDivisionError: a fault" in told(computer)[0]
-        assert group.running(web) == 2
+        for node in group.get_up_hosts():
+            assert node.core.catalog.service(poison) is None
+            assert (
+                len(quarantine_texts(node)) == 1 and "ZeroDivisionError: a fault" in quarantine_texts(node)[0]
+            )
+        assert group.count_serving(web) == 2
         other = group.deploy("other", replicas=2)
-        group.until(lambda: group.running(other) == 2, 30.0, "services can be deployed and run")
+        group.run_until(lambda: group.count_serving(other) == 2, 30.0, "services can be deployed and run")
         group.crash(group[2])
         group.restart(group[2])
         group.run(20.0)
-        assert group[2].core.catalogue.service(poison) is None
-        assert group[2].core.catalogue.service(web) is not None
+        assert group[2].core.catalog.service(poison) is None
+        assert group[2].core.catalog.service(web) is not None
     # A version without the bug reads the record, which was retained all along.
-    group.crash(*group.computers)
-    group.restart(*group.computers)
-    group.until(lambda: all(one.core.catalogue.service(poison) for one in group.up()), 30.0, "it is read")
+    group.crash(*group.hosts)
+    group.restart(*group.hosts)
+    group.run_until(
+        lambda: all(one.core.catalog.service(poison) for one in group.get_up_hosts()), 30.0, "it is read"
+    )
     scenario.settle(60.0)
 
 
-def test_an_event_and_a_letter_that_cannot_be_read(new_scenario: Any, monkeypatch: Any) -> None:
+def test_unreadable_event_and_message_are_quarantined(new_scenario: Any, monkeypatch: Any) -> None:
     scenario = new_scenario(3, replicas=1)
     scenario.checks.faults_expected = True
     group = scenario.group
-    breaks(monkeypatch, happenings, "event_of", lambda record: b"13" in record.body)
-    breaks(monkeypatch, letters, "is_for", lambda letter, node: len(letter.to) == 2)
-    everybody = tuple(group.owner(one).id for one in group.computers)
+    inject_exception(monkeypatch, group_events, "event_of", lambda record: b"13" in record.body)
+    inject_exception(monkeypatch, mailbox, "is_for", lambda message, node: len(message.to) == 2)
+    everybody = tuple(group.get_owner(one).id for one in group.hosts)
     for data in (b"12", b"13", b"14"):
-        group.answer(group[0], PublishEvent("shop.orders", data))
+        group.call(group[0], PublishEvent("shop.orders", data))
     for to in (everybody[1:2], everybody[1:3], everybody[1:2]):
-        group.answer(group[0], SendMessage(to, "hello"))
+        group.call(group[0], SendMessage(to, "hello"))
     group.run(3.0)
-    found = group.answer(group[1], FindEvents(topics=("shop.orders",)))
-    assert isinstance(found, EventsFound)
+    found = group.call(group[1], ListEvents(topics=("shop.orders",)))
+    assert isinstance(found, EventPage)
     assert [event.data for event in found.events] == [b"12", b"14"]
     assert len(list(group[1].core.mailbox.inbox(0))) == 2
-    assert len(told(group[1])) == 2
-    assert isinstance(group.answer(group[1], FindEvents()), EventsFound)
+    assert len(quarantine_texts(group[1])) == 2
+    assert isinstance(group.call(group[1], ListEvents()), EventPage)
 
 
-def test_a_fact_about_the_membership_that_cannot_be_read(new_scenario: Any, monkeypatch: Any) -> None:
+def test_unreadable_membership_record_is_quarantined(new_scenario: Any, monkeypatch: Any) -> None:
     scenario = new_scenario(3, replicas=1)
     scenario.checks.faults_expected = True
     group = scenario.group
-    breaks(monkeypatch, facts, "is_name", lambda name: name == "cursed")
+    inject_exception(monkeypatch, facts, "is_name", lambda name: name == "cursed")
     node = group[0].node
     for name in ("cursed", "blessed"):
-        group.answer(group[0], RenameComputer(node, name))
+        group.call(group[0], RenameNode(node, name))
         group.run(2.0)
-        assert len({one.core.membership.node(node).name for one in group.up()}) == 1
+        assert len({one.core.membership.node(node).name for one in group.get_up_hosts()}) == 1
     assert group[1].core.membership.node(node).name == "blessed"
-    assert all(len(told(one)) == 1 for one in group.up())
+    assert all(len(quarantine_texts(one)) == 1 for one in group.get_up_hosts())
     newcomer = group.join()
-    group.until(lambda: newcomer.core.membership.node(node).name == "blessed", 10.0, "it knows the name")
+    group.run_until(lambda: newcomer.core.membership.node(node).name == "blessed", 10.0, "it knows the name")
     scenario.settle(60.0)

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from random import Random
 
-from colla.core.contract.bounds import Config, QuotaConfig, RecordConfig
-from colla.core.contract.effects import Refusal
+from colla.core.contract.config import CoreConfig, QuotaConfig, RecordConfig
+from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import MessageReceived
-from colla.core.objects.names import Named, key_of
+from colla.core.objects.names import ObjectNameBody, name_key
 from colla.core.objects.requests import NameObject, ObjectNamed
-from colla.core.records.spreading import RecordsNews
+from colla.core.records.gossip import RecordsPush
 from colla.model.ids import LogId, ObjectId, digest
 from colla.model.record import (
-    TOPIC_CATALOGUE,
+    TOPIC_CATALOG,
     TOPIC_OBJECTS,
-    Key,
-    Log,
-    Payload,
+    LogName,
+    RecordKey,
+    RecordPayload,
     Stamp,
     encode_body,
     sign_record,
 )
-from colla.sim.computer import Computer
-from colla.sim.group import SimGroup
+from sim.group import SimGroup
+from sim.host import SimHost
 
-TIGHT = Config(quotas=QuotaConfig(names=4, services=4), records=RecordConfig(logs_per_node_max=2))
+TIGHT = CoreConfig(quotas=QuotaConfig(names=4, services=4), records=RecordConfig(logs_per_node_max=2))
 OBJECT = ObjectId(digest(b"notes"))
 
 
@@ -37,58 +37,62 @@ def group_of(nodes: int) -> SimGroup:
     return group
 
 
-def named(path: str) -> Named:
-    return Named(path, OBJECT, 10, 10, 1, False)
+def named(path: str) -> ObjectNameBody:
+    return ObjectNameBody(path, OBJECT, 10, 10, 1, False)
 
 
-def flood(liar: Computer, victims: list[Computer], rng: Random) -> None:
+def flood(attacker: SimHost, victims: list[SimHost], rng: Random) -> None:
     """Send names and services in many logs, giving each victim a different subset in a different order."""
-    identity = liar.settings.identity
+    identity = attacker.settings.identity
     records = []
     for nth in range(4):
         for number in range(1, 9):
             path = f"spam/{nth}/{number}"
             for topic, key, body in (
-                (TOPIC_OBJECTS, key_of(path), encode_body(named(path))),
-                (TOPIC_CATALOGUE, Key("unheard", digest(path.encode())[:16]), b"anything"),
+                (TOPIC_OBJECTS, name_key(path), encode_body(named(path))),
+                (TOPIC_CATALOG, RecordKey("unheard", digest(path.encode())[:16]), b"anything"),
             ):
-                log = Log(liar.node, LogId(bytes([nth]) * 16), topic)
-                payload = Payload(log, number, key, Stamp(number), (), body)
+                log = LogName(attacker.node, LogId(bytes([nth]) * 16), topic)
+                payload = RecordPayload(log, number, key, Stamp(number), (), body)
                 records.append(sign_record(identity.group, identity.secret, payload).signed)
     for victim in victims:
         for record in rng.sample(records, len(records) * 3 // 4):
-            victim.post(MessageReceived(liar.node, RecordsNews((record,), False)))
+            victim.post(MessageReceived(attacker.node, RecordsPush((record,), False)))
 
 
-def test_a_flood_is_dropped_alike_and_everybody_else_goes_on() -> None:
+def test_flood_is_dropped_consistently_and_others_keep_working() -> None:
     group = group_of(4)
-    *honest, liar = group.computers
-    flood(liar, honest, Random(1))
+    *honest, attacker = group.hosts
+    flood(attacker, honest, Random(1))
     group.run(1.0)
-    assert isinstance(group.answer(honest[0], NameObject(named("notes/mine"))), ObjectNamed)
+    assert isinstance(group.call(honest[0], NameObject(named("notes/mine"))), ObjectNamed)
     other = group.deploy("other", replicas=1, at=honest[1])
 
     def all_hold_the_same() -> bool:
-        books = [one.core.book for one in group.up()]
+        books = [one.core.record_set for one in group.get_up_hosts()]
         return len({book.fingerprint(book.topics) for book in books}) == 1
 
-    group.until(all_hold_the_same, 60.0, "sessions end in equality")
+    group.run_until(all_hold_the_same, 60.0, "sessions end in equality")
     for one in honest:
-        book = one.core.book
-        for topic in (TOPIC_OBJECTS, TOPIC_CATALOGUE):
-            spam = [record for record in book.all_records(topic) if record.log.node == liar.node]
+        book = one.core.record_set
+        for topic in (TOPIC_OBJECTS, TOPIC_CATALOG):
+            spam = [record for record in book.all_records(topic) if record.log.node == attacker.node]
             assert len(spam) == 8 and len({record.log for record in spam}) == 2
         assert one.core.names.find("notes/mine") is not None
-        assert [notice.node for _, notice in one.notices if notice.kind == "quota_exceeded"] == [liar.node]
+        assert [notice.node for _, notice in one.notices if notice.kind == "quota_exceeded"] == [
+            attacker.node
+        ]
         assert all(notice.kind != "records_rejected" for _, notice in one.notices)
-    group.until(lambda: group.running(other) == 1, 30.0, "services are deployed and run")
+    group.run_until(lambda: group.count_serving(other) == 1, 30.0, "services are deployed and run")
 
 
-def test_who_writes_too_much_is_told_by_the_own_computer() -> None:
+def test_write_over_quota_is_rejected_locally() -> None:
     group = group_of(3)
-    answers = [group.answer(group[0], NameObject(named(f"n/{number}"))) for number in range(5)]
+    answers = [group.call(group[0], NameObject(named(f"n/{number}"))) for number in range(5)]
     assert all(isinstance(answer, ObjectNamed) for answer in answers[:4])
-    assert isinstance(answers[4], Refusal) and answers[4].code == "quota_reached" and answers[4].hint
-    assert isinstance(group.answer(group[0], NameObject(named("n/0"), replace=True)), ObjectNamed)
-    assert isinstance(group.answer(group[1], NameObject(named("n/4"))), ObjectNamed)
-    assert not any(notice.kind == "quota_exceeded" for one in group.up() for _, notice in one.notices)
+    assert isinstance(answers[4], RequestRefusal) and answers[4].code == "quota_reached" and answers[4].hint
+    assert isinstance(group.call(group[0], NameObject(named("n/0"), replace=True)), ObjectNamed)
+    assert isinstance(group.call(group[1], NameObject(named("n/4"))), ObjectNamed)
+    assert not any(
+        notice.kind == "quota_exceeded" for one in group.get_up_hosts() for _, notice in one.notices
+    )

@@ -4,46 +4,46 @@ from __future__ import annotations
 
 import msgspec
 
-from colla.core.contract.effects import Refusal
+from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import MessageReceived
-from colla.core.contract.views import Election
+from colla.core.contract.views import ElectionKind
 from colla.core.members.requests import RemoveMember
+from colla.core.messaging.group_events import ListEvents
 from colla.core.objects.requests import PlaceObject
-from colla.core.services.locating import ExplainService
-from colla.core.services.messages import KeysErrand, KeysQuery
-from colla.core.services.requests import RemoveSecrets, SetActive, SetSecrets, Written
-from colla.core.talk.happenings import FindEvents
-from colla.model.service import Hidden
-from colla.sim.group import OBJECT_BYTES, SimGroup
+from colla.core.services.discovery import ExplainService
+from colla.core.services.messages import KeyDeliveryOrder, KeysQuery
+from colla.core.services.requests import RemoveSecrets, ServiceWritten, SetActive, SetSecrets
+from colla.model.service import SecretText
+from sim.group import OBJECT_BYTES, SimGroup
 
 
 def shop(election, nodes=5, replicas=2, needs=("PASSWORD",)):
     """Return a group and a service that needs secrets, owned by the first node, which runs nothing itself."""
-    group = SimGroup(7, election, replay="pytest tests/scenarios/test_secrets.py")
+    group = SimGroup(7, election, replay_command="pytest tests/scenarios/test_secrets.py")
     group.grow(nodes)
     group.run(5.0)
     owner = group[0]
     owner.contribute(msgspec.structs.replace(owner.settings.contribution, paused=True))
-    creation = group.creation("shop", owner, replicas)
+    creation = group.make_create_request("shop", owner, replicas)
     specification = msgspec.structs.replace(creation.specification, secrets=needs)
     owner.put_object(specification.object, OBJECT_BYTES)
-    group.answer(owner, PlaceObject(specification.object, OBJECT_BYTES))
-    written = group.answer(owner, msgspec.structs.replace(creation, specification=specification))
+    group.call(owner, PlaceObject(specification.object, OBJECT_BYTES))
+    written = group.call(owner, msgspec.structs.replace(creation, specification=specification))
     group.services[written.service] = "shop"
     return group, written.service
 
 
 def set_secrets(group, service, at=None, **values):
-    request = SetSecrets(service, tuple((name, Hidden(value)) for name, value in values.items()))
-    return group.answer(at or group[0], request)
+    request = SetSecrets(service, tuple((name, SecretText(value)) for name, value in values.items()))
+    return group.call(at or group[0], request)
 
 
 def secrets_of(group, service):
     """Return the secrets that each serving replica was started with, by node name."""
     return {
-        computer.name: running.secrets
-        for computer in group.running_on(service)
-        for running in computer.environment.of(service)
+        node.name: running.secrets
+        for node in group.get_serving_hosts(service)
+        for running in node.environment.get_replicas(service)
     }
 
 
@@ -54,35 +54,37 @@ def all_have(group, service, replicas=2, **values):
 
 def can_read(group, service):
     """Return the running nodes that can decrypt the service's secrets."""
-    return [one for one in group.up() if one.core.keyring.reveal(service)]
+    return [one for one in group.get_up_hosts() if one.core.keyring.decrypt_all(service)]
 
 
 def why(group, service, at=None):
-    explanation = group.answer(at or group[1], ExplainService(service), within_s=10.0)
+    explanation = group.call(at or group[1], ExplainService(service), within_s=10.0)
     return " ".join([*(line.reason for line in explanation.lines), *explanation.history])
 
 
-def test_a_service_waits_for_its_secrets_and_they_move_without_its_owner():
-    group, service = shop(Election.HASHING)
+def test_service_waits_for_secrets_and_fails_over_without_owner():
+    group, service = shop(ElectionKind.HASHING)
     owner = group[0]
     group.run(5.0)
-    assert group.running(service) == 0 and all(not one.environment.replicas for one in group.computers)
+    assert group.count_serving(service) == 0 and all(not one.environment.replicas for one in group.hosts)
     assert "PASSWORD is not set: `colla secret set`" in why(group, service)
 
-    assert isinstance(set_secrets(group, service, PASSWORD="one"), Written)
-    group.until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it starts with its secret")
-    assert can_read(group, service) == [owner, *group.running_on(service)], "nobody else can"
+    assert isinstance(set_secrets(group, service, PASSWORD="one"), ServiceWritten)
+    group.run_until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it starts with its secret")
+    assert can_read(group, service) == [owner, *group.get_serving_hosts(service)], "nobody else can"
 
-    died = group.running_on(service)[0]
+    died = group.get_serving_hosts(service)[0]
     group.crash(owner, died)
-    group.until(lambda: all_have(group, service, PASSWORD="one"), 30.0, "the one that runs passes the key on")
+    group.run_until(
+        lambda: all_have(group, service, PASSWORD="one"), 30.0, "the one that runs passes the key on"
+    )
 
     # After a total power failure with the owner still offline, the keys that executors stored are enough.
-    others = [one for one in group.computers if one not in (owner, died)]
+    others = [one for one in group.hosts if one not in (owner, died)]
     group.crash(*others)
     group.run(5.0)
     group.restart(*others)
-    group.until(lambda: all_have(group, service, PASSWORD="one"), 60.0, "it comes back by itself")
+    group.run_until(lambda: all_have(group, service, PASSWORD="one"), 60.0, "it comes back by itself")
 
     group.restart(owner)
     group.run(10.0)
@@ -91,89 +93,93 @@ def test_a_service_waits_for_its_secrets_and_they_move_without_its_owner():
 
     def replaced():
         nonlocal fewest
-        fewest = min(fewest, group.running(service))
+        fewest = min(fewest, group.count_serving(service))
         return all_have(group, service, PASSWORD="two", EXTRA="more")
 
-    group.until(replaced, 60.0, "the new values are everywhere")
+    group.run_until(replaced, 60.0, "the new values are everywhere")
     assert fewest >= 1, "one after the other"
-    assert isinstance(group.answer(owner, RemoveSecrets(service, ("EXTRA",))), Written)
-    group.until(lambda: all_have(group, service, PASSWORD="two"), 60.0, "what was taken away is gone")
+    assert isinstance(group.call(owner, RemoveSecrets(service, ("EXTRA",))), ServiceWritten)
+    group.run_until(lambda: all_have(group, service, PASSWORD="two"), 60.0, "what was taken away is gone")
 
 
-def test_who_was_not_chosen_asks_in_vain():
-    group, service = shop(Election.CONTENTION)
+def test_node_that_was_not_chosen_cannot_get_keys():
+    group, service = shop(ElectionKind.CONTENTION)
     owner = group[0]
     set_secrets(group, service, PASSWORD="one")
-    group.until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it runs")
+    group.run_until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it runs")
     holders = can_read(group, service)
     # The master may direct key holders to any node that it chooses, including itself.
-    trusted = [*holders, group.master_of(service)]
-    curious = next(one for one in group.computers if one not in trusted)
-    wanted = tuple(secret.id for secret in owner.core.catalogue.service(service).secrets)
+    trusted = [*holders, group.get_master(service)]
+    curious = next(one for one in group.hosts if one not in trusted)
+    wanted = tuple(secret.id for secret in owner.core.catalog.service(service).secrets)
 
     def pester():
-        for holder in group.up():
+        for holder in group.get_up_hosts():
             holder.post(MessageReceived(curious.node, KeysQuery(service, wanted, 1)))
-            holder.post(MessageReceived(curious.node, KeysErrand(service, wanted, curious.node)))
+            holder.post(MessageReceived(curious.node, KeyDeliveryOrder(service, wanted, curious.node)))
         group.run(5.0)
         return can_read(group, service) != holders
 
     assert not pester(), "an executor that nobody chose"
-    stranger = group.owner(curious)
-    group.answer(owner, RemoveMember(stranger.id))
+    outsider = group.get_owner(curious)
+    group.call(owner, RemoveMember(outsider.id))
     group.run(3.0)
-    master = group.master_of(service)
+    master = group.get_master(service)
     for holder in holders:
-        holder.post(MessageReceived(master.node, KeysErrand(service, wanted, curious.node)))
+        holder.post(MessageReceived(master.node, KeyDeliveryOrder(service, wanted, curious.node)))
     group.run(5.0)
-    assert not curious.core.keyring.reveal(service), "a member's that was removed"
+    assert not curious.core.keyring.decrypt_all(service), "a member's that was removed"
 
     refused = set_secrets(group, service, at=group[1], PASSWORD="mine")
-    assert isinstance(refused, Refusal) and refused.code == "not_owner"
+    assert isinstance(refused, RequestRefusal) and refused.code == "not_owner"
 
 
-def test_a_side_without_any_holder_waits_and_says_so():
-    group, service = shop(Election.HASHING, replicas=1)
+def test_partition_without_key_holder_waits_and_explains():
+    group, service = shop(ElectionKind.HASHING, replicas=1)
     owner = group[0]
     set_secrets(group, service, PASSWORD="one")
-    group.until(lambda: all_have(group, service, 1, PASSWORD="one"), 20.0, "it runs")
-    (runs,) = group.running_on(service)
-    others = [one for one in group.computers if one not in (owner, runs)]
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 20.0, "it runs")
+    (runs,) = group.get_serving_hosts(service)
+    others = [one for one in group.hosts if one not in (owner, runs)]
     group.partition([owner, runs], others)
     group.run(40.0)
-    assert group.running_on(service) == [runs], "without its secret none starts"
+    assert group.get_serving_hosts(service) == [runs], "without its secret none starts"
     assert "one of n0" in why(group, service, others[0]) and "PASSWORD" in why(group, service, others[0])
     group.crash(runs)
     group.heal()
-    group.until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the owner gives the key again")
-    group.answer(owner, SetActive(service, False))
-    group.until(lambda: group.running(service) == 0, 10.0, "it stops")
+    group.run_until(
+        lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the owner gives the key again"
+    )
+    group.call(owner, SetActive(service, False))
+    group.run_until(lambda: group.count_serving(service) == 0, 10.0, "it stops")
 
 
-def test_each_key_that_is_given_away_is_an_event_once():
-    group, service = shop(Election.HASHING, nodes=3, replicas=2)
-    owner, *runners = group.computers
+def test_each_shared_key_is_audited_once():
+    group, service = shop(ElectionKind.HASHING, nodes=3, replicas=2)
+    owner, *runners = group.hosts
     for value in "abc":
         set_secrets(group, service, PASSWORD=value)
-        group.until(lambda value=value: all_have(group, service, PASSWORD=value), 60.0, "it runs")
-    wanted = tuple(secret.id for secret in owner.core.catalogue.service(service).secrets)
-    owner.post(MessageReceived(group.master_of(service).node, KeysErrand(service, wanted, runners[0].node)))
+        group.run_until(lambda value=value: all_have(group, service, PASSWORD=value), 60.0, "it runs")
+    wanted = tuple(secret.id for secret in owner.core.catalog.service(service).secrets)
+    owner.post(
+        MessageReceived(group.get_master(service).node, KeyDeliveryOrder(service, wanted, runners[0].node))
+    )
     group.run(2.0)
-    events = group.answer(runners[1], FindEvents()).events
+    events = group.call(runners[1], ListEvents()).events
     given = [one for one in events if one.kind == "keys_given" and one.author == owner.node]
     assert sorted(one.about_node for one in given) == sorted(3 * [one.node for one in runners])
     assert all(one.service == service and "PASSWORD" in one.text for one in given)
 
 
-def test_no_key_is_given_while_a_full_disk_could_keep_no_trace_of_it():
-    group, service = shop(Election.HASHING, nodes=2, replicas=1)
-    owner, runner = group.computers
+def test_no_key_is_shared_while_full_disk_prevents_auditing():
+    group, service = shop(ElectionKind.HASHING, nodes=2, replicas=1)
+    owner, runner = group.hosts
     group.crash(runner)
     set_secrets(group, service, PASSWORD="one")
     owner.disk.fill()
-    owner.ask(group.creation("more", owner))
+    owner.submit(group.make_create_request("more", owner))
     group.restart(runner)
     group.run(40.0)
     assert not all_have(group, service, 1, PASSWORD="one")
-    owner.disk.free()
-    group.until(lambda: all_have(group, service, 1, PASSWORD="one"), 90.0, "it runs")
+    owner.disk.free_space()
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 90.0, "it runs")

@@ -14,21 +14,21 @@ from pathlib import Path
 import pytest
 
 from colla.core.contract.effects import Effect
-from colla.core.contract.events import Event
-from colla.core.contract.views import Election
+from colla.core.contract.events import CoreEvent
+from colla.core.contract.views import ElectionKind
 from colla.core.node import Core
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.requests import SetSecrets
 from colla.model.ids import ObjectId, digest
-from colla.model.service import Hidden, Keeps
-from colla.sim.computer import Computer, Observer
-from colla.sim.group import SimGroup
-from colla.sim.network import Line
-from colla.sim.scenario_acts import Stage
-from lab.chaos import compose
+from colla.model.service import SecretText, VolumeSpec
+from lab.chaos import generate_chaos_scenario
+from sim.group import SimGroup
+from sim.host import HostObserver, SimHost
+from sim.network import NetworkProfile
+from sim.scenario_actions import ScenarioContext
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
-from diagrams import NOTHING, Machine, machines
+from diagrams import NO_STATE, StateMachine, find_state_machines
 
 pytestmark = pytest.mark.extended
 
@@ -38,27 +38,27 @@ SCENARIOS = 4
 """The number of chaos scenarios that run in sequence."""
 LARGE_BYTES = 3_000_000
 """An object size so large that some concurrent fetches have to queue."""
-BY_NAME = {machine.what: machine for machine in machines()}
+BY_NAME = {machine.what: machine for machine in find_state_machines()}
 
 
 def _replicas(core: Core) -> States:
-    return {own.id: own.stage.value for own in core.executor._running.table.all()}
+    return {own.id: own.stage.value for own in core.executor._lifecycle.table.all()}
 
 
 def _floors(core: Core) -> States:
-    floors = core.executor._obeying.floors
+    floors = core.executor._orders.floors
     return {
-        service: "obeyed" if floors.obeyed(service) == floors.pledged(service) else "pledged"
+        service: "obeyed" if floors.durable_ballot(service) == floors.promised(service) else "pledged"
         for service in floors.services()
     }
 
 
-def _masteries(core: Core) -> States:
-    return {mastery.service: mastery.phase.value for mastery in core.dispatcher._masteries.all()}
+def _masterships(core: Core) -> States:
+    return {mastership.service: mastership.phase.value for mastership in core.dispatcher._masterships.all()}
 
 
 def _offers(core: Core) -> States:
-    mine = core.dispatcher._masteries.mine
+    mine = core.dispatcher._masterships.mine
     return {(service, node): "pending" for service, one in mine.items() for node in one.offers}
 
 
@@ -75,25 +75,25 @@ def _sessions(core: Core) -> States:
 
 
 def _keeping(core: Core) -> States:
-    keeping = core.repository.keeping
-    held = dict.fromkeys(keeping._holdings.held(), "held")
+    keeping = core.repository.receiver
+    held = dict.fromkeys(keeping._local_objects.object_ids(), "held")
     fetching = dict.fromkeys((one.object for one in keeping._fetching.values()), "fetching")
     return held | dict.fromkeys(keeping._queue, "waiting") | fetching
 
 
 def _placings(core: Core) -> States:
-    return dict.fromkeys(core.repository._placing._open, "asked")
+    return dict.fromkeys(core.repository._placer._open, "asked")
 
 
 def _questions(core: Core) -> States:
-    replicas = core.executor._running.table.all()
-    return {own.id: "asked" for own in replicas if own.asked_s is not None and not own.going}
+    replicas = core.executor._lifecycle.table.all()
+    return {own.id: "asked" for own in replicas if own.keys_requested_s is not None and not own.is_stopping}
 
 
 PROBES: dict[str, Callable[[Core], States]] = {
     "one object that was asked for": _keeping,
     "one placing": _placings,
-    "one mastery": _masteries,
+    "one mastery": _masterships,
     "one service's floor": _floors,
     "one node's presence": _presence,
     "one replica's question": _questions,
@@ -108,14 +108,14 @@ Orders finish within a step and have no probe.
 MOMENTARY = ("one order (an offer, a stop order, a supervision) for one service",)
 
 
-def reachable(machine: Machine) -> dict[str, dict[str, None]]:
+def reachable(machine: StateMachine) -> dict[str, dict[str, None]]:
     """Return the states reachable from each state, without passing through the start and end pseudo-state."""
     after: dict[str, dict[str, None]] = {}
     for one in machine.transitions:
         after.setdefault(one.before, {})[one.after] = None
     for _ in machine.states:
         for targets in after.values():
-            for state in [state for state in targets if state != NOTHING]:
+            for state in [state for state in targets if state != NO_STATE]:
                 targets.update(after.get(state, {}))
     return after
 
@@ -123,7 +123,7 @@ def reachable(machine: Machine) -> dict[str, dict[str, None]]:
 REACHABLE = {name: reachable(machine) for name, machine in BY_NAME.items()}
 
 
-class Watcher(Observer):
+class TransitionChecker(HostObserver):
     """Compares a node's state machines before and after each of its steps."""
 
     def __init__(self) -> None:
@@ -132,92 +132,94 @@ class Watcher(Observer):
         self._cores: dict[str, Core] = {}
         self._states: dict[tuple[str, str], States] = {}
 
-    def will_step(self, computer: Computer, event: Event) -> None:
-        if self._cores.get(computer.name) is not computer.core:
+    def before_step(self, host: SimHost, event: CoreEvent) -> None:
+        if self._cores.get(host.name) is not host.core:
             # The node has restarted, so whatever it has loaded or done during startup is its initial state.
-            self._cores[computer.name] = computer.core
+            self._cores[host.name] = host.core
             for name, probe in PROBES.items():
-                self._states[computer.name, name] = probe(computer.core)
+                self._states[host.name, name] = probe(host.core)
 
-    def stepped(self, computer: Computer, event: Event, effects: list[Effect]) -> None:
+    def after_step(self, host: SimHost, event: CoreEvent, effects: list[Effect]) -> None:
         for name, probe in PROBES.items():
-            before, after = self._states[computer.name, name], probe(computer.core)
+            before, after = self._states[host.name, name], probe(host.core)
             if before == after:
                 continue
             for key in dict.fromkeys((*before, *after)):
-                one, other = before.get(key, NOTHING), after.get(key, NOTHING)
+                one, other = before.get(key, NO_STATE), after.get(key, NO_STATE)
                 self.seen[name][other] = None
                 if one != other:
                     self.changes += 1
                     assert other in REACHABLE[name].get(one, {}), (
                         f"{name}: {one} -> {other} by {event!r} is no path of the table"
                     )
-            self._states[computer.name, name] = after
+            self._states[host.name, name] = after
 
 
 @pytest.fixture(scope="module")
-def watcher() -> Watcher:
+def watcher() -> TransitionChecker:
     """Return a checker that has observed chaotic runs with both election methods."""
-    watcher = Watcher()
+    watcher = TransitionChecker()
     for seed in SEEDS:
-        group = SimGroup(seed, list(Election)[seed % 2], line=Line(loss=0.01 * (seed % 3)))
+        group = SimGroup(
+            seed, list(ElectionKind)[seed % 2], network_profile=NetworkProfile(loss=0.01 * (seed % 3))
+        )
         group.observers.append(watcher)
         group.grow(6)
         group.run(5.0)
         web = group.deploy("web", 3)
         group.run(10.0)
-        for computer in group.computers:
-            computer.environment.hang(web)
+        for node in group.hosts:
+            node.environment.hang(web)
         group.run(25.0)
-        for computer in group.computers:
-            computer.environment.recover(web)
+        for node in group.hosts:
+            node.environment.recover(web)
         # This replaces the replicas, including on nodes that must first receive the key.
-        group[0].ask(SetSecrets(web, (("KEY", Hidden("value")),)))
+        group[0].submit(SetSecrets(web, (("KEY", SecretText("value")),)))
         group.run(15.0)
         for number in range(8):
             object_id = ObjectId(digest(b"%d" % number))
             group[0].put_object(object_id, LARGE_BYTES)
-            group[0].ask(PlaceObject(object_id, LARGE_BYTES))
-        for computer in group.computers[:4]:
+            group[0].submit(PlaceObject(object_id, LARGE_BYTES))
+        for node in group.hosts[:4]:
             # Create so many services at once that executors queue some of them.
-            creation = group.creation(f"of-{computer.name}", computer, replicas=6)
-            computer.put_object(creation.specification.object, creation.specification.object_bytes)
-            computer.ask(creation)
+            creation = group.make_create_request(f"of-{node.name}", node, replicas=6)
+            node.put_object(creation.specification.object, creation.specification.object_bytes)
+            node.submit(creation)
         group[5].stop()
         group.run(3.0)
         group[5].start()
-        stage = Stage(group)
-        for computer in group.computers:
-            stage.note(computer)
+        stage = ScenarioContext(group)
+        for node in group.hosts:
+            stage.save_initial_state(node)
         for number in range(SCENARIOS):
-            scenario = compose(2 * number + seed)
-            for act in scenario.acts:
+            scenario = generate_chaos_scenario(2 * number + seed)
+            for act in scenario.actions:
                 group.world.after(act.at_s, stage.perform, act)
             group.run(scenario.ends_s)
-        stage.peace()
+        stage.end_all_faults()
         group.run(25.0)
-        group.deploy("wiki", 1, keeps=Keeps())
+        group.deploy("wiki", 1, volume=VolumeSpec())
         group.run(5.0)
     return watcher
 
 
-def test_every_table_is_held_to(watcher: Watcher) -> None:
+def test_every_table_is_checked(watcher: TransitionChecker) -> None:
     assert sorted((*PROBES, *MOMENTARY)) == sorted(BY_NAME), "a table that no probe looks at"
     assert watcher.changes > 1000
 
 
-def unseen(watcher: Watcher) -> Iterator[str]:
+def unseen(watcher: TransitionChecker) -> Iterator[str]:
     for name in PROBES:
         for state in BY_NAME[name].states:
             if state not in watcher.seen[name]:
                 yield f"{name}: {state}"
 
 
-def test_every_state_is_seen(watcher: Watcher) -> None:
+def test_every_state_is_reached(watcher: TransitionChecker) -> None:
     assert "; ".join(unseen(watcher)) == ""
 
 
-def test_the_probes_speak_of_the_tables_states(watcher: Watcher) -> None:
+def test_probes_report_only_documented_states(watcher: TransitionChecker) -> None:
     for name, seen in watcher.seen.items():
-        strange = [state for state in seen if state not in (NOTHING, *BY_NAME[name].states)]
+        strange = [state for state in seen if state not in (NO_STATE, *BY_NAME[name].states)]
         assert strange == [], name

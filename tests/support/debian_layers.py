@@ -22,11 +22,11 @@ PACKAGES = {
     "wordpress": "apache2 libapache2-mod-php php-mysql wordpress wordpress-theme-twentytwentyone",
     "python": "python3 python3-psycopg2 python3-redis",
 }
-NEEDLESS = re.compile(
+EXCLUDED_PACKAGES = re.compile(
     r"(lib)?perl|.*-perl$|libllvm|libz3|locales|debconf|dpkg|galera|iproute2|passwd|fonts-|gawk|rsync|libx265|libsvt|libaom|libmagic"
 )
 """Packages that are only needed for installation, or are large and unused."""
-LEFT_OUT = (
+EXCLUDED_PATHS = (
     "usr/share/doc",
     "usr/share/man",
     "usr/share/info",
@@ -50,20 +50,20 @@ def problem() -> str:
 
 def layer(name: str) -> Path:
     """Return a tar file with the named package set and its dependencies, minus those in the base layer."""
-    recipe = repr((BASE, PACKAGES[name], NEEDLESS.pattern, LEFT_OUT))
+    recipe = repr((BASE, PACKAGES[name], EXCLUDED_PACKAGES.pattern, EXCLUDED_PATHS))
     path = CACHE / f"{name}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}.tar"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not path.exists():
-            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
-                _make(name, Path(folder)).replace(path)
+            with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+                _make(name, Path(directory)).replace(path)
     return path
 
 
-def _make(name: str, folder: Path) -> Path:
+def _make(name: str, directory: Path) -> Path:
     def run(*words: str) -> str:
-        return subprocess.run(words, cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
+        return subprocess.run(words, cwd=directory, check=True, stdout=subprocess.PIPE, text=True).stdout
 
     (CACHE / "status").open("a").close()
     apt = (
@@ -75,13 +75,15 @@ def _make(name: str, folder: Path) -> Path:
 
     def needed(packages: str) -> set[str]:
         plan = run(*apt, "--simulate", "--no-install-recommends", "install", *packages.split())
-        return {one for one in re.findall(r"^Inst (\S+)", plan, re.MULTILINE) if not NEEDLESS.match(one)}
+        return {
+            one for one in re.findall(r"^Inst (\S+)", plan, re.MULTILINE) if not EXCLUDED_PACKAGES.match(one)
+        }
 
     wanted = needed(PACKAGES[name]) - (set() if name == "base" else needed(BASE))
     wanted = {one for one in wanted if name == "mariadb" or "mariadb" not in one}
     run(*apt, "-oAPT::Sandbox::User=root", "download", *sorted(wanted))
-    for package in folder.glob("*.deb"):
+    for package in directory.glob("*.deb"):
         run("dpkg-deb", "--extract", package.name, "root")
-    left_out = (f"--exclude=./{path}" for path in LEFT_OUT)
+    left_out = (f"--exclude=./{path}" for path in EXCLUDED_PATHS)
     run("tar", "--create", "--file=layer.tar", "--owner=0", "--group=0", *left_out, "--directory=root", ".")
-    return folder / "layer.tar"
+    return directory / "layer.tar"

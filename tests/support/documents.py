@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Self
 
 import psutil
-from patience import LOOK_S_MAX, Patience
+from waiting import POLL_S_MAX, LoadAwareDeadline
 
 SHELLS = ("sh", "bash", "console")
 BLOCK_TIMEOUT_S = 180.0
@@ -39,7 +39,7 @@ SESSION_MARK = "COLLA_DOCUMENT_SESSION"
 
 
 @dataclass(frozen=True)
-class Block:
+class ShellBlock:
     """A shell block: its page, its first line number, its commands, and the reason to skip it, or ""."""
 
     document: str
@@ -48,11 +48,11 @@ class Block:
     not_run: str = ""
 
 
-class BlockFailed(AssertionError):
+class BlockFailedError(AssertionError):
     """A block failed, timed out, or follows a block that did."""
 
 
-def read_blocks(document: str, text: str) -> Iterator[Block]:
+def read_blocks(document: str, text: str) -> Iterator[ShellBlock]:
     """Yield the shell blocks of a page in order, ignoring those inside HTML comments."""
     for found in FENCE.finditer(text):
         if found["language"] not in SHELLS:
@@ -65,7 +65,9 @@ def read_blocks(document: str, text: str) -> Iterator[Block]:
         if found["language"] == "console":
             lines = list(console_commands(lines))
         reason = NOT_RUN.search(before)
-        yield Block(document, before.count("\n") + 1, "\n".join(lines), reason["reason"] if reason else "")
+        yield ShellBlock(
+            document, before.count("\n") + 1, "\n".join(lines), reason["reason"] if reason else ""
+        )
 
 
 def console_commands(lines: list[str]) -> Iterator[str]:
@@ -81,12 +83,12 @@ def console_commands(lines: list[str]) -> Iterator[str]:
             typing = False
 
 
-class Session:
+class ShellSession:
     """The shell that runs the blocks of one document. Use it as a context manager."""
 
     def __init__(self) -> None:
-        self._folder = tempfile.TemporaryDirectory(prefix="colla-document-", ignore_cleanup_errors=True)
-        self.home = Path(self._folder.name, "home")
+        self._directory = tempfile.TemporaryDirectory(prefix="colla-document-", ignore_cleanup_errors=True)
+        self.home = Path(self._directory.name, "home")
         self.home.mkdir()
         self._mark = uuid.uuid4().hex
         self._failed = ""
@@ -125,7 +127,7 @@ class Session:
             SESSION_MARK: self._mark,
         }
 
-    def run(self, block: Block, timeout_s: float = BLOCK_TIMEOUT_S) -> str:
+    def run(self, block: ShellBlock, timeout_s: float = BLOCK_TIMEOUT_S) -> str:
         """Run one block and return its output.
 
         Raises:
@@ -133,9 +135,9 @@ class Session:
         """
         where = f"{block.document}:{block.line}"
         if self._failed:
-            raise BlockFailed(f"{where} was not reached: {self._failed} failed")
+            raise BlockFailedError(f"{where} was not reached: {self._failed} failed")
         self._blocks += 1
-        script = Path(self._folder.name, f"block-{self._blocks}.sh")
+        script = Path(self._directory.name, f"block-{self._blocks}.sh")
         printed = script.with_suffix(".out")
         script.write_text(block.commands + "\n", "utf-8")
         # Close our pipe for the block's children. Otherwise a daemon would keep it open forever.
@@ -148,14 +150,14 @@ class Session:
         if finished != "done\n":
             self._failed = where
             why = f"took over {timeout_s:g} s" if finished is None else "failed"
-            raise BlockFailed(f"{where} {why}:\n{block.commands}\n--- printed:\n{output}")
+            raise BlockFailedError(f"{where} {why}:\n{block.commands}\n--- printed:\n{output}")
         return output
 
     def _wait(self, timeout_s: float) -> str | None:
         """Return the line that ends a block, "" if the shell exited, or None after `timeout_s`."""
-        patience = Patience(timeout_s)
-        while (left_s := patience.left_s()) > 0:
-            if select.select([self._done], [], [], min(left_s, LOOK_S_MAX))[0]:
+        deadline = LoadAwareDeadline(timeout_s)
+        while (left_s := deadline.left_s()) > 0:
+            if select.select([self._done], [], [], min(left_s, POLL_S_MAX))[0]:
                 return self._done.readline()
         return None
 
@@ -172,14 +174,14 @@ class Session:
         psutil.wait_procs(alive, timeout=STOP_TIMEOUT_S)
         self._shell.wait(STOP_TIMEOUT_S)
         self._done.close()
-        self._folder.cleanup()
+        self._directory.cleanup()
 
     def _is_ours(self, process: psutil.Process) -> bool:
         """Return whether a process inherited the session's marker, or works in the session's directory."""
         try:
             if process.environ().get(SESSION_MARK) == self._mark:
                 return True
-            return Path(process.cwd()).is_relative_to(self._folder.name)
+            return Path(process.cwd()).is_relative_to(self._directory.name)
         except (psutil.Error, OSError):
             return False
 

@@ -13,34 +13,34 @@ from typing import Any
 
 import msgspec
 
-from colla.access.tunnels import TunnelHeader
-from colla.client.shelf import Catalogue
-from colla.core.contract.bounds import Config
-from colla.core.contract.effects import Durable
-from colla.core.contract.views import Announcement, Identity
+from colla.client.app_catalog import AppCatalog
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.effects import DurableState
+from colla.core.contract.views import NodeAnnouncement, NodeIdentity
 from colla.core.members import facts
-from colla.core.members.passes import Given
-from colla.core.members.tickets import TicketText
+from colla.core.members.access_tokens import AccessTokenBody
+from colla.core.members.join_tokens import JoinTokenPayload
+from colla.core.messaging.group_events import ApplicationEventBody, AuditRecord, GroupEvent
+from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, MessageReceipt
 from colla.core.node import Core
 from colla.core.objects import names
-from colla.core.records.book import OwnLog
-from colla.core.services import catalogue
-from colla.core.services.keeping.seat import PenCell
-from colla.core.services.replicas import ReplicaCell
-from colla.core.talk.happenings import Happened, Published, Trace
-from colla.core.talk.letters import Content, Letter, Receipt
-from colla.model.contribution import GIVES_NOTHING
+from colla.core.records.record_set import OwnLogState
+from colla.core.services import catalog
+from colla.core.services.replicas import StoredReplica
+from colla.core.volumes.voter import StoredVoterState
+from colla.gateway.tunnels import TunnelHeader
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.ids import GroupId
 from colla.model.keys import SecretKey
 from colla.model.location import Ballot
 from colla.model.manifest import Manifest
-from colla.model.record import Payload, SignedRecord
-from colla.model.service import Origin
-from colla.node import replica_questions
-from colla.node.data import versions, wire
-from colla.node.history import cuts, errands, packs
+from colla.model.record import RecordPayload, SignedRecord
+from colla.model.service import VolumeOrigin
+from colla.node import replica_rpc
 from colla.node.links import discovery
-from colla.node.object_store import materialiser, transfer
+from colla.node.object_store import materializer, transfer
+from colla.node.volumes import store, wire
+from colla.node.volumes.snapshots import packs, retention, rpc
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 SAMPLES_NAME = "samples.json"
@@ -48,42 +48,42 @@ DATA_DIRECTORY_NAME = "data-directory.tar.gz"
 EXPECTED_NAME = "expected.json"
 
 _TYPES: dict[str, Any] = {
-    "announcement": Announcement,
-    "join-token": TicketText,
-    "lan-discovery": discovery._Whereabouts,
+    "announcement": NodeAnnouncement,
+    "join-token": JoinTokenPayload,
+    "lan-discovery": discovery._AnnouncedEndpoint,
     "record/signed": SignedRecord,
-    "record/payload": Payload,
-    "record/access-token": Given,
-    "record/specification": catalogue.Specified,
-    "record/activation": catalogue.Wanted,
-    "record/replica-count": catalogue.Replicas,
-    "record/owner": catalogue.Adopted,
-    "record/delegates": catalogue.Delegates,
-    "record/allowed-nodes": catalogue.Entrusted,
-    "record/origin": Origin,
-    "record/secret": catalogue.SecretBody,
-    "record/service-key": names.KeyGiven,
-    "record/closed-log": names.Closed,
-    "record/application-event": Published,
-    "record/group-event": Happened,
-    "record/message": Letter,
-    "record/message-content": Content,
-    "record/message-receipt": Receipt,
-    "local-entry/own-log": OwnLog,
+    "record/payload": RecordPayload,
+    "record/access-token": AccessTokenBody,
+    "record/specification": catalog.SpecificationBody,
+    "record/activation": catalog.ActivationBody,
+    "record/replica-count": catalog.ReplicaCountBody,
+    "record/owner": catalog.TransferBody,
+    "record/delegates": catalog.DelegatesBody,
+    "record/allowed-nodes": catalog.AllowedNodesBody,
+    "record/origin": VolumeOrigin,
+    "record/secret": catalog.SecretBody,
+    "record/service-key": names.ServiceKeyGrant,
+    "record/closed-log": names.FrontierClosureBody,
+    "record/application-event": ApplicationEventBody,
+    "record/group-event": GroupEvent,
+    "record/message": MessageEnvelope,
+    "record/message-content": MessageContent,
+    "record/message-receipt": MessageReceipt,
+    "local-entry/own-log": OwnLogState,
     "local-entry/ballot": Ballot,
-    "local-entry/voter": PenCell,
-    "local-entry/replica": ReplicaCell,
-    "local-entry/audit-event": Trace,
-    "object/encrypted-index": materialiser.Index,
-    "object/materialization-marker": materialiser._Mark,
-    "volume/metadata": versions.Cover,
-    "snapshot/index": packs.Index,
-    "snapshot/metadata": cuts.Note,
-    "stream/replication-span": versions.Span,
+    "local-entry/voter": StoredVoterState,
+    "local-entry/replica": StoredReplica,
+    "local-entry/audit-event": AuditRecord,
+    "object/encrypted-index": materializer.EncryptedObjectIndex,
+    "object/materialization-marker": materializer._TargetMarker,
+    "volume/metadata": store.StoreMetadata,
+    "snapshot/index": packs.SnapshotIndex,
+    "snapshot/metadata": retention.SnapshotMetadata,
+    "stream/replication-span": store.PageSpan,
     "stream/tunnel": TunnelHeader,
-    "json/replica-request": replica_questions.Question,
-    "json/replica-response": replica_questions.Line,
-    "json/app-catalog": Catalogue,
+    "json/replica-request": replica_rpc.ReplicaRpcRequest,
+    "json/replica-response": replica_rpc.ReplicaRpcFrame,
+    "json/app-catalog": AppCatalog,
 }
 
 
@@ -92,16 +92,16 @@ def serialized_types() -> dict[str, Any]:
 
     The label of a member of a tagged union ends with its wire tag.
     """
-    identity = Identity(GroupId(bytes(32)), SecretKey(bytes(32)))
-    core = Core(identity, Config(), Random(0), Durable(), [], GIVES_NOTHING, (), "golden")
+    identity = NodeIdentity(GroupId(bytes(32)), SecretKey(bytes(32)))
+    core = Core(identity, CoreConfig(), Random(0), DurableState(), [], NO_CONTRIBUTION, (), "golden")
     unions = {
         "core": core.codec.types,
-        "record/membership": facts.Body.__args__,
-        "record/object-name": names.Body.__args__,
+        "record/membership": facts.MembershipBody.__args__,
+        "record/object-name": names.NameRecordBody.__args__,
         "object/manifest": Manifest.__args__,
-        "stream/replication": wire._WORDS.type.__args__,
-        "stream/snapshot": (errands.Errand, errands.Reply, errands.Part),
-        "stream/object": (transfer.Want, transfer.Found, transfer.NotHeld),
+        "stream/replication": wire._MESSAGE_DECODER.type.__args__,
+        "stream/snapshot": (rpc.SnapshotRequest, rpc.SnapshotResponse, rpc.TreeChunk),
+        "stream/object": (transfer.ChunkRequest, transfer.ChunkFound, transfer.ChunkNotFound),
     }
     return _TYPES | {
         f"{prefix}/{member.__struct_config__.tag}": member

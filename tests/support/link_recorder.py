@@ -9,7 +9,7 @@ from colla.model.ids import NodeId
 from colla.node.links import LinkStream
 
 
-class Recorder:
+class LinkRecorder:
     """An implementation of `LinkEvents` that records every event."""
 
     def __init__(self) -> None:
@@ -22,31 +22,31 @@ class Recorder:
         self.streams: asyncio.Queue[tuple[NodeId, str, LinkStream]] = asyncio.Queue()
         self._changed = asyncio.Event()
 
-    def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         assert peer not in self.up, "opened twice without being closed"
         self.up[peer] = addresses
         self.opened[peer] = self.opened.get(peer, 0) + 1
         self._changed.set()
 
-    def link_closed(self, peer: NodeId, reason: str) -> None:
+    def on_link_closed(self, peer: NodeId, reason: str) -> None:
         assert peer in self.up, "closed without being open"
         del self.up[peer]
         self.closed.setdefault(peer, []).append(reason)
         self._changed.set()
 
-    def frame_received(self, peer: NodeId, frame: bytes) -> None:
+    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
         assert peer in self.up, "a frame without a link"
         self.frames.setdefault(peer, []).append(frame)
         self._changed.set()
 
-    def dial_slow(self, peer: NodeId) -> None:
+    def on_dial_slow(self, peer: NodeId) -> None:
         self.slow.append(peer)
         self._changed.set()
 
-    def addresses_changed(self) -> None:
+    def on_addresses_changed(self) -> None:
         self._changed.set()
 
-    def stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
         self.streams.put_nowait((peer, kind, stream))
 
     async def until(self, condition: Callable[[], bool]) -> None:

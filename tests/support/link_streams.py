@@ -23,13 +23,13 @@ class Pipe:
         async with self.changed:
             self.changed.notify_all()
 
-    async def read(self, at_most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         async with self.changed:
             await self.changed.wait_for(lambda: self.buffer or self.ended or self.broken)
             if self.broken:
                 raise LinkError("the link is lost")
-            data = bytes(self.buffer[:at_most])
-            del self.buffer[:at_most]
+            data = bytes(self.buffer[:max_bytes])
+            del self.buffer[:max_bytes]
             self.changed.notify_all()
             return data
 
@@ -50,8 +50,8 @@ class MemoryStream:
         self.outgoing = outgoing
         self.on_write: Callable[[bytes], Awaitable[bytes]] | None = None
 
-    async def read(self, at_most: int) -> bytes:
-        return await self.incoming.read(at_most)
+    async def read(self, max_bytes: int) -> bytes:
+        return await self.incoming.read(max_bytes)
 
     async def write(self, data: bytes) -> None:
         if self.on_write is not None:

@@ -8,49 +8,49 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import data_mutations as data
-from mutation_breaks import (
+import volume_mutations as data
+from mutation_patches import (
     accepts_any_signature,
     adopts_nothing,
-    any_message_silences,
     asks_no_witness,
     drops_tombstones,
-    forgets_the_absent,
     forgets_to_store,
-    forgets_what_it_obeyed,
     ignores_refusals,
     keeps_masterships_over_restarts,
-    leaves_strays,
+    keeps_orphaned_replicas,
+    lets_any_message_suppress_claim,
     merges_by_arrival,
     moves_to_the_end_of_a_truncated_session,
+    never_redials_absent_nodes,
     never_trims,
     refutes_nothing,
     sends_before_it_is_durable,
+    skips_location_updates,
+    skips_persisting_ballot_floor,
     skips_the_ballot_check,
     spares_without_bounds,
     takes_no_inventory,
-    takes_the_highest_number,
-    tells_nobody_of_moves,
+    uses_highest_number_as_frontier,
     waits_for_orders_to_stop,
 )
-from mutation_scenes import (
-    a_computer_stalls,
+from mutation_scenarios import (
+    a_node_stalls,
     a_partition_heals,
-    a_replica_that_nobody_wrote_down,
-    a_service_is_eliminated,
+    a_service_is_removed,
+    all_nodes_restart_after_removal,
     an_owner_pauses,
-    both_sides_change_the_same,
-    everybody_restarts_after_an_elimination,
+    backlog_exceeds_one_message,
+    both_sides_change_one_service,
+    gossip_is_lost,
     master_and_secondaries_die,
+    master_stalls,
     masters_die_by_contention,
-    much_to_tell,
-    news_is_lost_on_the_way,
+    member_forges_record,
+    old_disk_leaves_orphaned_replica,
     orders_are_late,
-    replicas_end,
-    somebody_forges,
+    replicas_crash,
     the_master_and_a_secondary_lose_each_other,
     the_master_restarts,
-    the_master_stands_still,
     the_power_fails_right_after_a_write,
     two_masters_and_a_bridge,
 )
@@ -65,10 +65,10 @@ class Mutation:
     """
 
     name: str
-    means: str
+    description: str
     caught_by: str
-    breaks: Callable[[MonkeyPatch], None]
-    plays: Callable[[int], None]
+    apply_patch: Callable[[MonkeyPatch], None]
+    run_scenario: Callable[[int], None]
     seeds: tuple[int, ...] = (0,)
 
 
@@ -85,7 +85,7 @@ MUTATIONS = (
         "an executor does not write down what it obeys",
         "safety: the ballot of the offer that it accepts is not on its disk",
         r"obeys a offer of .* not on its disk",
-        forgets_what_it_obeyed,
+        skips_persisting_ballot_floor,
         two_masters_and_a_bridge,
     ),
     Mutation(
@@ -99,22 +99,22 @@ MUTATIONS = (
         "the highest number heard is taken for the frontier",
         "safety: a node claims a log up to a number below which it lacks a record",
         r"n2 claims a log of catalogue up to \d+ but lacks",
-        takes_the_highest_number,
-        news_is_lost_on_the_way,
+        uses_highest_number_as_frontier,
+        gossip_is_lost,
     ),
     Mutation(
         "a truncated session moves the frontier to its end",
         "safety: a node claims a log up to a number below which it lacks a record",
         r"n2 claims a log of catalogue up to \d+ but lacks",
         moves_to_the_end_of_a_truncated_session,
-        much_to_tell,
+        backlog_exceeds_one_message,
     ),
     Mutation(
         "tombstones are dropped at a restart",
         "safety: what a node knew eliminated is back",
         r"again, which was eliminated",
         drops_tombstones,
-        everybody_restarts_after_an_elimination,
+        all_nodes_restart_after_removal,
     ),
     Mutation(
         "messages leave before what they say is durable",
@@ -136,7 +136,7 @@ MUTATIONS = (
         "safety: others hold what its author never wrote down",
         r"which its author never wrote down",
         accepts_any_signature,
-        somebody_forges,
+        member_forges_record,
     ),
     Mutation(
         "an owner's refusal is ignored",
@@ -150,20 +150,20 @@ MUTATIONS = (
         "liveness (a): catalogues stay different",
         r"\(a\) other catalogues",
         merges_by_arrival,
-        both_sides_change_the_same,
+        both_sides_change_one_service,
     ),
     Mutation(
         "the absent are forgotten: nobody dials them again",
         "liveness (a): the sides of a healed partition never meet",
         r"\(a\) other catalogues",
-        forgets_the_absent,
+        never_redials_absent_nodes,
         a_partition_heals,
     ),
     Mutation(
         "any message silences who contends",
         "liveness (b), in time: masters are missing for longer than they must",
         r"\(b\) it took",
-        any_message_silences,
+        lets_any_message_suppress_claim,
         masters_die_by_contention,
         (3, 6, 9),
     ),
@@ -172,7 +172,7 @@ MUTATIONS = (
         "liveness (b), (c): the living are taken for dead and replaced, one after the other",
         r"\([bc]\)|no restraint",
         refutes_nothing,
-        a_computer_stalls,
+        a_node_stalls,
         (4, 6),
     ),
     Mutation(
@@ -186,8 +186,8 @@ MUTATIONS = (
         "replicas that nobody knows run on",
         "liveness (c): a replica runs of something that does not exist",
         r"\(c\) n\d runs a replica of something that does not exist",
-        leaves_strays,
-        a_replica_that_nobody_wrote_down,
+        keeps_orphaned_replicas,
+        old_disk_leaves_orphaned_replica,
         (1,),
     ),
     Mutation(
@@ -195,14 +195,14 @@ MUTATIONS = (
         "liveness (c): a replica runs of something that does not exist",
         r"\(c\) n\d runs a replica of something that does not exist",
         waits_for_orders_to_stop,
-        a_service_is_eliminated,
+        a_service_is_removed,
     ),
     Mutation(
         "user agents are not told where replicas are now",
         "liveness (d), in time: locations that are not live are handed out for longer than they must",
         r"\(d\) it took",
-        tells_nobody_of_moves,
-        replicas_end,
+        skips_location_updates,
+        replicas_crash,
         (0, 1),
     ),
     Mutation(
@@ -234,8 +234,8 @@ MUTATIONS = (
         "restraint: more replicas are launched than a stall of the master's own loop justifies",
         r"no restraint: \d launches",
         spares_without_bounds,
-        the_master_stands_still,
+        master_stalls,
         (0, 1),
     ),
-    *(Mutation(*one) for one in data.LEFT_OUT),
+    *(Mutation(*one) for one in data.VOLUME_MUTATIONS),
 )

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 
-from computers import Computer
+from real_nodes import RealNode
 
 HOLD = ("sleep", "infinity")
 INTERNET = "192.88.99"
@@ -35,7 +35,7 @@ request = urllib.request.Request(sys.argv[1], headers={"Host": sys.argv[2]})
 sys.stdout.write(urllib.request.urlopen(request).read().decode())
 """
 # Not every kernel has netem, so this program delays each frame between two tap devices.
-FAR = """
+DELAY_LINE = """
 import collections, fcntl, os, select, struct, sys, time
 ends, waiting = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)], collections.deque(maxlen=10_000)
 for number, end in enumerate(ends):
@@ -78,7 +78,7 @@ class Network:
         self._cables: dict[str, str] = {}
         self.prefixes: dict[str, list[str]] = {}
         self.addresses: dict[str, str] = {}
-        self.homes: dict[str, Home] = {}
+        self.sites: dict[str, NatSite] = {}
 
     def __enter__(self) -> Network:
         holder = subprocess.Popen(["unshare", "-Urn", *HOLD])
@@ -100,7 +100,7 @@ class Network:
         pid = self._namespace()
         return self._plug(name, pid, "home0")
 
-    def add_home(self, name: str, *, symmetric: bool = False) -> Home:
+    def add_nat_site(self, name: str, *, symmetric: bool = False) -> NatSite:
         """Add a site behind its own NAT router.
 
         The router preserves source ports, unless it is `symmetric`: then it picks a random port per
@@ -108,18 +108,18 @@ class Network:
         """
         pid = self._namespace()
         prefix = self._plug(name, pid, "wan0")
-        home = Home(self, pid, prefix, f"10.{len(self.homes) + 1}.0", symmetric)
-        self.homes[name] = home
+        home = NatSite(self, pid, prefix, f"10.{len(self.sites) + 1}.0", symmetric)
+        self.sites[name] = home
         return home
 
-    def cut(self, names: Sequence[str]) -> None:
+    def partition(self, names: Sequence[str]) -> None:
         """Partition these nodes and sites from the rest. They stay connected to each other."""
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
 
-    def join_slowly(self, round_trip_s: float) -> None:
+    def delay_partition_traffic(self, round_trip_s: float) -> None:
         """Connect the two sides of any partition through a link with this round-trip time."""
-        command = [*self._enter(self._outer), sys.executable, "-IS", "-c", FAR, str(round_trip_s / 2)]
+        command = [*self._enter(self._outer), sys.executable, "-IS", "-c", DELAY_LINE, str(round_trip_s / 2)]
         line = subprocess.Popen(command, stdout=subprocess.PIPE)
         self._holders.append(line)
         if not (line.stdout and line.stdout.readline()):
@@ -160,7 +160,7 @@ class Network:
         return ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(pid)]
 
 
-class Home:
+class NatSite:
     """A NAT router and the nodes behind it."""
 
     def __init__(
@@ -187,7 +187,7 @@ class Home:
             _run([*prefix, program, "-A", chain, "-i", "wan0", *known])
             _run([*prefix, program, "-A", chain, "-i", "wan0", "-j", "DROP"])
 
-    def answers(self, outside: str, *words: str) -> Callable[[], int]:
+    def start_port_mapper(self, outside: str, *words: str) -> Callable[[], int]:
         """Start the port mapping server of `routers.py`. Return a function that counts its requests."""
         program = (sys.executable, str(Path(__file__).with_name("routers.py")), nat_program())
         command = [*self._router, *program, f"{self._inner_prefix}.1", outside, *words]
@@ -195,18 +195,18 @@ class Home:
         self._network._holders.append(router)
         assert router.stdout and router.stdout.readline()
 
-        def asked() -> int:
+        def count_requests() -> int:
             assert router.stdin and router.stdout
             router.stdin.write(b"\n")
             return int(router.stdout.readline())
 
-        return asked
+        return count_requests
 
-    def opened(self) -> int:
+    def count_forwarded_ports(self) -> int:
         """Return the number of ports that the router forwards."""
         return subprocess.check_output([*self._router, nat_program(), "-t", "nat", "-S"]).count(b"DNAT")
 
-    def give_ipv6(self, computer: Sequence[str], number: int, other: int) -> None:
+    def enable_ipv6(self, node: Sequence[str], number: int, other: int) -> None:
         """Assign a node a global IPv6 address behind a firewall, and add a route to site number `other`."""
         firewall = f"{nat_program().replace('iptables', 'ip6tables')} -A FORWARD -i wan0"
         outside = f"""
@@ -221,7 +221,7 @@ class Home:
             ip addr add {INTERNET6}:{number}::2/64 dev home0 nodad
             ip route add default via fe80::1 dev home0"""
         _run([*self._router, "sh", "-ec", outside])
-        _run([*computer, "sh", "-ec", inside])
+        _run([*node, "sh", "-ec", inside])
 
     def add(self, name: str) -> list[str]:
         """Add a namespace for a node in this site, and return the command prefix that enters it."""
@@ -241,12 +241,12 @@ class Home:
         return prefix
 
 
-async def fetch(computer: Computer, service: str) -> str | None:
+async def fetch(node: RealNode, service: str) -> str | None:
     """Fetch a service through the node's gateway, from inside its namespace. Return None on failure."""
-    report = await computer.ask(lambda client: client.node())
+    report = await node.ask(lambda client: client.get_node())
     url = f"http://{report.gateway}/"
     running = await asyncio.create_subprocess_exec(
-        *computer.prefix,
+        *node.prefix,
         *("python3", "-c", FETCH, url, f"{service}.localhost"),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

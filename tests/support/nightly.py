@@ -7,19 +7,20 @@ from collections.abc import Generator
 import pytest
 
 PARTS = {
-    "volume-faults": ("tests/cluster/test_data_faults.py",),
+    "volume-faults": ("tests/cluster/test_volume_faults.py",),
     "volume-apps": (
-        "tests/cluster/test_kept_programs.py",
-        "tests/cluster/test_moving_data.py",
-        "tests/cluster/test_history.py",
+        "tests/cluster/test_stateful_apps.py",
+        "tests/cluster/test_volume_moves.py",
+        "tests/cluster/test_snapshots.py",
     ),
-    # The tests that use tests/support/street.py share fixed user ids, so they must be in the same part.
+    # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same
+    # part.
     "compose-apps": (
-        "tests/cluster/test_households.py",
-        "tests/conformance/environments/test_ordinary_user.py",
+        "tests/cluster/test_pods.py",
+        "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "conformance": ("tests/conformance/",),
-    "deploy": ("tests/cluster/test_first_try.py", "tests/cluster/test_example_packages.py"),
+    "deploy": ("tests/cluster/test_deploy_diagnosis.py", "tests/cluster/test_example_packages.py"),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }
@@ -38,7 +39,9 @@ def part_of(nodeid: str) -> str:
 
 
 class UnexpectedSkipCheck:
-    """A pytest plugin that fails the run if a test or module is skipped for a reason that is not permitted."""
+    """A pytest plugin that fails the run if a test or module is skipped for a reason that is not
+    permitted.
+    """
 
     def __init__(self) -> None:
         self.unexpected: list[str] = []

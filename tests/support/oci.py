@@ -59,21 +59,21 @@ def problem() -> str:
     return "" if BUSYBOX.exists() else "busybox-static is not installed"
 
 
-def podman_settings(folder: Path, driver: str = "vfs") -> dict[str, str]:
+def podman_settings(directory: Path, driver: str = "vfs") -> dict[str, str]:
     """Write Podman configuration that keeps all state in this directory.
 
     Return the variables to select it.
     """
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     settings = {
         "containers.conf": CONTAINERS_CONF,
-        "storage.conf": STORAGE_CONF.format(folder=folder, driver=driver),
+        "storage.conf": STORAGE_CONF.format(folder=directory, driver=driver),
     }
     for name, text in settings.items():
-        (folder / name).write_text(text)
+        (directory / name).write_text(text)
     return {
-        "CONTAINERS_CONF": str(folder / "containers.conf"),
-        "CONTAINERS_STORAGE_CONF": str(folder / "storage.conf"),
+        "CONTAINERS_CONF": str(directory / "containers.conf"),
+        "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
     }
 
 
@@ -81,8 +81,8 @@ def layer(files: dict[str, bytes]) -> bytes:
     """Return a layer with busybox and these files, whose paths have no leading slash."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w") as archive:
-        for folder in ("bin", "tmp", "www"):
-            about = tarfile.TarInfo(folder)
+        for directory in ("bin", "tmp", "www"):
+            about = tarfile.TarInfo(directory)
             about.type, about.mode = tarfile.DIRTYPE, 0o755
             archive.addfile(about)
         _add(archive, "bin/busybox", BUSYBOX.read_bytes(), 0o755)
@@ -129,12 +129,12 @@ def with_layer(image: dict[str, bytes], content: bytes) -> dict[str, bytes]:
     return kept | {"manifest.json": json.dumps(manifest).encode(), names[0]: encoded, names[1]: content}
 
 
-def write_folder(folder: Path, files: dict[str, bytes]) -> Path:
+def write_directory(directory: Path, files: dict[str, bytes]) -> Path:
     """Write the files into a directory, and return it."""
     for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(data)
+    return directory
 
 
 def write_archive(path: Path, files: dict[str, bytes], mode: str = "w") -> Path:

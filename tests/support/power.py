@@ -14,13 +14,13 @@ import subprocess
 from pathlib import Path
 from random import Random
 
-LACKING = "" if shutil.which("cc") else "losing unsynced writes needs a C compiler (cc)"
-NOTE = struct.Struct("qqq")
+UNAVAILABLE_REASON = "" if shutil.which("cc") else "losing unsynced writes needs a C compiler (cc)"
+UNDO_HEADER = struct.Struct("qqq")
 
 
-def on_mains(folder: Path) -> list[str]:
+def track_writes_prefix(directory: Path) -> list[str]:
     """Build the write-tracking library in this directory, and return a command prefix that preloads it."""
-    library = folder / "power.so"
+    library = directory / "power.so"
     if not library.exists():
         subprocess.run(
             ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c"), "-ldl"], check=True
@@ -28,18 +28,18 @@ def on_mains(folder: Path) -> list[str]:
     return ["env", f"LD_PRELOAD={library}"]
 
 
-def lose_unsynced(folder: Path, chance: Random | None = None) -> int:
+def lose_unsynced(directory: Path, chance: Random | None = None) -> int:
     """Undo the unsynced writes below this directory, and return their number. The writers must be dead.
 
     With `chance`, only a random subset is undone, because disks reorder writes.
     """
     lost = 0
-    for path in sorted(folder.rglob("*.db*.unsynced")):
+    for path in sorted(directory.rglob("*.db*.unsynced")):
         data, at, notes = path.read_bytes(), 0, []
         path.unlink()
-        while at + NOTE.size <= len(data):
-            size, offset, count = NOTE.unpack_from(data, at)
-            if (at := at + NOTE.size + count) <= len(data):
+        while at + UNDO_HEADER.size <= len(data):
+            size, offset, count = UNDO_HEADER.unpack_from(data, at)
+            if (at := at + UNDO_HEADER.size + count) <= len(data):
                 notes.append((size, offset, data[at - count : at]))
         if notes and path.with_suffix("").exists():
             with path.with_suffix("").open("r+b") as file:

@@ -87,9 +87,9 @@ def set_iteration(tree: ast.Module, attributes: frozenset[str]) -> Iterator[tupl
     """Yield (line, problem) for each place that depends on the iteration order of a set."""
     for scope in ast.walk(tree):
         if isinstance(scope, ast.Module | ast.FunctionDef | ast.AsyncFunctionDef):
-            sets = Sets(scope, attributes)
+            sets = SetUsageFinder(scope, attributes)
             for node in own_nodes(scope):
-                yield from sets.seen_by(node)
+                yield from sets.find_ordered_uses(node)
 
 
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
@@ -110,7 +110,7 @@ def is_set_type(annotation: ast.expr | None) -> bool:
             return False
 
 
-class Sets:
+class SetUsageFinder:
     """Finds the names in one scope that are sets, and the uses that depend on their order."""
 
     def __init__(
@@ -151,7 +151,7 @@ class Sets:
             case _:
                 return False
 
-    def seen_by(self, node: ast.AST) -> Iterator[tuple[int, str]]:
+    def find_ordered_uses(self, node: ast.AST) -> Iterator[tuple[int, str]]:
         """Yield (line, problem) if `node` itself iterates over a set."""
         match node:
             case ast.For(iter=source):

@@ -13,26 +13,45 @@ from typing import Any
 
 import msgspec
 
-from colla.core.contract.bounds import RecordConfig
-from colla.core.contract.codec import Codec, Message, Timer
-from colla.core.contract.effects import Durable, Effect, Notify, Persist, Send, StoreRecord, WakeAt, Write
-from colla.core.contract.events import CarriedHere, Persisted, SessionEnded
-from colla.core.contract.hearing import table
+from colla.core.contract.codec import MessageCodec, PeerMessage, Timer
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.dispatch import build_dispatch_table
+from colla.core.contract.effects import (
+    DiskWrite,
+    DurableState,
+    Effect,
+    Notify,
+    Persist,
+    SendToPeer,
+    StoreRecord,
+    WakeAt,
+)
+from colla.core.contract.events import MulticastReceived, Persisted, SessionEnded
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Identity
-from colla.core.records.book import RecordBook
-from colla.core.records.sessions import Sessions
-from colla.core.records.spreading import Multicast, RecordsAwaitDisk, RecordsHeld, RecordsNews, Writes
-from colla.core.records.topic import UNBOUNDED, Quota, Retention, log_name
+from colla.core.contract.views import NodeIdentity
+from colla.core.records.anti_entropy import AntiEntropySessions
+from colla.core.records.gossip import Multicast, RecordsAck, RecordsAckPending, RecordsPush, RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import NO_QUOTA, RecordQuota, StreamRetention, log_name
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SecretKey
-from colla.model.record import Key, Log, Payload, Record, Seen, SignedRecord, Stamp, parse_record, sign_record
+from colla.model.record import (
+    LogName,
+    Record,
+    RecordKey,
+    RecordPayload,
+    SeenEntry,
+    SignedRecord,
+    Stamp,
+    parse_record,
+    sign_record,
+)
 
 TOPIC = "notes"
 GROUP = GroupId(digest(b"the group of the tests"))
 TOMBSTONE = "gone"
-MESSAGES = (*Sessions.MESSAGES, *Multicast.MESSAGES, RecordsNews, RecordsHeld, RecordsAwaitDisk)
+MESSAGES = (*AntiEntropySessions.MESSAGES, *Multicast.MESSAGES, RecordsPush, RecordsAck, RecordsAckPending)
 FRAME_BYTES_MAX = 256 * 1024
 
 
@@ -44,8 +63,8 @@ def instant(seconds: float = 0.0) -> Instant:
     return Instant(seconds, 1_000_000.0 + seconds)
 
 
-def key(name: str, kind: str = "note") -> Key:
-    return Key(kind, name.encode())
+def key(name: str, kind: str = "note") -> RecordKey:
+    return RecordKey(kind, name.encode())
 
 
 def accept(record: Record) -> None:
@@ -57,7 +76,7 @@ def accept(record: Record) -> None:
 def forge(
     author: int,
     number: int,
-    about: Key,
+    about: RecordKey,
     body: bytes = b"",
     *,
     log: bytes = b"",
@@ -69,9 +88,9 @@ def forge(
     """Return a validly signed record with arbitrary content."""
     by = secret(author)
     log_id = LogId(log or log_of(author))
-    entries = tuple(Seen(LogId(one), upto) for one, upto in sorted((seen or {}).items()))
-    payload = Payload(
-        Log(NodeId(by.public), log_id, topic), number, about, stamp or Stamp(number), entries, body
+    entries = tuple(SeenEntry(LogId(one), upto) for one, upto in sorted((seen or {}).items()))
+    payload = RecordPayload(
+        LogName(NodeId(by.public), log_id, topic), number, about, stamp or Stamp(number), entries, body
     )
     return sign_record(group, by, payload)
 
@@ -88,28 +107,28 @@ def name_of(record: Record) -> bytes:
 
 def make_book(
     number: int = 0,
-    durable: Durable | None = None,
+    durable: DurableState | None = None,
     config: RecordConfig | None = None,
-    retention: Retention | None = None,
-    quota: Quota = UNBOUNDED,
-) -> RecordBook:
+    retention: StreamRetention | None = None,
+    quota: RecordQuota = NO_QUOTA,
+) -> RecordSet:
     """Return a writable record set with its own outbox. Its random seed varies with the stored state."""
-    identity = Identity(GROUP, secret(number))
-    rng = Random(f"{number} {len(durable.cells) if durable else 0}")
-    book = RecordBook(identity, config or RecordConfig(), rng, Outbox(1), durable or Durable({}, {}))
+    identity = NodeIdentity(GROUP, secret(number))
+    rng = Random(f"{number} {len(durable.local_entries) if durable else 0}")
+    book = RecordSet(identity, config or RecordConfig(), rng, Outbox(1), durable or DurableState({}, {}))
     book.register(TOPIC, accept, tombstone=TOMBSTONE, retention=retention, quota=quota)
-    book.opened()
+    book.allow_writes()
     return book
 
 
-def persist(book: RecordBook, durable: Durable) -> None:
+def persist(book: RecordSet, durable: DurableState) -> None:
     """Apply the record set's pending `Persist` effects to `durable`."""
     for effect in book._outbox.drain():
         if isinstance(effect, Persist):
             durable.apply(effect.writes)
 
 
-def contents(book: RecordBook, topic: str = TOPIC) -> list[tuple[bytes, int, Key, bytes]]:
+def contents(book: RecordSet, topic: str = TOPIC) -> list[tuple[bytes, int, RecordKey, bytes]]:
     """Return all records of a topic as (log id, number, key, body), for comparing and printing."""
     return [(record.log.id, record.number, record.key, record.body) for record in book.all_records(topic)]
 
@@ -117,23 +136,23 @@ def contents(book: RecordBook, topic: str = TOPIC) -> list[tuple[bytes, int, Key
 class Box:
     """One node of the harness."""
 
-    def __init__(self, lab: Lab, number: int, durable: Durable, start_number: int) -> None:
+    def __init__(self, lab: Lab, number: int, durable: DurableState, start_number: int) -> None:
         self.lab = lab
         self.number = number
-        self.identity = Identity(GROUP, secret(number))
+        self.identity = NodeIdentity(GROUP, secret(number))
         self.id = self.identity.node
         self.durable = durable
         self.start_number = start_number
         self.queue: list[Effect] = []
         self.outbox = Outbox(start_number)
         rng = Random(f"{lab.seed} {number} {start_number}")
-        on_disk = Durable(dict(durable.records), dict(durable.cells))
-        self.book = RecordBook(self.identity, lab.config, rng, self.outbox, on_disk)
+        on_disk = DurableState(dict(durable.records), dict(durable.local_entries))
+        self.book = RecordSet(self.identity, lab.config, rng, self.outbox, on_disk)
         self.book.register(TOPIC, accept, tombstone=TOMBSTONE, retention=lab.retention, quota=lab.quota)
-        self.sessions = Sessions(self.identity, lab.config, rng, self.outbox, self.book)
-        carried = Codec((RecordsNews,), FRAME_BYTES_MAX)
+        self.sessions = AntiEntropySessions(self.identity, lab.config, rng, self.outbox, self.book)
+        carried = MessageCodec((RecordsPush,), FRAME_BYTES_MAX)
         self.multicast = Multicast(self.identity, lab.config, rng, self.outbox, carried)
-        self.writes = Writes(
+        self.writes = RecordWriter(
             self.identity,
             lab.config,
             self.outbox,
@@ -141,12 +160,12 @@ class Box:
             self.multicast,
             lambda: [box.id for box in lab.boxes if box.id != self.id],
         )
-        self.heard = table((self.sessions, self.multicast, self.writes))
+        self.heard = build_dispatch_table((self.sessions, self.multicast, self.writes))
         self.concluded: list[tuple[int, int]] = []
         """The writes that are durable on enough nodes, as (request, number of copies)."""
         self.ended: list[SessionEnded] = []
         self.notices: list[str] = []
-        self.spread_to_me: list[Message] = []
+        self.spread_to_me: list[PeerMessage] = []
         self.sessions.topics = (TOPIC,)
         self.take_up()
 
@@ -154,27 +173,27 @@ class Box:
         """Write one record and gossip it to the other nodes."""
         self.write_all([(key(name, kind), body)], request)
 
-    def write_all(self, items: Sequence[tuple[Key, bytes]], request: int | None = None) -> None:
+    def write_all(self, items: Sequence[tuple[RecordKey, bytes]], request: int | None = None) -> None:
         """Write several records in one batch."""
         then = None if request is None else lambda copies: self.concluded.append((request, copies))
         self.writes.submit(TOPIC, items, self.lab.now, then)
         self.take_up()
 
-    def open(self, other: Box) -> None:
+    def decode_frame(self, other: Box) -> None:
         self.sessions.open(other.id, (TOPIC,), self.lab.now)
         self.take_up()
 
-    def receive(self, peer: NodeId, message: Message) -> None:
+    def receive(self, peer: NodeId, message: PeerMessage) -> None:
         self.tell(message, peer, message)
 
     def due(self, timer: Timer) -> None:
         self.tell(timer, timer, 0.0)
 
-    def tell(self, what: Message | Timer, *about: object) -> None:
+    def tell(self, what: PeerMessage | Timer, *about: object) -> None:
         """Dispatch a message or timer to its handler, as the core does."""
         (hear,) = self.heard[type(what)]
         for one in hear(*about, self.lab.now) or ():
-            if isinstance(one, CarriedHere):
+            if isinstance(one, MulticastReceived):
                 self.spread_to_me.append(one.message)
                 self.tell(one.message, one.origin, one.message)
             elif isinstance(one, SessionEnded):
@@ -188,7 +207,7 @@ class Box:
     def stored(self, persist_id: int) -> None:
         """Report that a `Persist` effect has completed."""
         outcome = Persisted(persist_id)
-        asker = self.outbox.asker(outcome)
+        asker = self.outbox.take_callback(outcome)
         if asker is not None:
             asker(outcome, self.lab.now)
         self.take_up()
@@ -199,10 +218,10 @@ class Box:
         match effect:
             case Persist(id=persist_id, writes=writes):
                 self.durable.apply(writes)
-                self.lab.note(writes)
+                self.lab.mark_applied(writes)
                 self.stored(persist_id)
                 self.take_up()
-            case Send(to=to, message=message):
+            case SendToPeer(to=to, message=message):
                 self.lab.post(self, to, message)
             case WakeAt(at_s=at_s, timer=timer):
                 self.lab.timers.append((at_s, self, timer))
@@ -223,27 +242,27 @@ class Lab:
         config: RecordConfig | None = None,
         *,
         opened: bool = True,
-        retention: Retention | None = None,
-        quota: Quota = UNBOUNDED,
+        retention: StreamRetention | None = None,
+        quota: RecordQuota = NO_QUOTA,
     ) -> None:
         self.seed = seed
         self.retention = retention
         self.quota = quota
         self.rng = Random(seed)
         self.config = config or RecordConfig()
-        self.codec = Codec(MESSAGES, FRAME_BYTES_MAX)
+        self.codec = MessageCodec(MESSAGES, FRAME_BYTES_MAX)
         self.now = instant()
         self.wire: list[tuple[Box, Box, bytes]] = []
         self.timers: list[tuple[float, Box, Timer]] = []
         self.ever: dict[bytes, Record] = {}
         """Every record that was ever on a disk, by digest."""
-        self.lose: Callable[[Box, Box, Message], bool] = lambda sender, receiver, message: False
-        self.boxes = [Box(self, number, Durable({}, {}), 1) for number in range(size)]
+        self.lose: Callable[[Box, Box, PeerMessage], bool] = lambda sender, receiver, message: False
+        self.boxes = [Box(self, number, DurableState({}, {}), 1) for number in range(size)]
         if opened:
             for box in self.boxes:
-                box.book.opened()
+                box.book.allow_writes()
 
-    def note(self, writes: Sequence[Write]) -> None:
+    def mark_applied(self, writes: Sequence[DiskWrite]) -> None:
         for write in writes:
             if isinstance(write, StoreRecord):
                 record = parse_record(write.record)
@@ -253,17 +272,19 @@ class Lab:
         """After a disk loss, forget the records that are no longer on any disk."""
         self.ever = {}
         for box in self.boxes:
-            self.note([StoreRecord(topic, slot, one) for (topic, slot), one in box.durable.records.items()])
+            self.mark_applied(
+                [StoreRecord(topic, slot, one) for (topic, slot), one in box.durable.records.items()]
+            )
 
     def box(self, node: NodeId) -> Box:
         return next(box for box in self.boxes if box.id == node)
 
-    def post(self, sender: Box, to: NodeId, message: Message) -> None:
+    def post(self, sender: Box, to: NodeId, message: PeerMessage) -> None:
         receiver = next((box for box in self.boxes if box.id == to), None)
         if receiver is not None and not self.lose(sender, receiver, message):
             self.wire.append((sender, receiver, self.codec.encode(message)))
 
-    def deliver(self, place: int = 0) -> tuple[Box, Box, Message]:
+    def deliver(self, place: int = 0) -> tuple[Box, Box, PeerMessage]:
         """Deliver the in-flight message at index `place`, and return (sender, receiver, message)."""
         sender, receiver, frame = self.wire.pop(place)
         message = self.codec.decode(frame)
@@ -298,18 +319,18 @@ class Lab:
             self.run()
         self.now = self.now.later(until - self.now.boot_s)
 
-    def restart(self, box: Box, durable: Durable | None = None, *, opened: bool = True) -> Box:
+    def restart(self, box: Box, durable: DurableState | None = None, *, opened: bool = True) -> Box:
         """Crash a node between two effects, and restart it from its own disk or from `durable`."""
         fresh = Box(self, box.number, durable or box.durable, box.start_number + 1)
         self.boxes[box.number] = fresh
         self.wire = [one for one in self.wire if box not in one[:2]]
         if opened:
-            fresh.book.opened()
+            fresh.book.allow_writes()
         return fresh
 
     def meet(self, one: Box, other: Box) -> None:
         """Run one anti-entropy session without faults."""
-        one.open(other)
+        one.decode_frame(other)
         self.run()
 
     def meet_all(self) -> None:
@@ -333,7 +354,7 @@ def tamper(record: Record, **changes: Any) -> SignedRecord:
     return SignedRecord(msgspec.msgpack.encode(content), record.signed.signature)
 
 
-def twin(records: Sequence[Record], retention: Retention | None = None) -> dict[bytes, Record]:
+def twin(records: Sequence[Record], retention: StreamRetention | None = None) -> dict[bytes, Record]:
     """Return the records that a node must retain: a naive reference model of the record set."""
     if retention is not None:
         return newest(records, retention.records_max)

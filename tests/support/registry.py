@@ -102,7 +102,7 @@ IMAGES: dict[str, dict[str, Any]] = {
         "files": {"etc/mysql/my.cnf": "[mariadbd]\nskip-name-resolve\n"},
     },
     "redis": {
-        "script": f'OWN=/data {AS_ITS_USER} set -- "$@" --protected-mode no', "Cmd": ["redis-server"], "port": 6379,
+        "script": (f'OWN=/data {AS_ITS_USER} set -- "$@" ' '--protected-mode no'), "Cmd": ["redis-server"], "port": 6379,
         "Volumes": {"/data": {}}, "WorkingDir": "/data",
     },
     "nginx": {"Cmd": ["nginx", "-g", "daemon off;"], "port": 80, "StopSignal": "SIGQUIT", "files": {"etc/nginx/nginx.conf": NGINX}},
@@ -111,7 +111,7 @@ IMAGES: dict[str, dict[str, Any]] = {
         "WorkingDir": "/var/www/html", "StopSignal": "SIGWINCH",
         "files": {
             "etc/apache2/apache2.conf": APACHE, "usr/share/wordpress/wp-config.php": WP_CONFIG,
-            "etc/php.ini": "extension=mysqlnd\nextension=mysqli\nextension=ctype\nzend_extension=opcache\ndisplay_errors=0\nlog_errors=1\n",
+            "etc/php.ini": ("extension=mysqlnd\nextension=mysqli\nextension=ctype\nzend_extension=opcache\n" "display_errors=0\nlog_errors=1\n"),
         },
     },
     "python": {"Cmd": ["python3"]},
@@ -120,12 +120,12 @@ MEDIA = "application/vnd.oci.image."
 _BLOBS: dict[str, bytes | Path] = {}
 
 
-def _opened(blob: bytes | Path) -> Any:
+def _open_blob(blob: bytes | Path) -> Any:
     return blob.open("rb") if isinstance(blob, Path) else io.BytesIO(blob)
 
 
-def _described(blob: bytes | Path, kind: str) -> dict[str, Any]:
-    with _opened(blob) as file:
+def _describe_blob(blob: bytes | Path, kind: str) -> dict[str, Any]:
+    with _open_blob(blob) as file:
         digest = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
         _BLOBS[digest] = blob
         return {"mediaType": MEDIA + kind, "digest": digest, "size": file.seek(0, 2)}
@@ -156,7 +156,7 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
 def manifest(name: str) -> bytes:
     """Return the manifest of the named image for any tag, building the image on first use."""
     parts, settings = _parts(name)
-    layers = [_described(part, "layer.v1.tar") for part in parts]
+    layers = [_describe_blob(part, "layer.v1.tar") for part in parts]
     about = {
         "architecture": oci.ARCHITECTURES[platform.machine()],
         "os": "linux",
@@ -164,11 +164,11 @@ def manifest(name: str) -> bytes:
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
         "history": [{"created": "2024-01-01T00:00:00Z"}] * len(layers),
     }
-    config = _described(json.dumps(about).encode(), "config.v1+json")
+    config = _describe_blob(json.dumps(about).encode(), "config.v1+json")
     return json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode()
 
 
-class _Pulling(BaseHTTPRequestHandler):
+class _RegistryHandler(BaseHTTPRequestHandler):
     """The subset of the OCI distribution specification that pulling an image needs."""
 
     def handle(self) -> None:
@@ -187,7 +187,7 @@ class _Pulling(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", f"{MEDIA}manifest.v1+json" if status == 200 else "application/json")
         self.end_headers()
-        with _opened(blob) as file:
+        with _open_blob(blob) as file:
             shutil.copyfileobj(file, self.wfile)
 
     def log_message(self, *_: object) -> None:
@@ -195,12 +195,13 @@ class _Pulling(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def registry(folder: Path) -> Iterator[dict[str, str]]:
+def registry(directory: Path) -> Iterator[dict[str, str]]:
     """Run the registry, and yield the environment variables that make Podman use it for docker.io."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), _Pulling) as server:
-        path = folder / "registries.conf"
+    with ThreadingHTTPServer(("127.0.0.1", 0), _RegistryHandler) as server:
+        path = directory / "registries.conf"
         path.write_text(
-            f'[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:{server.server_port}"\ninsecure = true\n'
+            f'[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:{server.server_port}"\n'
+            "insecure = true\n"
         )
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()
         try:

@@ -24,7 +24,7 @@ DESCRIPTION = (
 )
 
 
-class Router:
+class FakeRouter:
     """A port mapping server.
 
     `ports` maps (protocol, port) to its target; `forward` is called on each change.
@@ -36,19 +36,19 @@ class Router:
         self.forward: Callable[[str, str, int, str, int], None] = lambda *_: None
         self.heard = 0
         self.control = "/control"
-        self._doors: list[TCPServer] = []
+        self._servers: list[TCPServer] = []
         self.location = f"http://{inside}:{self._serve_pages()}/description"
 
     def close(self) -> None:
-        for door in self._doors:
-            door.shutdown()
-            door.server_close()
+        for server in self._servers:
+            server.shutdown()
+            server.server_close()
 
     def listen(self, ip: str, port: int) -> socket.socket:
         """Serve UDP requests on this address, and return the socket."""
         router = self
 
-        class Door(UDPServer):
+        class DatagramServer(UDPServer):
             address_family = socket.AF_INET6 if ":" in ip else socket.AF_INET
 
         class Packet(BaseRequestHandler):
@@ -57,38 +57,38 @@ class Router:
                 if answer := router.answer(self.request[0], self.client_address[0]):
                     self.request[1].sendto(answer, self.client_address)
 
-        return self._run(Door(socket.getaddrinfo(ip, port)[0][4], Packet))
+        return self._run(DatagramServer(socket.getaddrinfo(ip, port)[0][4], Packet))
 
-    def answer(self, asked: bytes, sender: str) -> bytes:
-        if asked.startswith(b"M-SEARCH") and "UPnP" in self.words:
+    def answer(self, packet: bytes, sender: str) -> bytes:
+        if packet.startswith(b"M-SEARCH") and "UPnP" in self.words:
             return f"HTTP/1.1 200 OK\r\nLOCATION: {self.location}\r\n\r\n".encode()
         refusal = 2 * ("shy" in self.words)
-        if asked[0] == 2 and ("PCP6" if ":" in sender else "PCP") in self.words:
-            seconds, protocol, inner, port = struct.unpack_from("!4xI28xB3xHH", asked)
+        if packet[0] == 2 and ("PCP6" if ":" in sender else "PCP") in self.words:
+            seconds, protocol, inner, port = struct.unpack_from("!4xI28xB3xHH", packet)
             port = self._map("UDP" if protocol == 17 else "TCP", port, (sender, inner), seconds)
             outside = IPv6Address(sender if ":" in sender else f"::ffff:{self.outside}").packed
-            return struct.pack("!BBxBI16x18sH16s", 2, 129, refusal, seconds, asked[24:42], port, outside)
-        if asked[0] == 0 and "NAT-PMP" in self.words:
-            if asked[1] == 0:
+            return struct.pack("!BBxBI16x18sH16s", 2, 129, refusal, seconds, packet[24:42], port, outside)
+        if packet[0] == 0 and "NAT-PMP" in self.words:
+            if packet[1] == 0:
                 return struct.pack("!H6x4s", 128, socket.inet_aton(self.outside))
-            inner, port, seconds = struct.unpack("!4xHHI", asked)
-            port = self._map("UDP" if asked[1] == 1 else "TCP", port, (sender, inner), seconds)
-            return struct.pack("!HH4xHHI", 128 + asked[1], refusal, inner, port, seconds)
+            inner, port, seconds = struct.unpack("!4xHHI", packet)
+            port = self._map("UDP" if packet[1] == 1 else "TCP", port, (sender, inner), seconds)
+            return struct.pack("!HH4xHHI", 128 + packet[1], refusal, inner, port, seconds)
         return b""
 
-    def _order(self, body: str) -> tuple[int, str]:
-        said = dict(re.findall(r"<New(\w+)>([^<]*)", body))
-        if not said:
+    def _handle_soap(self, body: str) -> tuple[int, str]:
+        fields = dict(re.findall(r"<New(\w+)>([^<]*)", body))
+        if not fields:
             return 200, f"<NewExternalIPAddress>{self.outside}</NewExternalIPAddress>"
-        key = (said["Protocol"], int(said["ExternalPort"]))
+        key = (fields["Protocol"], int(fields["ExternalPort"]))
         if "DeletePortMapping" in body:
             self._map(*key, self.ports[key], 0)
             return 200, ""
-        to = (said["InternalClient"], int(said["InternalPort"]))
+        to = (fields["InternalClient"], int(fields["InternalPort"]))
         for code, holds in (
             (606, "shy" in self.words),
             (718, self.ports.get(key, to) != to),
-            (725, "old" in self.words and said["LeaseDuration"] != "0"),
+            (725, "old" in self.words and fields["LeaseDuration"] != "0"),
         ):
             if holds:
                 return 500, f"<errorCode>{code}</errorCode>"
@@ -115,7 +115,7 @@ class Router:
                 self.say(200, DESCRIPTION.format(router.control))
 
             def do_POST(self) -> None:
-                self.say(*router._order(self.rfile.read(int(self.headers["Content-Length"])).decode()))
+                self.say(*router._handle_soap(self.rfile.read(int(self.headers["Content-Length"])).decode()))
 
             def say(self, status: int, page: str) -> None:
                 router.heard += 1
@@ -123,10 +123,10 @@ class Router:
 
         return int(self._run(TCPServer((self.inside, 0), Pages)).getsockname()[1])
 
-    def _run(self, door: TCPServer) -> socket.socket:
-        self._doors.append(door)
-        threading.Thread(target=door.serve_forever, args=(0.05,), daemon=True).start()
-        return door.socket
+    def _run(self, server: TCPServer) -> socket.socket:
+        self._servers.append(server)
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        return server.socket
 
 
 def main(iptables: str, inside: str, outside: str, *words: str) -> None:
@@ -140,7 +140,7 @@ def main(iptables: str, inside: str, outside: str, *words: str) -> None:
         for rule in rules:
             subprocess.run([program, *rule.split()], check=True)
 
-    router = Router(inside, outside, words)
+    router = FakeRouter(inside, outside, words)
     router.forward = forward
     router.listen(inside, 5351)
     if "PCP6" in words:

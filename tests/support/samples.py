@@ -9,7 +9,7 @@ from pathlib import Path
 
 import oci
 
-from colla.environments.conformance import Sample
+from colla.environments.conformance import SampleService
 
 # Responds with its environment variables, or with 404 if they contain "nothing" (the suite's missing path).
 WAT = """
@@ -38,17 +38,17 @@ WAT = """
 """
 
 
-def wasm_sample(base: Path) -> Sample:
+def wasm_sample(base: Path) -> SampleService:
     from wasmtime import wat2wasm
 
-    folder = base.parent / f"{base.name}-sample"
-    folder.mkdir()
-    (folder / "module.wasm").write_bytes(bytes(wat2wasm(WAT)))
-    return Sample(folder)
+    directory = base.parent / f"{base.name}-sample"
+    directory.mkdir()
+    (directory / "module.wasm").write_bytes(bytes(wat2wasm(WAT)))
+    return SampleService(directory)
 
 
-def container_sample(base: Path) -> Sample:
+def container_sample(base: Path) -> SampleService:
     # A container's first process only exits on SIGTERM if it installs a handler.
     script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 127.0.0.1:8080 -h /www & wait"
     image = oci.image(["/bin/sh", "-c", script], {"www/index.html": b"here"})
-    return Sample(oci.write_folder(base.parent / f"{base.name}-sample", image))
+    return SampleService(oci.write_directory(base.parent / f"{base.name}-sample", image))

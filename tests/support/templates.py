@@ -27,19 +27,19 @@ from unittest import mock
 
 import oci
 import yaml
-from container_bench import Bench
+from container_harness import ContainerHarness
 from msgspec.structs import replace
-from patience import eventually
+from waiting import eventually
 
 from colla.client import engine
-from colla.client.compose.project import read_compose, staged_project
-from colla.client.deploying import Said
-from colla.client.shelf import App, unpacked
-from colla.environments.container_engine import LIBPOD, container_name
-from colla.environments.household.plan import read_report
+from colla.client.app_catalog import CatalogApp, unpack_app
+from colla.client.compose.project import read_compose, stage_project
+from colla.client.deploy_plan import DeployOptions
+from colla.environments.container.engine import LIBPOD, container_name
+from colla.environments.container.plan import read_report
 from colla.model.service import Specification
 
-CATALOGUE = Path(
+CATALOG = Path(
     os.environ.get("COLLA_TEMPLATES")
     or Path(__file__).parents[3] / "shared/data/coolify-service-templates.json"
 )
@@ -58,9 +58,9 @@ esac; done
 $B sleep 9999 & wait
 """
 ANSWER = "4242"
-LEFT_OUT = {"labels", "logging"}
+IGNORED_KEYS = {"labels", "logging"}
 """Keys that `colla deploy` reports as having no effect."""
-BY_BEHAVIOUR = {"container_name", "networks", "expose", "volumes_from", "cap_drop", "platform", "depends_on"}
+BY_BEHAVIOR = {"container_name", "networks", "expose", "volumes_from", "cap_drop", "platform", "depends_on"}
 """Keys that are verified through connections, the start order, or together with another key."""
 INNERMOST = re.compile(r"\$\{(\w+)(?::?([-?])([^$}]*))?\}|\$([A-Za-z_]\w*)")
 Table = dict[str, Any]
@@ -72,12 +72,12 @@ def files() -> dict[str, Table]:
         re.sub("[^a-z0-9]+", "-", name.lower()): yaml.load(
             base64.b64decode(entry["compose"]), yaml.CSafeLoader
         )["services"]
-        for name, entry in json.loads(CATALOGUE.read_bytes()).items()
+        for name, entry in json.loads(CATALOG.read_bytes()).items()
     }
 
 
-def words(said: Any) -> list[str]:
-    return shlex.split(said) if isinstance(said, str) else [scalar(one) for one in said or ()]
+def words(declared: Any) -> list[str]:
+    return shlex.split(declared) if isinstance(declared, str) else [scalar(one) for one in declared or ()]
 
 
 def scalar(value: Any) -> str:
@@ -85,10 +85,10 @@ def scalar(value: Any) -> str:
 
 
 def variables(service: Table) -> dict[str, str | None]:
-    said = service.get("environment") or {}
-    if isinstance(said, list):
-        return {one.split("=")[0].strip(): one.split("=", 1)[1] if "=" in one else None for one in said}
-    return {str(name): None if value is None else scalar(value) for name, value in said.items()}
+    declared = service.get("environment") or {}
+    if isinstance(declared, list):
+        return {one.split("=")[0].strip(): one.split("=", 1)[1] if "=" in one else None for one in declared}
+    return {str(name): None if value is None else scalar(value) for name, value in declared.items()}
 
 
 def check_of(service: Table) -> list[str]:
@@ -132,20 +132,28 @@ def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
         return oci.image([], config=config)
 
 
-class Meaning:
+class ComposeModel:
     """A reference model of a Compose file with its secrets. `§` stands for the app's own address."""
 
     def __init__(self, services: Table, secrets: dict[str, str]) -> None:
         self.secrets, self.shared = secrets, dict[str, str]()
-        lines = [(name, said) for one in services.values() for name, said in variables(one).items() if said]
-        defaults = [
-            one for _, said in lines for one in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", said)
+        lines = [
+            (name, declared)
+            for one in services.values()
+            for name, declared in variables(one).items()
+            if declared
         ]
-        for name, said in defaults + lines:
-            if not re.search(rf"\$\{{?{name}\b", said):
-                self.shared.setdefault(name, said)
+        defaults = [
+            one
+            for _, declared in lines
+            for one in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", declared)
+        ]
+        for name, declared in defaults + lines:
+            if not re.search(rf"\$\{{?{name}\b", declared):
+                self.shared.setdefault(name, declared)
         self.services = {
-            name: self.filled(one | {"environment": self.environment(one)}) for name, one in services.items()
+            name: self.interpolate(one | {"environment": self.environment(one)})
+            for name, one in services.items()
         }
         needs = [one.get("depends_on") for one in services.values()]
         self.jobs = {
@@ -158,18 +166,18 @@ class Meaning:
 
     def environment(self, service: Table) -> dict[str, str]:
         found = {}
-        for name, said in variables(service).items():
-            if re.match("SERVICE_(FQDN|URL)_", name) and (said or "/")[0] == "/":
-                found[name] = "§" + (said or "").rstrip("/")
-            elif said is not None or name in self.secrets:
-                found[name] = f"${name}" if said is None else said
+        for name, declared in variables(service).items():
+            if re.match("SERVICE_(FQDN|URL)_", name) and (declared or "/")[0] == "/":
+                found[name] = "§" + (declared or "").rstrip("/")
+            elif declared is not None or name in self.secrets:
+                found[name] = f"${name}" if declared is None else declared
         return found
 
-    def filled(self, value: Any) -> Any:
+    def interpolate(self, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: one if key == "content" else self.filled(one) for key, one in value.items()}
+            return {key: one if key == "content" else self.interpolate(one) for key, one in value.items()}
         if isinstance(value, list):
-            return [self.filled(one) for one in value]
+            return [self.interpolate(one) for one in value]
         if not isinstance(value, str):
             return value
         for _ in range(8):
@@ -189,7 +197,7 @@ class Meaning:
         dependencies.
         """
         service, found = self.services[name], {}
-        told = " ".join(
+        text = " ".join(
             [*service["environment"].values(), *words(service.get("command")), *service.get("depends_on", ())]
         )
         for other, about in self.services.items():
@@ -207,11 +215,11 @@ class Meaning:
                 *(a for one in options for a in one.get("aliases", ())),
             ]
             for host in filter(None, hosts):
-                for port in re.findall(rf"(?<![\w.-]){re.escape(host)}(?::(\d{{2,5}}))?(?![\w.-])", told):
+                for port in re.findall(rf"(?<![\w.-]){re.escape(host)}(?::(\d{{2,5}}))?(?![\w.-])", text):
                     found[f"{host}:{port or 80}"] = other
         return found
 
-    def doors(self, name: str) -> set[str]:
+    def http_ports(self, name: str) -> set[str]:
         return {
             one[1] or ""
             for key in self.services[name]["environment"]
@@ -224,7 +232,7 @@ class Meaning:
             for one in self.services[name].get("ports", ())
         }
 
-    def orders(self, name: str, hint: int) -> str:
+    def stub_arguments(self, name: str, hint: int) -> str:
         """Return the arguments for the stub of this service."""
         service = self.services[name]
         ports = {
@@ -237,7 +245,7 @@ class Meaning:
             "80",
             str(hint or 80),
             service["environment"].get("PORT", ""),
-            *self.doors(name),
+            *self.http_ports(name),
             *map(str, service.get("expose", ())),
         }
         ports |= {str(number) for number, udp in self.ports(name) if not udp}
@@ -259,19 +267,19 @@ class Meaning:
         return found
 
 
-def amount(said: Any) -> float:
+def parse_duration_s(declared: Any) -> float:
     """Parse a Compose duration such as `1m30s` into seconds."""
     return sum(
         float(n) * {"h": 3600, "m": 60, "s": 1, "ms": 0.001}[unit]
-        for n, unit in re.findall(r"([\d.]+)(ms|h|m|s)", said)
+        for n, unit in re.findall(r"([\d.]+)(ms|h|m|s)", declared)
     )
 
 
-def compared(
-    meaning: Meaning, name: str, about: Table, said: Specification
+def compare_container(
+    model: ComposeModel, name: str, about: Table, declared: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
     """Yield (key, expected, actual) for each setting of one container."""
-    service, config, host = meaning.services[name], about["Config"], about["HostConfig"]
+    service, config, host = model.services[name], about["Config"], about["HostConfig"]
     process = json.loads(Path(about["OCIConfigPath"]).read_bytes())
     own = re.compile(r"STUB|COLLA_.*|PATH|HOME|HOSTNAME|TERM|container")
     env = dict(one.split("=", 1) for one in config["Env"])
@@ -317,38 +325,42 @@ def compared(
     }
     yield (
         "volumes",
-        {at: not one.get("read_only") for at, one in meaning.mounts(name).items()},
+        {at: not one.get("read_only") for at, one in model.mounts(name).items()},
         {at: one["RW"] for at, one in mounts.items()},
     )
-    yield from of_the_runner(meaning, name, about, said)
+    yield from compare_runner_settings(model, name, about, declared)
 
 
-def of_the_runner(
-    meaning: Meaning, name: str, about: Table, said: Specification
+def compare_runner_settings(
+    model: ComposeModel, name: str, about: Table, declared: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
     """Compare ports, restart policy and health check times, which the pod runner handles, not the engine."""
-    service, (program,) = meaning.services[name], (one for one in said.programs if one.name == name)
-    ways = {(one.number, one.protocol == "udp") for one in said.ports if one.program == name}
-    yield "ports", set(), meaning.ports(name) - ways
+    service, (program,) = model.services[name], (one for one in declared.containers if one.name == name)
+    published = {(one.number, one.protocol == "udp") for one in declared.ports if one.container == name}
+    yield "ports", set(), model.ports(name) - published
     yield (
         "restart",
         str(service.get("restart", "on-failure")).replace("unless-stopped", "always"),
         program.restart,
     )
     yield "exclude_from_hc", service.get("exclude_from_hc", False), not program.essential
-    yield "stop_grace_period", True, said.stop_grace_s >= amount(service.get("stop_grace_period", "10s"))
+    yield (
+        "stop_grace_period",
+        True,
+        declared.stop_grace_s >= parse_duration_s(service.get("stop_grace_period", "10s")),
+    )
     wanted, check = (
         check_of(service),
         {"interval": "30s", "timeout": "30s", "retries": 3} | service.get("healthcheck", {}),
     )
-    yield "healthcheck", bool(wanted), bool(program.health and program.health.command)
-    if wanted and name not in meaning.jobs:
+    yield "healthcheck", bool(wanted), bool(program.healthcheck and program.healthcheck.command)
+    if wanted and name not in model.jobs:
         ran = checked(about).read_bytes().decode().split("\0")[:-1][-len(wanted) :]
         yield "healthcheck.test", [Path(wanted[0]).name, *wanted[1:]], [Path(ran[0]).name, *ran[1:]]
-        times = (program.health.interval_s, program.health.timeout_s, program.health.failures_max)
+        times = (program.healthcheck.interval_s, program.healthcheck.timeout_s, program.healthcheck.retries)
         yield (
             "healthcheck.times",
-            (amount(check["interval"]), amount(check["timeout"]), int(check["retries"])),
+            (parse_duration_s(check["interval"]), parse_duration_s(check["timeout"]), int(check["retries"])),
             times,
         )
 
@@ -357,20 +369,20 @@ def checked(about: Table) -> Path:
     return Path(f"/proc/{about['State']['Pid']}/root/dev/shm/checked")
 
 
-def between(
-    meaning: Meaning, engines: dict[str, Table], said: Specification
+def compare_across_containers(
+    model: ComposeModel, engines: dict[str, Table], declared: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
     """Compare shared volumes, file contents and start order across containers."""
     places: dict[str, str] = {}
     contents = {
         one["source"]: one["content"]
         for name in engines
-        for one in meaning.mounts(name).values()
+        for one in model.mounts(name).values()
         if "content" in one
     }
     for name, about in engines.items():
         there = {one["Destination"]: one["Source"] for one in about["Mounts"]}
-        for target, mount in meaning.mounts(name).items():
+        for target, mount in model.mounts(name).items():
             source, place = mount["source"] or name + target, there.get(target, os.devnull)
             if source in contents:
                 yield (
@@ -383,11 +395,11 @@ def between(
                 yield (
                     f"{name}.keeps {target}",
                     True,
-                    said.keeps is not None and f"{said.keeps.folders[0]}/" in place,
+                    declared.volume is not None and f"{declared.volume.paths[0]}/" in place,
                 )
-        for need in meaning.services[name].get("depends_on", ()):
+        for need in model.services[name].get("depends_on", ()):
             moments = (
-                engines[need]["State"]["FinishedAt" if need in meaning.jobs else "StartedAt"],
+                engines[need]["State"]["FinishedAt" if need in model.jobs else "StartedAt"],
                 about["State"]["StartedAt"],
             )
             yield (
@@ -399,82 +411,90 @@ def between(
 
 
 async def differences(
-    bench: Bench, app: App, services: Table, image: dict[str, bytes], patience_s: float | None = None
+    bench: ContainerHarness,
+    app: CatalogApp,
+    services: Table,
+    image: dict[str, bytes],
+    timeout_s: float | None = None,
 ) -> list[str]:
     """Install the app with stub images, and return each way in which it differs from `services`."""
-    with unpacked(app, Said(env={one.name: ANSWER for one in app.questions if one.required})) as (
+    with unpack_app(app, DeployOptions(env={one.name: ANSWER for one in app.variables if one.required})) as (
         path,
         known,
     ):
         project = read_compose(path, known)
-    meaning, pulled = Meaning(services, project.secrets), {}
+    model, pulled = ComposeModel(services, project.secrets), {}
 
-    def pull(name: str, folder: Path, say: object, platform: str) -> None:
-        pulled[oci.write_folder(folder, image)] = (name, platform)
+    def pull(name: str, directory: Path, say: object, platform: str) -> None:
+        pulled[oci.write_directory(directory, image)] = (name, platform)
 
-    with mock.patch.object(engine, "pull_image", pull), staged_project(project, print) as plan:
-        said = plan.specification
+    with mock.patch.object(engine, "pull_image", pull), stage_project(project, print) as plan:
+        declared = plan.specification
         ordered = [
-            replace(one, env=one.env | {"STUB": meaning.orders(one.name, app.port)}) for one in said.programs
+            replace(one, env=one.env | {"STUB": model.stub_arguments(one.name, app.port)})
+            for one in declared.containers
         ]
         # Change capture is tested elsewhere, and would need a node.
-        running = replace(said, programs=tuple(ordered), keeps=None)
+        running = replace(declared, containers=tuple(ordered), volume=None)
         spec = replace(
             bench.spec_of({}), specification=running, artifact=str(plan.path), secrets=project.secrets
         )
-        place = bench.runtime.place(spec.replica_id)
-        wanted = {name: (one["image"], one.get("platform", "")) for name, one in meaning.services.items()}
-        found = [("images", wanted, {one.name: pulled[plan.path / one.folder] for one in said.programs})]
+        place = bench.runtime.replica_paths(spec.replica_id)
+        wanted = {name: (one["image"], one.get("platform", "")) for name, one in model.services.items()}
+        found = [
+            ("images", wanted, {one.name: pulled[plan.path / one.image_dir] for one in declared.containers})
+        ]
         try:
-            async with asyncio.timeout(patience_s):
-                found += await _observed(bench, spec, meaning, said)
+            async with asyncio.timeout(timeout_s):
+                found += await _run_and_compare(bench, spec, model, declared)
         except TimeoutError:
             return [
-                f"not in time: {read_report(place.path).problem} {[line.text for line in bench.driver.logs(place, 0)][-9:]}"
+                f"not in time: {read_report(place.path).problem} "
+                f"{[line.text for line in bench.driver.logs(place, 0)][-9:]}"
             ]
         finally:
             while bench.replicas:
                 await bench.replicas[-1].stop("SIGTERM", 60.0)
-                await bench.replicas.pop().until_exit()
+                await bench.replicas.pop().wait_for_exit()
             shutil.rmtree(place.path, ignore_errors=True)
     address = re.compile(rf"(http://)?(\d+\.)?{app.name}\.localhost(:8642)?")
     return [
-        f"{key}: {wish!r}, not {fact!r}"
-        for key, wish, fact in found
-        if wish != fact and repr(wish) != address.sub("§", repr(fact))
+        f"{key}: {expected!r}, not {actual!r}"
+        for key, expected, actual in found
+        if expected != actual and repr(expected) != address.sub("§", repr(actual))
     ]
 
 
-async def _observed(
-    bench: Bench, spec: Any, meaning: Meaning, said: Specification
+async def _run_and_compare(
+    bench: ContainerHarness, spec: Any, model: ComposeModel, declared: Specification
 ) -> list[tuple[str, Any, Any]]:
-    _, place = await bench.ready(spec)
+    _, place = await bench.start_until_ready(spec)
     dials = sorted(
-        f"{name} dial={at} {who}" for name in meaning.services for at, who in meaning.dials(name).items()
+        f"{name} dial={at} {who}" for name in model.services for at, who in model.dials(name).items()
     )
 
-    def dialled() -> list[str]:
+    def dialed() -> list[str]:
         return sorted(
             line.text.split(" | ")[-1].strip()
             for line in bench.driver.logs(place, 0)
             if " dial=" in line.text
         )
 
-    await eventually(lambda: len(dialled()) >= len(dials), "all neighbours answer")
-    found: list[tuple[str, Any, Any]] = [("dialled", dials, dialled())]
+    await eventually(lambda: len(dialed()) >= len(dials), "all neighbours answer")
+    found: list[tuple[str, Any, Any]] = [("dialled", dials, dialed())]
     engines = {}
-    for name, service in meaning.services.items():
+    for name, service in model.services.items():
         path = f"{LIBPOD}/containers/{container_name(spec.replica, name)}/json"
         engines[name] = about = bench.driver._engine.call("GET", path)
-        if check_of(service) and name not in meaning.jobs:
+        if check_of(service) and name not in model.jobs:
             await eventually(checked(about).exists, f"{name} is checked")
-        keys = list(compared(meaning, name, about, said))
+        keys = list(compare_container(model, name, about, declared))
         seen = {"image", "environment", "entrypoint", *(key for key, _, _ in keys)}
-        found += [(f"{name}.{key}", wish, fact) for key, wish, fact in keys]
-        found.append((f"{name}: keys not compared", set(), set(service) - seen - BY_BEHAVIOUR - LEFT_OUT))
-    if fronts := [name for name in meaning.services if meaning.doors(name)]:
+        found += [(f"{name}.{key}", expected, actual) for key, expected, actual in keys]
+        found.append((f"{name}: keys not compared", set(), set(service) - seen - BY_BEHAVIOR - IGNORED_KEYS))
+    if fronts := [name for name in model.services if model.http_ports(name)]:
         reader, writer = await asyncio.open_unix_connection(place.endpoint)
         writer.write(b"GET /name HTTP/1.0\r\n\r\n")
         found.append(("front door", True, (await reader.read()).decode().split()[-1] in fronts))
         writer.close()
-    return found + list(between(meaning, engines, said))
+    return found + list(compare_across_containers(model, engines, declared))

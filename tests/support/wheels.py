@@ -8,7 +8,9 @@ import zipfile
 from pathlib import Path
 
 
-def make_wheel(folder: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = "") -> Path:
+def make_wheel(
+    directory: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = ""
+) -> Path:
     """Write a wheel with these files into a directory and return its path. `needs` names one dependency."""
     about = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
@@ -17,8 +19,8 @@ def make_wheel(folder: Path, name: str, files: dict[str, str], version: str = "1
         f"{about}/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
     record = "".join(f"{path},sha256={_hash(text)},{len(text)}\n" for path, text in content.items())
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{name}-{version}-py3-none-any.whl"
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
         for inside, text in content.items():
             archive.writestr(inside, text)

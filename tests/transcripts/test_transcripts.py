@@ -25,27 +25,34 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.core.contract.codec import Message
+from colla.core.contract.codec import PeerMessage
 from colla.core.contract.effects import (
-    DropCell,
+    DropLocalEntry,
     DropRecord,
     Effect,
     Notify,
     Persist,
-    Send,
-    StoreCell,
+    SendToPeer,
+    StoreLocalEntry,
     StoreRecord,
     WakeAt,
 )
-from colla.core.records.spreading import Carried
-from colla.core.records.topic import ENTRY_BYTES, NUMBER_BYTES, Frontier, Segment, entry_number, log_name
+from colla.core.records.gossip import MulticastEnvelope
+from colla.core.records.topic import (
+    ENTRY_BYTES,
+    NUMBER_BYTES,
+    LogFrontier,
+    LogSegment,
+    entry_number,
+    log_name,
+)
 from colla.model.record import Record, SignedRecord, parse_record
 
 HERE = Path(__file__).parent
 TRANSCRIPTS = sorted(path.name for path in HERE.glob("*.txt"))
 
 
-class Names:
+class StableNames:
     """Assigns short names to random ids and hashes, in order of first appearance."""
 
     def __init__(self) -> None:
@@ -67,13 +74,13 @@ class Transcript:
 
     def __init__(self, lab: ModuleType) -> None:
         self._lab = lab
-        self._names = Names()
+        self._names = StableNames()
         self._group: Any = None
-        self._kept: dict[str, Any] = {}
-        self._said: list[str] = []
+        self._saved_disks: dict[str, Any] = {}
+        self._output: list[str] = []
 
     def run(self, command: str) -> list[str]:
-        self._said = []
+        self._output = []
         match command.split():
             case ["nodes", count, *bounds]:
                 self._nodes(int(count), dict(bound.split("=") for bound in bounds))
@@ -82,7 +89,7 @@ class Transcript:
             case [who, "eliminates", name]:
                 self._box(who).write(name, b"", self._lab.TOMBSTONE, request=1)
             case [who, "opens", other]:
-                self._box(who).open(self._box(other))
+                self._box(who).decode_frame(self._box(other))
             case ["deliver", "all"]:
                 while self._group.wire:
                     self._deliver()
@@ -93,20 +100,22 @@ class Transcript:
                 for _ in range(int(count[0]) if count else 1):
                     sender, receiver, frame = self._group.wire.pop(0)
                     message = self._message(self._group.codec.decode(frame))
-                    self._said.append(f"{self._who(sender.id)} ⇸ {self._who(receiver.id)}  {message}")
+                    self._output.append(
+                        f"{self._node_name(sender.id)} ⇸ {self._node_name(receiver.id)}  {message}"
+                    )
             case ["time", seconds]:
                 self._pass_time(float(seconds))
             case [who, "keeps", "its", "disk"]:
                 durable = self._box(who).durable
-                self._kept[who] = self._lab.Durable(dict(durable.records), dict(durable.cells))
-            case [who, "restarts", *kept]:
-                self._group.restart(self._box(who), self._kept[who] if kept else None)
+                self._saved_disks[who] = self._lab.Durable(dict(durable.records), dict(durable.local_entries))
+            case [who, "restarts", *saved_disks]:
+                self._group.restart(self._box(who), self._saved_disks[who] if saved_disks else None)
             case ["show"]:
                 self._show()
             case _:
                 raise ValueError(f"no such command: {command}")
         self._perform()
-        return self._said
+        return self._output
 
     def _nodes(self, count: int, bounds: dict[str, str]) -> None:
         config = self._lab.RecordConfig(**{name: int(value) for name, value in bounds.items()})
@@ -117,12 +126,14 @@ class Transcript:
     def _box(self, name: str) -> Any:
         return self._group.boxes["abcdefghijklmnop".index(name)]
 
-    def _who(self, node: bytes) -> str:
+    def _node_name(self, node: bytes) -> str:
         return self._names.of("node ", node)
 
     def _deliver(self) -> None:
         sender, receiver, message = self._group.deliver()
-        self._said.append(f"{self._who(sender.id)} → {self._who(receiver.id)}  {self._message(message)}")
+        self._output.append(
+            f"{self._node_name(sender.id)} → {self._node_name(receiver.id)}  {self._message(message)}"
+        )
         self._perform()
 
     def _pass_time(self, seconds: float) -> None:
@@ -133,7 +144,7 @@ class Transcript:
             group.timers.remove(due[0])
             group.now = group.now.later(at_s - group.now.boot_s)
             if group.boxes[box.number] is box:
-                self._said.append(f"{self._who(box.id)}: {type(timer).__name__} is due")
+                self._output.append(f"{self._node_name(box.id)}: {type(timer).__name__} is due")
                 box.due(timer)
                 self._perform()
         group.now = group.now.later(until - group.now.boot_s)
@@ -141,34 +152,36 @@ class Transcript:
     def _perform(self) -> None:
         """Perform all queued effects in order, and render them and the resulting outcomes."""
         for box in self._group.boxes:
-            name = self._who(box.id)
+            name = self._node_name(box.id)
             while box.queue:
-                self._said.append(f"    {name}: {self._effect(box.queue[0])}")
+                self._output.append(f"    {name}: {self._effect(box.queue[0])}")
                 box.perform()
             for _, copies in box.concluded:
-                self._said.append(f"    {name} concludes: written, copies: {copies}")
+                self._output.append(f"    {name} concludes: written, copies: {copies}")
             for ended in box.ended:
                 how = "equal" if ended.equal else "complete" if ended.complete else "incomplete"
-                self._said.append(f"    {name} concludes: session with {self._who(ended.peer)} ended, {how}")
+                self._output.append(
+                    f"    {name} concludes: session with {self._node_name(ended.peer)} ended, {how}"
+                )
             box.concluded.clear()
             box.ended.clear()
 
     def _show(self) -> None:
         for box in self._group.boxes:
             fingerprint = self._names.of("f", box.book.fingerprint((self._lab.TOPIC,)))
-            self._said.append(f"{self._who(box.id)}, {fingerprint}:")
+            self._output.append(f"{self._node_name(box.id)}, {fingerprint}:")
             frontiers = {one.log: one.number for one in box.book.summary((self._lab.TOPIC,))}
             for record in sorted(box.book.all_records(self._lab.TOPIC), key=self._record):
                 chosen = box.book.winner(self._lab.TOPIC, record.key) == record
                 free = record in box.book.concurrent(self._lab.TOPIC, record.key)
                 rank = "wins" if chosen else "concurrent" if free else "dominated"
                 ahead = ", ahead" if record.number > frontiers[log_name(record.log)] else ""
-                self._said.append(f"    {self._record(record)}: {rank}{ahead}")
+                self._output.append(f"    {self._record(record)}: {rank}{ahead}")
 
     # Rendering.
 
     def _log(self, record: Record) -> str:
-        node = self._who(record.log.node)
+        node = self._node_name(record.log.node)
         name = self._names.of(f"log {node}", log_name(record.log)).removeprefix("log ")
         self._names.call("log", log_name(record.log), name)
         self._names.call("log", record.log.id, name)
@@ -195,8 +208,11 @@ class Transcript:
         match effect:
             case Persist(writes=writes):
                 return "persist " + ", ".join(self._write(write) for write in writes)
-            case Send(to=to, message=message, unbarriered=unbarriered):
-                return f"send to {self._who(to)}{' unbarriered' if unbarriered else ''}  {self._message(message)}"
+            case SendToPeer(to=to, message=message, unbarriered=unbarriered):
+                return (
+                    f"send to {self._node_name(to)}{' unbarriered' if unbarriered else ''}  "
+                    f"{self._message(message)}"
+                )
             case WakeAt(at_s=at_s, timer=timer):
                 return f"wake in {at_s - self._group.now.boot_s:.1f} s  {type(timer).__name__}"
             case Notify(notice=notice):
@@ -209,21 +225,23 @@ class Transcript:
                 return f"store ({self._record(record)})"
             case DropRecord(slot=slot):
                 return f"drop {self._names.of('slot ', slot)}"
-            case StoreCell(name=name, value=value):
+            case StoreLocalEntry(name=name, value=value):
                 if name.startswith("records/frontier/"):
                     log = self._names.of("log", bytes.fromhex(name.rpartition("/")[2]))
                     return f"frontier {log}/{int.from_bytes(value)}"
                 _, number, confirmed = msgspec.msgpack.decode(value)
                 return f"own log at {number}, confirmed {confirmed}"
-            case DropCell(name=name):
+            case DropLocalEntry(name=name):
                 return f"drop cell {name}"
         raise AssertionError(write)
 
-    def _message(self, message: Message) -> str:
-        if isinstance(message, Carried):
+    def _message(self, message: PeerMessage) -> str:
+        if isinstance(message, MulticastEnvelope):
             inner = self._message(self._group.codec.decode(message.payload))
-            onward = "".join(f" {self._who(node)}" for node in message.recipients)
-            return f"Carried from {self._who(message.origin)}{' for' + onward if onward else ''}: {inner}"
+            onward = "".join(f" {self._node_name(node)}" for node in message.recipients)
+            return (
+                f"Carried from {self._node_name(message.origin)}{' for' + onward if onward else ''}: {inner}"
+            )
         fields = (self._field(name, getattr(message, name)) for name in message.__struct_fields__)
         return " ".join([type(message).__name__, *(field for field in fields if field)])
 
@@ -259,16 +277,16 @@ class Transcript:
         match item:
             case SignedRecord():
                 return self._record(item)
-            case Frontier(log=log, number=number, hash=hashed):
+            case LogFrontier(log=log, number=number, hash=hashed):
                 of = f" hash {self._names.of('h', hashed)}" if hashed else ""
                 return f"{self._names.of('log', log)}/{number}{of}"
-            case Segment(log=log, after=after, through=through):
+            case LogSegment(log=log, after=after, through=through):
                 return f"{self._names.of('log', log)}/{after}…{through}"
             case _:
                 return str(item)
 
 
-def play(lab: ModuleType, text: str) -> str:
+def render_transcript(lab: ModuleType, text: str) -> str:
     """Execute the commands in `text`, and return the transcript that they produce now."""
     transcript = Transcript(lab)
     lines: list[str] = []
@@ -284,7 +302,7 @@ def play(lab: ModuleType, text: str) -> str:
 def test_transcript(lab: ModuleType, name: str) -> None:
     path = HERE / name
     text = path.read_text(encoding="utf-8")
-    played = play(lab, text)
+    played = render_transcript(lab, text)
     if os.environ.get("UPDATE_TRANSCRIPTS"):
         path.write_text(played, encoding="utf-8")
     else:

@@ -23,7 +23,7 @@ from colla.cli.secret import read_values
 from colla.model.errors import CollaError
 
 if TYPE_CHECKING:
-    from colla.client.shelf import App, Shelf
+    from colla.client.app_catalog import AppCatalogStore, CatalogApp
 
 AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the app in the catalog.")]
 SourceArgument = Annotated[str, typer.Argument(metavar="CATALOG", help="The URL or path of the catalog.")]
@@ -32,19 +32,21 @@ FromOption = Annotated[
 ]
 
 
-def _shelf(here: Here) -> Shelf:
-    from colla.client.shelf import Shelf
+def _app_catalog(here: Here) -> AppCatalogStore:
+    from colla.client.app_catalog import AppCatalogStore
 
-    return Shelf(here.home)
+    return AppCatalogStore(here.home)
 
 
-def _apps(here: Here, source: str, only: str = "") -> list[App]:
-    from colla.client.shelf import HOW, find_app, read_catalogue
+def _apps(here: Here, source: str, only: str = "") -> list[CatalogApp]:
+    from colla.client.app_catalog import CATALOG_HINT, find_app, read_catalog
 
-    apps = list(read_catalogue(source, only).apps) if source else _shelf(here).apps()
+    apps = list(read_catalog(source, only).apps) if source else _app_catalog(here).list_apps()
     if not apps:
         raise CollaError(
-            "not_found", "There are no apps. Add a catalog with `colla app catalog add CATALOG`.", HOW
+            "not_found",
+            "There are no apps. Add a catalog with `colla app catalog add CATALOG`.",
+            CATALOG_HINT,
         )
     return [find_app(apps, only)] if only else apps
 
@@ -73,17 +75,17 @@ async def list_apps(
         lambda one: (
             one.name,
             _needs(one),
-            count_text(len(one.keeps), "volume") if one.keeps else "–",
+            count_text(len(one.volumes), "volume") if one.volumes else "–",
             one.slogan,
         ),
     )
 
 
-def _needs(app: App) -> str:
-    answers = sum(one.required for one in app.questions)
+def _needs(app: CatalogApp) -> str:
+    answers = sum(one.required for one in app.variables)
     return (
         "unsupported"
-        if app.refused
+        if app.unsupported
         else size_text(app.memory_bytes) + (f", {count_text(answers, 'setting')}" if answers else "")
     )
 
@@ -99,13 +101,13 @@ async def inspect_app(here: Here, app: AppArgument, source: FromOption = "") -> 
         here.out.answer(found)
         return
     lines = [("app", found.name), ("description", found.slogan), ("documentation", found.documentation)]
-    lines += [("unsupported", one) for one in found.refused] or [
+    lines += [("unsupported", one) for one in found.unsupported] or [
         ("images", list_text(found.images)),
         ("memory", f"{size_text(found.memory_bytes)} (estimated; change it with --memory)"),
-        ("volumes", list_text(found.keeps, "only those that its images declare")),
+        ("volumes", list_text(found.volumes, "only those that its images declare")),
         ("generated secrets", list_text(found.generated)),
-        *(("required setting", one.name) for one in found.questions if one.required),
-        *(("--env", f"{one.name}={one.default}") for one in found.questions if not one.required),
+        *(("required setting", one.name) for one in found.variables if one.required),
+        *(("--env", f"{one.name}={one.default}") for one in found.variables if not one.required),
     ]
     here.out.pairs(line for line in lines if line[1])
 
@@ -133,38 +135,41 @@ async def install(
 ) -> None:
     """Install an app as a service.
 
-    The command asks for required settings, generates passwords, fetches the images and deploys the app. Run it
+    The command asks for required settings, generates passwords, fetches the images and deploys the app. Run
+    it
     again to update the app; its volume, passwords and settings are kept.
 
     Examples:
         colla app install ghost
         colla app install ghost --name blog --from ./apps.json
     """
-    from colla.client.deploying import Said
-    from colla.client.shelf import unpacked
+    from colla.client.app_catalog import unpack_app
+    from colla.client.deploy_plan import DeployOptions
 
     (found,) = _apps(here, source, app)
     values = read_values([], None, secrets) if secrets is not None else {}
-    said = Said(
+    said = DeployOptions(
         name=name or found.name,
         env=understood(parse_pairs, env or [], "--env") | values,
         memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
         runs_on=tuple(who or ()),
-        writes=writes,
+        consistency=writes,
         public=public,
         domains=tuple(domain or ()),
     )
     async with here.client() as client:
-        if any(one.name == said.name for one in await client.services()):
+        if any(one.name == said.name for one in await client.list_services()):
             there = f"A service named {said.name} already exists"
             here.confirm(
                 f"{there}. Replace it with this app and keep its volume?",
                 yes,
                 f"{there}. Use --name to choose another name.",
             )
-    with unpacked(found, said) as (path, known):
-        await deploy_compose(here, path, replace(known, secret=tuple(values)), timeout if wait else None)
+    with unpack_app(found, said) as (path, known):
+        await deploy_compose(
+            here, path, replace(known, secret_names=tuple(values)), timeout if wait else None
+        )
 
 
 async def add_catalog(here: Here, source: SourceArgument) -> None:
@@ -174,15 +179,15 @@ async def add_catalog(here: Here, source: SourceArgument) -> None:
         colla app catalog add https://example.org/apps.json
     """
     with here.out.progress(f"Reading {source}"):
-        catalogue = _shelf(here).add(source)
-    fit = sum(not one.refused for one in catalogue.apps)
-    text = f"Added {count_text(len(catalogue.apps), 'app')}, of which {fit} can run in a group."
-    if catalogue.left_out:
+        catalog = _app_catalog(here).add(source)
+    fit = sum(not one.unsupported for one in catalog.apps)
+    text = f"Added {count_text(len(catalog.apps), 'app')}, of which {fit} can run in a group."
+    if catalog.left_out:
         here.out.warn(
-            f"Skipped {count_text(catalogue.left_out, 'app')}, because another catalog uses the same names. "
+            f"Skipped {count_text(catalog.left_out, 'app')}, because another catalog uses the same names. "
             "To use this catalog's versions, remove the other catalog and add this one again."
         )
-    here.out.result({"source": catalogue.source, "apps": len(catalogue.apps), "accepted": fit}, text)
+    here.out.result({"source": catalog.source, "apps": len(catalog.apps), "accepted": fit}, text)
 
 
 async def update_catalogs(here: Here) -> None:
@@ -191,8 +196,8 @@ async def update_catalogs(here: Here) -> None:
     Examples:
         colla app catalog update
     """
-    for catalogue in _shelf(here).catalogues():
-        await add_catalog(here, catalogue.source)
+    for catalog in _app_catalog(here).list_catalogs():
+        await add_catalog(here, catalog.source)
 
 
 async def remove_catalog(here: Here, source: SourceArgument) -> None:
@@ -201,5 +206,5 @@ async def remove_catalog(here: Here, source: SourceArgument) -> None:
     Examples:
         colla app catalog rm ./apps.json
     """
-    _shelf(here).remove(source)
+    _app_catalog(here).remove(source)
     here.out.result({"source": source}, f"Removed the catalog {source}.")

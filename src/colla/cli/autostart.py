@@ -1,6 +1,7 @@
 """`colla node autostart`: starts the node at login, through a systemd user unit or a launchd agent.
 
-Writes files that the system reads when the user logs in; runs nothing itself, so that its only effect is what it shows.
+Writes files that the system reads when the user logs in; runs nothing itself, so that its only effect is what
+it shows.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ async def autostart(
 ) -> None:
     """Start this node automatically when you log in.
 
-    The command writes a systemd user unit on Linux or a launchd agent on macOS. It does not start the node now.
+    The command writes a systemd user unit on Linux or a launchd agent on macOS. It does not start the node
+    now.
     Without --group, it applies to all groups on this computer.
 
     Examples:
@@ -59,13 +61,14 @@ async def autostart(
     """
     names: list[str] = []
     then: list[str] = []
-    for folder in here.folders():
-        plan = plan_autostart(sys.platform, Path.home(), folder, sys.executable)
+    for directory in here.directories():
+        plan = plan_autostart(sys.platform, Path.home(), directory, sys.executable)
         if plan is None:
             raise CollaError(
                 "not_supported",
                 "Automatic start is not supported on this operating system.",
-                f"Configure the system to run this at login: {shlex.join(node_command(sys.executable, folder))}",
+                "Configure the system to run this at login: "
+                f"{shlex.join(node_command(sys.executable, directory))}",
             )
         if remove:
             _remove(plan)
@@ -82,9 +85,9 @@ async def autostart(
         here.out.note(line)
 
 
-def offer_autostart(here: Here, folder: Path) -> None:
+def offer_autostart(here: Here, directory: Path) -> None:
     """Ask who has just founded or joined, where somebody can answer and the system would heed it."""
-    plan = plan_autostart(sys.platform, Path.home(), folder.absolute(), sys.executable)
+    plan = plan_autostart(sys.platform, Path.home(), directory.absolute(), sys.executable)
     if plan is None or not here.out.can_ask or (sys.platform == "linux" and not SYSTEMD_RUNS.exists()):
         return
     if here.out.ask("Start this node automatically when you log in?", default=True):
@@ -92,18 +95,18 @@ def offer_autostart(here: Here, folder: Path) -> None:
         here.out.note("Automatic start is on. Turn it off with `colla node autostart --remove`.")
 
 
-def node_command(python: str, folder: Path) -> list[str]:
+def node_command(python: str, directory: Path) -> list[str]:
     """What starts the node of this folder."""
-    return [python, "-m", "colla", "up", "--home", str(folder.parent), "--group", folder.name]
+    return [python, "-m", "colla", "up", "--home", str(directory.parent), "--group", directory.name]
 
 
-def plan_autostart(platform: str, home: Path, folder: Path, python: str) -> Autostart | None:
+def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> Autostart | None:
     """What to write on this kind of system; None where there is no way."""
-    words = node_command(python, folder)
+    words = node_command(python, directory)
     if platform.startswith("linux"):
-        name = f"colla-{folder.name}.service"
+        name = f"colla-{directory.name}.service"
         units = home / ".config" / "systemd" / "user"
-        unit = UNIT.format(group=folder.name, command=" ".join(_unit_word(word) for word in words))
+        unit = UNIT.format(group=directory.name, command=" ".join(_unit_word(word) for word in words))
         return Autostart(
             files={str(units / name): unit.encode()},
             # This link is what `systemctl --user enable` makes.
@@ -116,7 +119,7 @@ def plan_autostart(platform: str, home: Path, folder: Path, python: str) -> Auto
     if platform == "darwin":
         import plistlib
 
-        label = f"org.colla.{folder.name}"
+        label = f"org.colla.{directory.name}"
         path = home / "Library" / "LaunchAgents" / f"{label}.plist"
         content = plistlib.dumps(
             {
@@ -128,7 +131,8 @@ def plan_autostart(platform: str, home: Path, folder: Path, python: str) -> Auto
             }
         )
         then = (
-            f"The node starts when you log in. To start it now, run `launchctl load {shlex.quote(str(path))}`.",
+            "The node starts when you log in. To start it now, run `launchctl load "
+            f"{shlex.quote(str(path))}`.",
         )
         return Autostart({str(path): content}, {}, then)
     return None

@@ -1,12 +1,16 @@
 """How a command is declared and run: shared options, help with examples, waiting, errors, exit codes.
 
-A command is an `async` function whose first parameter is `Here`; what follows are its own arguments and options. The
-decorator adds `--group`, `--home` and `--json`, runs it, and turns errors into a message, a hint and an exit code.
+A command is an `async` function whose first parameter is `Here`; what follows are its own arguments and
+options. The
+decorator adds `--group`, `--home` and `--json`, runs it, and turns errors into a message, a hint and an exit
+code.
 
-Exit codes: 0 done; 1 refused or failed; 2 used wrongly; 3 no node of the group runs on this computer; 4 what was named is
+Exit codes: 0 done; 1 refused or failed; 2 used wrongly; 3 no node of the group runs on this computer; 4 what
+was named is
 not there; 5 it did not happen in time; 130 interrupted (Ctrl-C or SIGTERM).
 
-Invariants: everything is waited for by asking whether it has come true, never by time alone, and nothing for ever. A command shall
+Invariants: everything is waited for by asking whether it has come true, never by time alone, and nothing for
+ever. A command shall
 begin at once: what only some need and takes long to import is imported where it is used.
 """
 
@@ -28,19 +32,19 @@ from typing import Annotated, Any, TypeVar, get_type_hints
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from colla.api import paths as directories
+from colla.api.types import (
+    GroupChangeResponse,
+    NodePlacementInfo,
+    PlacementCheckRequest,
+    ReplicaFailureInfo,
+    ServiceInfo,
+    WhyResponse,
+)
 from colla.cli.completion import complete_services
 from colla.cli.help_text import format_help
 from colla.cli.output import Output, stored_on_text
-from colla.client import home as folders
 from colla.client.client import Client
-from colla.client.types import (
-    ChangedAnswer,
-    FailureReport,
-    RoomRequest,
-    ServiceReport,
-    WhyLineReport,
-    WhyReport,
-)
 from colla.model.errors import CollaError
 
 OK, FAILED, WRONG_USE, NOT_RUNNING, NOT_THERE, TOO_LATE, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
@@ -77,8 +81,11 @@ HomeOption = Annotated[
     typer.Option(
         "--home",
         metavar="DIRECTORY",
-        help=f"The data directory. Default: ${folders.HOME_VARIABLE}, or the platform's data directory.",
-        envvar=folders.HOME_VARIABLE,
+        help=(
+            f"The data directory. Default: ${directories.DATA_DIRECTORY_VARIABLE}, or the platform's "
+            "data directory."
+        ),
+        envvar=directories.DATA_DIRECTORY_VARIABLE,
         rich_help_panel=SHARED_PANEL,
     ),
 ]
@@ -113,24 +120,26 @@ class Here:
         self.group = group
         self.out = output
 
-    def folder(self) -> Path:
-        """The group's folder. Raises `CollaError` as `colla.client.home.find_group`."""
-        return folders.find_group(self.home, self.group)
+    def directory(self) -> Path:
+        """The group's folder. Raises `CollaError` as `colla.api.paths.find_group`."""
+        return directories.find_group(self.home, self.group)
 
-    def folders(self) -> list[Path]:
+    def directories(self) -> list[Path]:
         """The folders that a command means that can be for all groups: the named one, or every one.
 
         Raises `CollaError` as `folder`, but not for there being several.
         """
-        found = folders.groups(self.home)
-        return [self.folder()] if self.group is not None or not found else found
+        found = directories.list_group_directories(self.home)
+        return [self.directory()] if self.group is not None or not found else found
 
     def client(self) -> Client:
         """A client of this computer's node, to be opened with `async with`."""
-        return Client(self.folder())
+        return Client(self.directory())
 
     def confirm(self, question: str, yes: bool, unchanged: str = "Nothing was changed.") -> None:
-        """Go on only if the person wants it; `yes` says so beforehand. Raises `CollaError("not_confirmed")`."""
+        """Go on only if the person wants it; `yes` says so beforehand. Raises
+        `CollaError("not_confirmed")`.
+        """
         if not yes and not self.out.ask(question, default=False):
             raise CollaError("not_confirmed", unchanged, "Confirm the prompt, or pass --yes.")
 
@@ -213,9 +222,9 @@ def node_stopped(what: str = "The node stopped.") -> CollaError:
     return CollaError("not_running", what, "Start it with `colla up -d`.")
 
 
-def report_group_change(here: Here, answer: ChangedAnswer, text: str) -> None:
+def report_group_change(here: Here, answer: GroupChangeResponse, text: str) -> None:
     """Print `text`, how many nodes have stored the change, and the warnings in `answer`."""
-    here.out.result(answer, f"{text} {stored_on_text(answer.copies)}")
+    here.out.result(answer, f"{text} {stored_on_text(answer.durable_nodes)}")
     for warning in () if here.out.json else answer.warnings:
         here.out.warn(warning)
 
@@ -248,7 +257,7 @@ def _entry(body: Body, names: Iterable[str]) -> Callable[..., None]:
     ]
 
     def entry(json: bool, group: str | None = None, home: Path | None = None, **given: Any) -> None:
-        here = Here(folders.home(home), group, Output(json=json))
+        here = Here(directories.find_data_directory(home), group, Output(json=json))
         for name, bundle in bundles.items():
             given[name] = bundle(
                 **{field.name: given.pop(field.name) for field in dataclasses.fields(bundle)}
@@ -356,8 +365,8 @@ FOR_NOW = (
 class Lookout:
     """Looks for what makes it vain to wait for the version in `report`, which was asked for just now."""
 
-    def __init__(self, client: Client, report: ServiceReport, folder: Path | None = None) -> None:
-        self._client, self._report, self._folder = client, report, folder
+    def __init__(self, client: Client, report: ServiceInfo, directory: Path | None = None) -> None:
+        self._client, self._report, self._directory = client, report, directory
         self._began_s = self._looked_s = self._hoped_s = time.monotonic()
         self.served = False
 
@@ -366,7 +375,7 @@ class Lookout:
         if time.monotonic() - self._looked_s < LOOK_S:
             return
         try:
-            why = await self._client.why(self._report.name)
+            why = await self._client.explain_placement(self._report.name)
         except CollaError as error:
             if error.code not in ("no_master", "timeout", "not_found"):
                 raise
@@ -374,55 +383,64 @@ class Lookout:
         now = self._looked_s = time.monotonic()
         version, refusing = (
             self._report.version,
-            [line.node for line in why.lines if line.verdict == "refused"],
+            [line.node for line in why.nodes if line.status == "refused"],
         )
         since_s = (
-            now - self._began_s + (BACKING_OFF_S if refusing and version not in why.serving else REFUSED_S)
+            now
+            - self._began_s
+            + (BACKING_OFF_S if refusing and version not in why.serving_versions else REFUSED_S)
         )
         failures = [one for one in why.failures if one.version == version and one.age_s <= since_s]
-        # Environments speak in sentences. What the node says by itself, of files or keys that did not come, may pass.
-        ended = [one for one in failures if one.lines or one.ending[:1].isupper()]
+        # Environments speak in sentences. What the node says by itself, of files or keys that did not come,
+        # may pass.
+        ended = [one for one in failures if one.log_lines or one.exit_summary[:1].isupper()]
         for one in ended:
-            if not one.local:
+            if not one.node_specific:
                 raise self._does_not_start(one, why)
         failed = {one.node for one in failures if one in ended or one.node in refusing}
-        others = [line for line in why.lines if line.node not in failed]
-        if version in why.serving or any(_gives_hope(line, bool(failed)) for line in others):
+        others = [line for line in why.nodes if line.node not in failed]
+        if version in why.serving_versions or any(_gives_hope(line, bool(failed)) for line in others):
             self._hoped_s = now
         elif (ended and not others) or (failed and now - self._hoped_s >= REFUSED_S):
             raise self._does_not_start((ended or failures)[0], why)
         elif now - self._hoped_s >= REFUSED_S:
             await self._check_room(why, now - self._hoped_s)
 
-    async def _check_room(self, why: WhyReport, refused_s: float) -> None:
-        from colla.client.causes import no_room
+    async def _check_room(self, why: WhyResponse, refused_s: float) -> None:
+        from colla.client.diagnosis import no_capacity_error
 
-        await self._client.check_room(RoomRequest(self._report.specification))
+        await self._client.check_placement(PlacementCheckRequest(self._report.specification))
         # What a master knows of free room may be old.
-        said = " ".join(line.reason for line in why.lines)
+        said = " ".join(line.reason for line in why.nodes)
         if refused_s >= UNATTACHED_S or not any(word in said for word in ("free", "allows", "attached")):
-            raise no_room(self._report.specification, [(line.node, line.reason) for line in why.lines])
+            raise no_capacity_error(
+                self._report.specification, [(line.node, line.reason) for line in why.nodes]
+            )
 
-    def _does_not_start(self, failure: FailureReport, why: WhyReport) -> CollaError:
-        if self._folder is not None and self._report.specification.environment == "process":
-            from colla.client.mistakes import examined
+    def _does_not_start(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
+        if self._directory is not None and self._report.specification.environment == "process":
+            from colla.client.file_diagnosis import refine_exec_failure
 
-            failure = examined(failure, self._folder)
+            failure = refine_exec_failure(failure, self._directory)
         what = "started and then failed" if self.served else "failed to start"
-        older = [version for version in why.serving if version != failure.version]
+        older = [version for version in why.serving_versions if version != failure.version]
         goes_on = f"; version {max(older)} is still running" if older else ""
         cause = failure.cause.rstrip(".")
         cause = cause[0].lower() + cause[1:] if cause.startswith(("It", "Th")) else cause
         first = f"{self._report.name}: version {failure.version} {what}: {cause}{goes_on}."
-        lines = (first, f"On {failure.node}: {failure.ending}", *(f"  | {line}" for line in failure.lines))
+        lines = (
+            first,
+            f"On {failure.node}: {failure.exit_summary}",
+            *(f"  | {line}" for line in failure.log_lines),
+        )
         return CollaError("does_not_start", "\n".join(lines), failure.hint)
 
 
-def _gives_hope(line: WhyLineReport, failed_elsewhere: bool) -> bool:
+def _gives_hope(line: NodePlacementInfo, failed_elsewhere: bool) -> bool:
     if failed_elsewhere:
         # Only who tries right now: an older version makes no room for one that was seen to fail.
-        return line.verdict == "chosen" or line.reason.startswith(("preparing", "starting"))
-    return line.reason.startswith(FOR_NOW) if line.verdict == "refused" else line.verdict != "ineligible"
+        return line.status == "chosen" or line.reason.startswith(("preparing", "starting"))
+    return line.reason.startswith(FOR_NOW) if line.status == "refused" else line.status != "ineligible"
 
 
 async def wait_for_replicas(
@@ -433,15 +451,16 @@ async def wait_for_replicas(
     show: Callable[[int], None],
     old: set[str],
     lookout: Lookout,
-) -> ServiceReport:
+) -> ServiceInfo:
     """Wait until `wanted` replicas answer, none of them in `old`, or until no more seem to come.
 
-    Returns the last report, with fewer replicas when the time is over or nothing changed for `SETTLED_S`. Raises as `Lookout.look`.
+    Returns the last report, with fewer replicas when the time is over or nothing changed for `SETTLED_S`.
+    Raises as `Lookout.look`.
     """
     changed_s = time.monotonic()
     seen: tuple[str, ...] = ()
 
-    def good(report: ServiceReport) -> bool:
+    def good(report: ServiceInfo) -> bool:
         nonlocal changed_s, seen
         replicas = tuple(sorted(each.replica for each in report.locations))
         if replicas != seen:
@@ -451,9 +470,9 @@ async def wait_for_replicas(
             return False
         return len(replicas) >= wanted or (bool(replicas) and time.monotonic() - changed_s > SETTLED_S)
 
-    async def ask() -> ServiceReport:
+    async def ask() -> ServiceInfo:
         await lookout.look()
-        return await client.service(name)
+        return await client.get_service(name)
 
     return await until(ask, good, timeout_s)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from colla.client import home as folders
+from colla.api import paths as directories
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -18,22 +18,22 @@ TIMEOUT_S = 2.0
 
 def complete_services(context: typer.Context, incomplete: str) -> list[str]:
     """Return the service names that start with `incomplete`."""
-    return _complete(context, incomplete, Client.services)
+    return _complete(context, incomplete, Client.list_services)
 
 
 def complete_trashed_services(context: typer.Context, incomplete: str) -> list[str]:
     """Return the names of services in the trash that start with `incomplete`."""
-    return _complete(context, incomplete, Client.binned)
+    return _complete(context, incomplete, Client.list_trash)
 
 
 def complete_nodes(context: typer.Context, incomplete: str) -> list[str]:
     """Return the node names that start with `incomplete`."""
-    return _complete(context, incomplete, Client.computers)
+    return _complete(context, incomplete, Client.list_nodes)
 
 
 def complete_members(context: typer.Context, incomplete: str) -> list[str]:
     """Return the member names that start with `incomplete`."""
-    return _complete(context, incomplete, Client.members)
+    return _complete(context, incomplete, Client.list_members)
 
 
 def _complete(
@@ -41,8 +41,8 @@ def _complete(
 ) -> list[str]:
     async def fetch_names() -> list[str]:
         home = context.params.get("home")
-        directory = folders.find_group(
-            folders.home(Path(home) if home else None), context.params.get("group")
+        directory = directories.find_group(
+            directories.find_data_directory(Path(home) if home else None), context.params.get("group")
         )
         async with asyncio.timeout(TIMEOUT_S), Client(directory) as client:
             return [one.name for one in await fetch(client) if one.name.startswith(prefix)]

@@ -1,7 +1,9 @@
 """From what an owner says to what a computer gives.
 
-The options of `group create`, `join` and `contribute`, what is reasonable for a computer, and the questions for a
-person who joins. Invariant: only what the owner named changes; a node always carries the user agent, its owner's
+The options of `group create`, `join` and `contribute`, what is reasonable for a computer, and the questions
+for a
+person who joins. Invariant: only what the owner named changes; a node always carries the user agent, its
+owner's
 own door.
 """
 
@@ -24,7 +26,14 @@ from colla.cli.output import GIB, Output, cores_text, list_text, parse_pairs, pa
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model import legacy_names
-from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
+from colla.model.contribution import (
+    ALL_AGENTS,
+    ISOLATIONS,
+    NO_CONTRIBUTION,
+    AgentKind,
+    Contribution,
+    full_contribution,
+)
 from colla.model.service import KIND_PATTERN
 
 DISK_BYTES_REASONABLE = 10_000_000_000
@@ -35,7 +44,7 @@ ANY, NONE = "any", "none"
 STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
-class Computer(msgspec.Struct, frozen=True):
+class Node(msgspec.Struct, frozen=True):
     """What this computer has, as far as it matters for what is reasonable to give."""
 
     cpus: int
@@ -180,7 +189,7 @@ class Gives:
         return self != Gives()
 
 
-def inspect_computer(home: Path) -> Computer:
+def inspect_node(home: Path) -> Node:
     """This computer, with the disk where `home` is."""
     import psutil
 
@@ -188,43 +197,47 @@ def inspect_computer(home: Path) -> Computer:
     while not existing.exists():
         existing = existing.parent
     disk = shutil.disk_usage(existing)
-    return Computer(
+    return Node(
         cpus=os.cpu_count() or 1,
         memory_bytes=psutil.virtual_memory().total,
         disk_free_bytes=disk.free,
         disk_bytes=disk.total,
-        sandbox=not bubblewrap.problem(),
+        sandbox=not bubblewrap.find_problem(),
         webassembly=importlib.util.find_spec("wasmtime") is not None,
     )
 
 
-def reasonable(computer: Computer) -> Contribution:
-    """All agents, half the cores, a quarter of the memory, 10 GB or a tenth of the free disk, what is safe to run."""
-    full = gives_all(
-        cpus=max(0.5, computer.cpus / 2),
-        memory_bytes=computer.memory_bytes // 4,
-        disk_bytes=min(DISK_BYTES_REASONABLE, computer.disk_free_bytes // 10),
-        environments=safe_environments(computer),
+def reasonable(node: Node) -> Contribution:
+    """All agents, half the cores, a quarter of the memory, 10 GB or a tenth of the free disk, what is safe to
+    run.
+    """
+    full = full_contribution(
+        cpus=max(0.5, node.cpus / 2),
+        memory_bytes=node.memory_bytes // 4,
+        disk_bytes=min(DISK_BYTES_REASONABLE, node.disk_free_bytes // 10),
+        environments=safe_environments(node),
     )
     return (
         full
-        if computer.sandbox or sys.platform != "linux"
+        if node.sandbox or sys.platform != "linux"
         else msgspec.structs.replace(full, awaits_sandbox=True)
     )
 
 
-def safe_environments(computer: Computer) -> tuple[str, ...]:
-    """What may run code of people one does not know, on this computer. Containers are for the owner to offer."""
-    found = {"static": True, "process": computer.sandbox, "wasm": computer.webassembly}
+def safe_environments(node: Node) -> tuple[str, ...]:
+    """What may run code of people one does not know, on this computer. Containers are for the
+    owner to offer.
+    """
+    found = {"static": True, "process": node.sandbox, "wasm": node.webassembly}
     return tuple(name for name, safe in found.items() if safe)
 
 
-def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution:
+def decide(gives: Gives, base: Contribution, node: Node) -> Contribution:
     """What holds when `base` held before and the owner says `gives`. Raises `typer.BadParameter`."""
-    _refuse_more_than_there_is(gives, computer)
-    result = _take_preset(gives.give, base, computer)
+    _refuse_more_than_there_is(gives, node)
+    result = _take_preset(gives.give, base, node)
     if gives.agents is not None:
-        result = _with_agents(result, parse_agents(gives.agents), computer)
+        result = _with_agents(result, parse_agents(gives.agents), node)
     changes: dict[str, object] = {
         name: value
         for name, value in (
@@ -241,16 +254,16 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
             ("relay", _relay(gives.relay)),
             ("address", _address(gives.address)),
             ("denied_members", _list_or_none(gives.not_for)),
-            ("only_labels", _pairs_or_none(gives.only_label, "--allow-label")),
+            ("allowed_labels", _pairs_or_none(gives.only_label, "--allow-label")),
             ("denied_labels", _pairs_or_none(gives.not_label, "--deny-label")),
-            ("strangers", _isolation(gives.strangers)),
-            ("outgoing", gives.outgoing),
+            ("min_isolation", _isolation(gives.strangers)),
+            ("egress", gives.outgoing),
             ("exec", gives.exec),
         )
         if value is not None
     }
     if gives.members is not None:
-        changes["members"] = () if ANY in gives.members else tuple(gives.members)
+        changes["allowed_members"] = () if ANY in gives.members else tuple(gives.members)
     if gives.environments is not None:
         changes["awaits_sandbox"] = msgspec.UNSET
     if gives.label is not None:
@@ -258,21 +271,21 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
     return msgspec.structs.replace(result, **changes)
 
 
-def _refuse_more_than_there_is(gives: Gives, computer: Computer) -> None:
+def _refuse_more_than_there_is(gives: Gives, node: Node) -> None:
     """What a computer does not have would be promised to services that then starve."""
     for option, given, there_is, shown in (
-        ("--cpus", gives.cpus, computer.cpus, cores_text(computer.cpus)),
+        ("--cpus", gives.cpus, node.cpus, cores_text(node.cpus)),
         (
             "--memory",
             _size(gives.memory, "--memory"),
-            computer.memory_bytes,
-            size_text(computer.memory_bytes) + " of memory",
+            node.memory_bytes,
+            size_text(node.memory_bytes) + " of memory",
         ),
         (
             "--disk",
             _size(gives.disk, "--disk"),
-            computer.disk_bytes,
-            size_text(computer.disk_bytes) + " of disk",
+            node.disk_bytes,
+            size_text(node.disk_bytes) + " of disk",
         ),
     ):
         # `not <=` also refuses what is no number.
@@ -281,7 +294,9 @@ def _refuse_more_than_there_is(gives: Gives, computer: Computer) -> None:
 
 
 def parse_agents(text: str) -> tuple[AgentKind, ...]:
-    """Agents from `executor,repository`, in the fixed order and with the user agent. Raises `typer.BadParameter`."""
+    """Agents from `executor,repository`, in the fixed order and with the user agent. Raises
+    `typer.BadParameter`.
+    """
     known = {str(agent): agent for agent in ALL_AGENTS}
     asked = [name.strip().lower() for name in text.split(",") if name.strip()]
     wrong = [name for name in asked if name not in known and name != "all"]
@@ -294,28 +309,28 @@ def parse_agents(text: str) -> tuple[AgentKind, ...]:
     return tuple(agent for agent in ALL_AGENTS if agent == AgentKind.USER or agent in asked)
 
 
-def _take_preset(give: str | None, base: Contribution, computer: Computer) -> Contribution:
+def _take_preset(give: str | None, base: Contribution, node: Node) -> Contribution:
     if give is None:
         return base
     if give == "all":
-        return msgspec.structs.replace(reasonable(computer), labels=base.labels)
+        return msgspec.structs.replace(reasonable(node), labels=base.labels)
     if give == "nothing":
-        return msgspec.structs.replace(GIVES_NOTHING, labels=base.labels)
-    return _with_agents(base, parse_agents(give), computer)
+        return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels)
+    return _with_agents(base, parse_agents(give), node)
 
 
-def _with_agents(base: Contribution, agents: tuple[AgentKind, ...], computer: Computer) -> Contribution:
+def _with_agents(base: Contribution, agents: tuple[AgentKind, ...], node: Node) -> Contribution:
     """With these agents; what they need and nobody decided yet is taken from what is reasonable."""
-    full = reasonable(computer)
+    full = reasonable(node)
     result = msgspec.structs.replace(base, agents=agents)
-    if result.carries(AgentKind.EXECUTOR) and not base.carries(AgentKind.EXECUTOR):
+    if result.has_agent(AgentKind.EXECUTOR) and not base.has_agent(AgentKind.EXECUTOR):
         result = msgspec.structs.replace(
             result,
             cpus=base.cpus or full.cpus,
             memory_bytes=base.memory_bytes or full.memory_bytes,
             environments=base.environments or full.environments,
         )
-    if result.carries(AgentKind.EXECUTOR) or result.carries(AgentKind.REPOSITORY):
+    if result.has_agent(AgentKind.EXECUTOR) or result.has_agent(AgentKind.REPOSITORY):
         result = msgspec.structs.replace(result, disk_bytes=base.disk_bytes or full.disk_bytes)
     return result
 
@@ -407,7 +422,7 @@ def _isolation(text: str | None) -> str | None:
 
 def describe(contribution: Contribution) -> list[tuple[str, str]]:
     """Return the settings of a contribution as pairs of a label and a value."""
-    whose = "only you" if contribution.own_only else list_text(contribution.members, "any")
+    whose = "only you" if contribution.own_only else list_text(contribution.allowed_members, "any")
     gateway = contribution.gateway
     if gateway.startswith(STORED_LAN_PREFIX):
         gateway = LAN_PREFIX + gateway.removeprefix(STORED_LAN_PREFIX)
@@ -424,9 +439,12 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
         ("unsandboxed", "yes (dangerous)" if contribution.unsandboxed else "no"),
         ("allowed members", whose),
         ("denied members", list_text(contribution.denied_members)),
-        ("allowed labels", list_text([f"{key}={value}" for key, value in contribution.only_labels], "any")),
+        (
+            "allowed labels",
+            list_text([f"{key}={value}" for key, value in contribution.allowed_labels], "any"),
+        ),
         ("denied labels", list_text([f"{key}={value}" for key, value in contribution.denied_labels])),
-        ("minimum isolation", contribution.strangers or "none"),
+        ("minimum isolation", contribution.min_isolation or "none"),
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", list_text([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),
@@ -437,21 +455,23 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
 
 
 async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> None:
-    """Say what the sandbox lacks, and which environments will run no programs of strangers; they know it once they have started."""
-    if given.awaits_sandbox and (why := bubblewrap.problem()):
+    """Say what the sandbox lacks, and which environments will run no programs of strangers; they know it once
+    they have started.
+    """
+    if given.awaits_sandbox and (why := bubblewrap.find_problem()):
         out.note(
             f"This node can serve websites, but cannot run programs yet, because {why}. To enable them, run:"
         )
-        out.verbatim_note(f"  {bubblewrap.cure(why)}")
+        out.verbatim_note(f"  {bubblewrap.suggest_fix(why)}")
     if all(kind in ("static", "wasm") for kind in given.environments):
         return
     reports = await until(
-        client.environments,
-        lambda found: all(one.attached or one.problem or not one.given for one in found),
+        client.list_environments,
+        lambda found: all(one.attached or one.error or not one.contributed for one in found),
         ENVIRONMENTS_WAIT_S,
     )
     for report in reports:
-        if report.refuses_strangers:
+        if report.refuses_untrusted:
             out.warn(
                 f"This node cannot enforce all resource limits in the {report.kind} environment (see "
                 "`colla environment ls`). It therefore runs only your programs there, and those of members "
@@ -459,14 +479,15 @@ async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> N
             )
 
 
-def ask_contribution(out: Output, computer: Computer) -> Contribution:
+def ask_contribution(out: Output, node: Node) -> Contribution:
     """Ask the person who founds or joins what to give; an empty answer takes what is proposed."""
-    full = reasonable(computer)
+    full = reasonable(node)
     out.note(
-        "What should this node contribute to the group? You can change this later with `colla node contribute`."
+        "What should this node contribute to the group? You can change this later with `colla node "
+        "contribute`."
     )
     out.note(
-        f"  some     Up to {full.cpus:g} of its {cores_text(computer.cpus)}, {size_text(full.memory_bytes)} of "
+        f"  some     Up to {full.cpus:g} of its {cores_text(node.cpus)}, {size_text(full.memory_bytes)} of "
         f"memory and {size_text(full.disk_bytes)} of disk. Services cannot see your files."
     )
     out.note("  choose   Set each limit yourself.")
@@ -474,16 +495,16 @@ def ask_contribution(out: Output, computer: Computer) -> Contribution:
     while True:
         match out.ask_text("some, choose or nothing", "some").lower():
             case "nothing":
-                return GIVES_NOTHING
+                return NO_CONTRIBUTION
             case "some" | "all":
                 return full
             case "choose":
-                return _ask_each(out, full, computer)
+                return _ask_each(out, full, node)
             case other:
                 out.note(f"{other!r} is not one of the choices.")
 
 
-def _ask_each(out: Output, full: Contribution, computer: Computer) -> Contribution:
+def _ask_each(out: Output, full: Contribution, node: Node) -> Contribution:
     while True:
         answers = Gives(
             cpus=_number(out.ask_text("cores", f"{full.cpus:g}")),
@@ -492,7 +513,7 @@ def _ask_each(out: Output, full: Contribution, computer: Computer) -> Contributi
             environments=out.ask_text("environments", ",".join(full.environments)),
         )
         try:
-            return decide(answers, full, computer)
+            return decide(answers, full, node)
         except typer.BadParameter as error:
             out.note(error.message)
 

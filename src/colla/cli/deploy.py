@@ -12,6 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from colla.api.types import (
+    DeployRequest,
+    ObjectPutResponse,
+    PlacementCheckRequest,
+    ServiceChangeResponse,
+    ServiceInfo,
+)
 from colla.cli.command import (
     LOOK_S,
     WAIT_S,
@@ -33,14 +40,13 @@ from colla.cli.output import (
 )
 from colla.cli.secret import read_values
 from colla.client.client import Client
-from colla.client.types import DeployRequest, PutAnswer, RoomRequest, ServiceReport, WrittenAnswer
 from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
 if TYPE_CHECKING:
-    from colla.client.compose.reading import Circumstances
-    from colla.client.deploying import DeployPlan, Said
+    from colla.client.compose.context import ComposeInputs
+    from colla.client.deploy_plan import DeployOptions, DeployPlan
 
 WATCH_S = 1.0
 """Many a program opens its port first, and fails a moment later."""
@@ -172,10 +178,10 @@ async def deploy(
         colla deploy ./wiki --volume /data
         colla deploy ./draft --inactive
     """
-    from colla.client.deploying import Said
+    from colla.client.deploy_plan import DeployOptions
 
     values = read_values([], None, secrets) if secrets is not None else {}
-    said = Said(
+    said = DeployOptions(
         name=name,
         environment=environment,
         command=run,
@@ -186,8 +192,8 @@ async def deploy(
         env=understood(parse_pairs, env or [], "--env"),
         health_path=health,
         runs_on=tuple(who or ()),
-        keep=tuple(keep or ()),
-        writes=writes,
+        volume_paths=tuple(keep or ()),
+        consistency=writes,
         memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
     )
@@ -195,16 +201,18 @@ async def deploy(
 
 
 async def _deploy_path(
-    here: Here, path: Path, said: Said, values: dict[str, str], wait_s: float | None, watch_s: float
+    here: Here, path: Path, said: DeployOptions, values: dict[str, str], wait_s: float | None, watch_s: float
 ) -> None:
     from colla.client.compose import find_compose
-    from colla.client.deploying import plan_deploy
+    from colla.client.deploy_plan import plan_deploy
 
     otherwise = said.command or said.environment not in (None, "container")
     if (file := find_compose(path)) and (file == path or not otherwise):
-        from colla.client.compose.reading import Circumstances
+        from colla.client.compose.context import ComposeInputs
 
-        known = Circumstances(msgspec.structs.replace(said, env=said.env | values), secret=tuple(values))
+        known = ComposeInputs(
+            msgspec.structs.replace(said, env=said.env | values), secret_names=tuple(values)
+        )
         await deploy_compose(here, file, known, wait_s, watch_s)
         return
     plan = plan_deploy(path, said)
@@ -222,35 +230,37 @@ async def _deploy(
     secrets: Mapping[str, str] = NO_SECRETS,
     watch_s: float = WATCH_S,
 ) -> None:
-    from colla.client.deploying import prepared
+    from colla.client.deploy_plan import stage_plan
 
     began = time.monotonic()
     out = here.out
-    with out.progress(f"{plan.specification.name}: {plan.recognised}; uploading files") as progress:
+    with out.progress(f"{plan.specification.name}: {plan.description}; uploading files") as progress:
         before = await _existing(client, plan.specification.name)
-        if plan.proposal and not (before and before.specification.keeps):
+        if plan.proposal and not (before and before.specification.volume):
             out.warn(plan.proposal)
         if before is not None:
             await warn_of_lost_files(here, client, before)
         if wait_s is not None:
-            await client.check_room(RoomRequest(plan.specification))
+            await client.check_placement(PlacementCheckRequest(plan.specification))
         # Building and unpacking take a while, and nobody else waits for this loop.
 
         def tell(text: str) -> None:
             progress.update(f"{plan.specification.name}: {text}")
 
-        with prepared(plan, tell) as ready:
+        with stage_plan(plan, tell) as ready:
             if ready.note:
                 out.note(ready.note)
-            plan = plan.keeping(ready.volumes)
+            plan = plan.with_image_volumes(ready.volumes)
             if wait_s is not None:
-                await client.check_room(RoomRequest(plan.specification, ready.size_bytes()))
-            stored = await client.put(ready.folder)
+                await client.check_placement(
+                    PlacementCheckRequest(plan.specification, ready.measure_size_bytes())
+                )
+            stored = await client.put_object(ready.directory)
         progress.update(f"{plan.specification.name}: publishing the new version")
-        held = before.replicas_wanted if before is not None else None
-        request = plan.request_for(stored.object, stored.size_bytes, held)
+        held = before.desired_replicas if before is not None else None
+        request = plan.build_request(stored.object, stored.size_bytes, held)
         written = await _tell_group(client, request, secrets)
-        report = await client.service(written.name)
+        report = await client.get_service(written.name)
         if written.warning:
             out.warn(written.warning)
         warn_of_no_dispatcher(here, report)
@@ -260,7 +270,7 @@ async def _deploy(
             changed = before is not None and report.version != before.version
             old = {each.replica for each in before.locations} if before is not None and changed else set()
             # Unless a time is said, as long as its first start may take.
-            wait_s += report.specification.start_s(report.object_bytes) if wait_s == WAIT_S else 0.0
+            wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
             try:
                 report = await wait_until_ready(
                     here, client, report, progress, wait_s, old, watch_s, plan.path
@@ -272,13 +282,13 @@ async def _deploy(
     if out.json:
         out.answer(report)
         return
-    for reason in stored.reasons if stored.copies < stored.wanted else ():
-        out.warn(f"Only {stored.copies} of {stored.wanted} copies of the files are stored: {reason}")
+    for reason in stored.reasons if stored.copies < stored.desired_copies else ():
+        out.warn(f"Only {stored.copies} of {stored.desired_copies} copies of the files are stored: {reason}")
     _say_deployed(here, written, stored, report, None if wait_s is None else time.monotonic() - began)
 
 
 async def deploy_compose(
-    here: Here, path: Path, known: Circumstances, wait_s: float | None, watch_s: float = WATCH_S
+    here: Here, path: Path, known: ComposeInputs, wait_s: float | None, watch_s: float = WATCH_S
 ) -> None:
     """Deploy a Compose file as one household."""
     from colla.cli.compose import composed
@@ -290,7 +300,9 @@ async def deploy_compose(
         await _deploy(here, client, plan, wait_s, secrets, watch_s)
 
 
-async def _tell_group(client: Client, request: DeployRequest, secrets: Mapping[str, str]) -> WrittenAnswer:
+async def _tell_group(
+    client: Client, request: DeployRequest, secrets: Mapping[str, str]
+) -> ServiceChangeResponse:
     """Create or change the service; one that is new starts once its secrets are set."""
     if not secrets:
         return await client.deploy(request)
@@ -301,9 +313,9 @@ async def _tell_group(client: Client, request: DeployRequest, secrets: Mapping[s
     return written
 
 
-async def _existing(client: Client, name: str) -> ServiceReport | None:
+async def _existing(client: Client, name: str) -> ServiceInfo | None:
     try:
-        return await client.service(name)
+        return await client.get_service(name)
     except CollaError as error:
         if error.code != "not_found":
             raise
@@ -311,7 +323,11 @@ async def _existing(client: Client, name: str) -> ServiceReport | None:
 
 
 def _say_deployed(
-    here: Here, written: WrittenAnswer, stored: PutAnswer, report: ServiceReport, took_s: float | None
+    here: Here,
+    written: ServiceChangeResponse,
+    stored: ObjectPutResponse,
+    report: ServiceInfo,
+    took_s: float | None,
 ) -> None:
     here.out.note(
         f"{'Created' if written.created else 'Updated'} {written.name} ({size_text(stored.size_bytes)}). "
@@ -329,7 +345,7 @@ def _say_deployed(
         here.out.say(report.url)
 
 
-def warn_of_no_dispatcher(here: Here, report: ServiceReport) -> None:
+def warn_of_no_dispatcher(here: Here, report: ServiceInfo) -> None:
     """Warn if no node can start or repair the service."""
     if report.dispatcher_missing:
         here.out.warn(
@@ -339,7 +355,7 @@ def warn_of_no_dispatcher(here: Here, report: ServiceReport) -> None:
         )
 
 
-def node_names_text(report: ServiceReport) -> str:
+def node_names_text(report: ServiceInfo) -> str:
     """Return the names of the nodes that run the service, separated by commas."""
     return list_text(sorted(each.node_name for each in report.locations))
 
@@ -347,51 +363,52 @@ def node_names_text(report: ServiceReport) -> str:
 async def wait_until_ready(
     here: Here,
     client: Client,
-    report: ServiceReport,
+    report: ServiceInfo,
     progress: Progress,
     wait_s: float,
     old: set[str],
     watch_s: float = 0.0,
-    folder: Path | None = None,
-) -> ServiceReport:
+    directory: Path | None = None,
+) -> ServiceInfo:
     """Wait for the replicas; say what is missing when fewer than wanted can run."""
 
-    wanted = report.replicas_wanted
-    if len(await client.computers()) == 1:
+    wanted = report.desired_replicas
+    if len(await client.list_nodes()) == 1:
         wanted = 1  # Nothing is amiss in a group of one computer: the others start when more have joined.
 
     def show(running: int) -> None:
         progress.update(f"{report.name}: {running} of {replicas_text(wanted)} ready")
 
     show(0)
-    lookout = Lookout(client, report, folder)
+    lookout = Lookout(client, report, directory)
     found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old, lookout)
     running = sum(each.replica not in old for each in found.locations)
     if running == 0:
         raise CollaError(
             "timeout",
             f"No {'new ' * bool(old)}replica of {report.name} is ready after {wait_s:.0f} s.",
-            f"The group keeps trying. Run `colla why {report.name}` or `colla logs {report.name}` for details.",
+            f"The group keeps trying. Run `colla why {report.name}` or `colla logs {report.name}` "
+            "for details.",
         )
     if watch_s and report.specification.environment != "static":
         progress.update(f"{report.name}: ready; checking that it stays up")
         await _watch(here, client, found, lookout, watch_s)
-    if wanted < report.replicas_wanted:
+    if wanted < report.desired_replicas:
         here.out.note("One replica runs for now. More will start automatically when other nodes join.")
     elif running < wanted:
         here.out.warn(
-            f"Only {running} of {found.replicas_wanted} replicas of {report.name} are ready. "
+            f"Only {running} of {found.desired_replicas} replicas of {report.name} are ready. "
             f"The group keeps trying. Run `colla why {report.name}` for details."
         )
     return found
 
 
-async def _watch(here: Here, client: Client, report: ServiceReport, lookout: Lookout, watch_s: float) -> None:
+async def _watch(here: Here, client: Client, report: ServiceInfo, lookout: Lookout, watch_s: float) -> None:
     """Be its first visitor, and stay for a while. Raises as `Lookout.look`."""
-    from colla.client.causes import cause_of
+    from colla.client.diagnosis import diagnose_failure
 
     until_s, lookout.served, specification = time.monotonic() + watch_s, True, report.specification
-    has_pages = not specification.raw and (specification.ports or not specification.programs)
+    has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
     fails = has_pages and await _first_page_fails(report.url)
     while True:
         await asyncio.sleep(LOOK_S)
@@ -399,8 +416,8 @@ async def _watch(here: Here, client: Client, report: ServiceReport, lookout: Loo
         if time.monotonic() >= until_s:
             break
     if fails:
-        written = [line.text async for line in client.logs(report.name) if line.number]
-        cause = cause_of("", written, specification)
+        written = [line.text async for line in client.stream_logs(report.name) if line.number]
+        cause = diagnose_failure("", written, specification)
         here.out.warn(
             f"{report.name} is running, but its home page returns an error. {cause.text} {cause.hint}"
         )
@@ -420,17 +437,22 @@ async def _first_page_fails(url: str) -> bool:
         return False
 
 
-async def warn_of_lost_files(here: Here, client: Client, report: ServiceReport) -> None:
+async def warn_of_lost_files(here: Here, client: Client, report: ServiceInfo) -> None:
     """Warn if the program has written files outside its volume, which are lost when it moves."""
     if report.specification.environment == "process" and report.locations:
-        from colla.client.causes import unkept_text
+        from colla.client.diagnosis import format_unpersisted_warning
 
-        if files := next((one.unkept for one in await client.stats(report.name) if one.unkept), ()):
-            here.out.warn(unkept_text(report.name, files))
+        if files := next(
+            (one.unpersisted_files for one in await client.get_stats(report.name) if one.unpersisted_files),
+            (),
+        ):
+            here.out.warn(format_unpersisted_warning(report.name, files))
 
 
-async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -> CollaError:
-    """Where the version before had to stop for one that failed, bring it back; the error, with what goes on."""
+async def _gone_back(client: Client, before: ServiceInfo, error: CollaError) -> CollaError:
+    """Where the version before had to stop for one that failed, bring it back; the error, with
+    what goes on.
+    """
     first, *more = error.message.split("\n")
     if first.endswith(" is still running."):
         more.append(
@@ -438,9 +460,9 @@ async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -
         )
         return CollaError(error.code, "\n".join([first, *more]), error.hint)
     request = DeployRequest(
-        before.specification, before.object, before.object_bytes, before.replicas_wanted, after_failure=True
+        before.specification, before.object, before.object_bytes, before.desired_replicas, after_failure=True
     )
-    if before.specification.keeps:
+    if before.specification.volume:
         more.append(
             f"If the failed version damaged the volume, run `colla rollback {before.name} --with-volume`."
         )
@@ -449,7 +471,7 @@ async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -
     except CollaError as refusal:
         fate = f"could not be restored: {refusal}"
     else:
-        fate = f"is restarting as version {(await client.service(before.name)).version}."
+        fate = f"is restarting as version {(await client.get_service(before.name)).version}."
     return CollaError(
         error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {fate}", *more]), error.hint
     )

@@ -7,12 +7,12 @@ import shutil
 import sys
 from pathlib import Path
 
+from colla.api.paths import list_group_directories
+from colla.api.types import DoctorCheck
 from colla.cli.command import Here
 from colla.cli.output import MIB, size_text
 from colla.client import bubblewrap
 from colla.client.client import Client
-from colla.client.home import groups
-from colla.client.types import DoctorLine
 from colla.model.errors import CollaError
 from colla.version import build_version
 
@@ -31,10 +31,10 @@ async def show_version(here: Here) -> None:
         colla version
     """
     nodes = {}
-    for directory in [here.folder()] if here.group else groups(here.home):
+    for directory in [here.directory()] if here.group else list_group_directories(here.home):
         try:
             async with Client(directory) as client:
-                nodes[directory.name] = (await client.node()).version
+                nodes[directory.name] = (await client.get_node()).version
         except CollaError as error:
             if error.code != "not_running":
                 raise
@@ -52,71 +52,71 @@ async def doctor(here: Here) -> None:
         colla doctor
         colla doctor --json
     """
-    folder = here.folder()
-    lines = [*inspect_here(folder)]
+    directory = here.directory()
+    lines = [*inspect_here(directory)]
     try:
-        async with Client(folder) as client:
+        async with Client(directory) as client:
             lines.append(
-                DoctorLine(OK, "node", f"The node is running (process {(await client.node()).pid}).")
+                DoctorCheck(OK, "node", f"The node is running (process {(await client.get_node()).pid}).")
             )
-            lines += await client.doctor()
+            lines += await client.run_diagnostics()
     except CollaError as error:
-        lines.append(DoctorLine(PROBLEM, "node", error.message, error.hint))
+        lines.append(DoctorCheck(PROBLEM, "node", error.message, error.hint))
     if here.out.json:
         here.out.answer(lines)
     else:
         here.out.table(
             ("STATUS", "CHECK", "RESULT", "ACTION"),
-            [(line.verdict, line.subject, line.text, line.hint or "–") for line in lines],
+            [(line.status, line.subject, line.text, line.hint or "–") for line in lines],
         )
-    problems = dict.fromkeys(line.subject for line in lines if line.verdict == PROBLEM)
+    problems = dict.fromkeys(line.subject for line in lines if line.status == PROBLEM)
     if problems:
         raise CollaError("problems", f"These checks found problems: {', '.join(problems)}.")
 
 
-def inspect_here(folder: Path) -> list[DoctorLine]:
+def inspect_here(directory: Path) -> list[DoctorCheck]:
     """What can be seen without a node."""
-    lines = [_disk(folder), _memory(), _sandbox()]
-    if not os.access(folder, os.W_OK):
+    lines = [_disk(directory), _memory(), _sandbox()]
+    if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."
-        lines.append(DoctorLine(PROBLEM, "directory", f"{folder} is not writable.", hint))
+        lines.append(DoctorCheck(PROBLEM, "directory", f"{directory} is not writable.", hint))
     return lines
 
 
-def _disk(folder: Path) -> DoctorLine:
-    free = shutil.disk_usage(folder).free
-    text = f"{size_text(free)} free on the disk that holds {folder}."
+def _disk(directory: Path) -> DoctorCheck:
+    free = shutil.disk_usage(directory).free
+    text = f"{size_text(free)} free on the disk that holds {directory}."
     if free < DISK_FREE_BYTES_MIN:
-        return DoctorLine(
+        return DoctorCheck(
             PROBLEM,
             "disk",
             text,
             f"Free up at least {size_text(DISK_FREE_BYTES_MIN)}, or writes will soon fail.",
         )
-    return DoctorLine(OK, "disk", text)
+    return DoctorCheck(OK, "disk", text)
 
 
-def _memory() -> DoctorLine:
+def _memory() -> DoctorCheck:
     import psutil
 
     free = psutil.virtual_memory().available
     text = f"{size_text(free)} available."
     if free < MEMORY_FREE_BYTES_MIN:
-        return DoctorLine(
+        return DoctorCheck(
             WARNING,
             "memory",
             text,
             "Close some programs, or contribute less with `colla node contribute --memory`.",
         )
-    return DoctorLine(OK, "memory", text)
+    return DoctorCheck(OK, "memory", text)
 
 
-def _sandbox() -> DoctorLine:
-    if not (why := bubblewrap.problem()):
-        return DoctorLine(OK, "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
+def _sandbox() -> DoctorCheck:
+    if not (why := bubblewrap.find_problem()):
+        return DoctorCheck(OK, "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
     hint = (
-        bubblewrap.cure(why)
+        bubblewrap.suggest_fix(why)
         if sys.platform.startswith("linux")
         else "This node can serve websites. Other members' programs need --unsandboxed, which is dangerous."
     )
-    return DoctorLine(WARNING, "sandbox", f"{why}, so this node runs no programs by default.", hint)
+    return DoctorCheck(WARNING, "sandbox", f"{why}, so this node runs no programs by default.", hint)

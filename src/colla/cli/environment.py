@@ -11,9 +11,9 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import EnvironmentSummary
 from colla.cli.command import Here
 from colla.cli.output import list_text
-from colla.client.types import EnvironmentReport
 from colla.model.errors import CollaError
 
 Program = Annotated[
@@ -36,7 +36,7 @@ async def add_environment(here: Here, program: Program) -> None:
         colla environment add -- ./mine --verbose
     """
     async with here.client() as client:
-        report = await client.attach(whole_command(program))
+        report = await client.add_environment(whole_command(program))
     if here.out.json:
         here.out.answer(report)
         return
@@ -47,7 +47,7 @@ async def add_environment(here: Here, program: Program) -> None:
             "To accept this risk, run `colla node contribute --unsandboxed`."
         )
     if not report.attached:
-        here.out.warn(f"The environment is not ready: {report.problem or 'it is still starting'}")
+        here.out.warn(f"The environment is not ready: {report.error or 'it is still starting'}")
 
 
 async def list_environments(here: Here) -> None:
@@ -57,7 +57,7 @@ async def list_environments(here: Here) -> None:
         colla environment ls
     """
     async with here.client() as client:
-        reports = await client.environments()
+        reports = await client.list_environments()
     if here.out.json:
         here.out.answer(reports)
         return
@@ -68,8 +68,8 @@ async def list_environments(here: Here) -> None:
     for report in reports:
         for remaining in report.not_contained:
             here.out.note(f"{report.kind}: the sandbox does not rule out that a program {remaining}.")
-        if report.secrets_kept:
-            here.out.note(f"{report.kind}: {report.secrets_kept}.")
+        if report.secrets_on_disk:
+            here.out.note(f"{report.kind}: {report.secrets_on_disk}.")
 
 
 async def remove_environment(
@@ -81,7 +81,7 @@ async def remove_environment(
         colla environment rm node-functions
     """
     async with here.client() as client:
-        await client.detach(kind)
+        await client.remove_environment(kind)
     if not here.out.json:
         here.out.say(f"Removed the environment {kind}.")
 
@@ -141,12 +141,12 @@ def whole_command(words: Sequence[str]) -> tuple[str, ...]:
     return (str(Path(program).absolute()), *rest)
 
 
-def _row(report: EnvironmentReport) -> tuple[str, ...]:
+def _row(report: EnvironmentSummary) -> tuple[str, ...]:
     runs = (
         "yes"
         if report.attached
-        else f"no: {report.problem or 'starting'}"
-        if report.given
+        else f"no: {report.error or 'starting'}"
+        if report.contributed
         else "not contributed"
     )
     return (

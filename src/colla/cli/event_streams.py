@@ -9,12 +9,12 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from colla.api.types import GroupEventInfo, NodeEventInfo
 from colla.cli.command import Here, node_stopped
 from colla.cli.completion import complete_services
 from colla.cli.messages import timestamp_text
 from colla.cli.output import count_text
 from colla.client.client import Client
-from colla.client.types import EventReport, NoticeReport
 from colla.model.errors import CollaError
 
 
@@ -68,7 +68,7 @@ async def _publish(here: Here, client: Client, topics: list[str], text: str) -> 
     if here.out.json:
         here.out.answer(answer)
     else:
-        here.out.note(f"Published the event. It is stored on {count_text(answer.copies, 'node')}.")
+        here.out.note(f"Published the event. It is stored on {count_text(answer.durable_nodes, 'node')}.")
 
 
 async def _subscribe(here: Here, client: Client, name: str, topics: list[str], follow: bool) -> None:
@@ -78,22 +78,22 @@ async def _subscribe(here: Here, client: Client, name: str, topics: list[str], f
                 _show_event(here, event)
         raise node_stopped()
     while True:
-        page = await client.events(subscriber=name, topics=topics, past=True)
+        page = await client.list_events(subscriber=name, topics=topics, past=True)
         for event in page.events:
             _show_event(here, event)
-        await client.taken(name, page.place)
-        if page.last:
+        await client.ack_events(name, page.cursor)
+        if page.at_end:
             return
 
 
 async def _show_events(here: Here, client: Client, topics: list[str], follow: bool, limit: int) -> None:
-    newest: deque[EventReport] = deque(maxlen=limit)
+    newest: deque[GroupEventInfo] = deque(maxlen=limit)
     after = 0
     while True:
-        page = await client.events(after=after, topics=topics)
+        page = await client.list_events(after=after, topics=topics)
         newest.extend(page.events)
-        after = page.place
-        if page.last:
+        after = page.cursor
+        if page.at_end:
             break
     for event in newest:
         _show_event(here, event)
@@ -103,7 +103,7 @@ async def _show_events(here: Here, client: Client, topics: list[str], follow: bo
         raise node_stopped()
 
 
-def _show_event(here: Here, event: EventReport) -> None:
+def _show_event(here: Here, event: GroupEventInfo) -> None:
     if here.out.json:
         here.out.answer(event)
         return
@@ -134,8 +134,8 @@ async def node_events(
     """
     began_s = time.time()
     async with here.client() as client:
-        wanted = (await client.service(service)).id if service is not None else ""
-        async for notice in client.notices():
+        wanted = (await client.get_service(service)).id if service is not None else ""
+        async for notice in client.follow_node_events():
             if (
                 (new and notice.at_s < began_s)
                 or (kind and notice.kind not in kind)
@@ -146,7 +146,7 @@ async def node_events(
     raise node_stopped()
 
 
-def _show_notice(here: Here, notice: NoticeReport) -> None:
+def _show_notice(here: Here, notice: NodeEventInfo) -> None:
     at = time.strftime("%H:%M:%S", time.localtime(notice.at_s))
     if here.out.json:
         here.out.answer(notice)

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import InviteInfo, InviteRequest, InviteResponse
 from colla.cli.command import Here, report_group_change, understood
 from colla.cli.completion import complete_members
 from colla.cli.output import count_text, list_text, moment_text, parse_duration, qr_text
-from colla.client.bundle import MAKE_HINT, find_bundle, needs, write_invitation
-from colla.client.types import InviteAnswer, InviteRequest, TicketReport
+from colla.client.bundle import MAKE_HINT, find_bundle, read_requirements, write_invite_file
 from colla.model.errors import CollaError
 from colla.model.public_json import to_public
 
@@ -31,7 +31,7 @@ ExternalRelayOption = Annotated[
 
 async def create_invite(
     here: Here,
-    my_computer: Annotated[
+    my_node: Annotated[
         bool, typer.Option("--my-node", help="Invite another node of your own instead of a person.")
     ] = False,
     expires: Annotated[
@@ -55,7 +55,7 @@ async def create_invite(
         bool, typer.Option("--file", help="Write a single file that installs colla and joins the group.")
     ] = False,
     qr: Annotated[bool, typer.Option("--qr", help="Also show the join token as a QR code.")] = False,
-    introducer: ExternalRelayOption = "",
+    external_relay: ExternalRelayOption = "",
 ) -> None:
     """Create an invite and print a command that you can send to the invited person.
 
@@ -80,61 +80,62 @@ async def create_invite(
         raise CollaError(
             "no_bundle", "--file needs an installer bundle, and this computer has none.", MAKE_HINT
         )
-    request = InviteRequest(my_computer, expiry_s, role, uses, member, introducer)
+    request = InviteRequest(my_node, expiry_s, role, uses, member, external_relay)
     async with here.client() as client:
-        answer = await client.invite(request)
-    written = write_invitation(Path(), answer.group_name, answer.ticket, bundle) if bundle else None
+        answer = await client.create_invite(request)
+    written = write_invite_file(Path(), answer.group_name, answer.join_token, bundle) if bundle else None
     if here.out.json:
         here.out.answer({**to_public(answer), "file": str(written)} if written else answer)
         return
     _print_invite(here, request, answer, bundle, written)
     if qr:
-        here.out.verbatim(qr_text(answer.ticket))
-    if answer.outlook:
-        here.out.note(answer.outlook, "yellow")
+        here.out.verbatim(qr_text(answer.join_token))
+    if answer.connectivity_warning:
+        here.out.note(answer.connectivity_warning, "yellow")
 
 
 def _print_invite(
-    here: Here, request: InviteRequest, answer: InviteAnswer, bundle: Path | None, written: Path | None
+    here: Here, request: InviteRequest, answer: InviteResponse, bundle: Path | None, written: Path | None
 ) -> None:
     uses, member, role = request.uses, request.member, request.role
     whom = "one person" if uses == 1 else f"{uses} people"
-    if request.my_computer or member:
+    if request.own_node or member:
         whom = f"{count_text(uses, 'more node')} of {member or 'yours'}"
     elif role != "member":
         whom = f"{whom} as {role}"
-    until = moment_text(answer.expires_s)
+    until = moment_text(answer.expires_at_s)
     what = "this file" if written else "only the long line below"
     here.out.note(f"This invite is for {whom} and is valid until {until}. Send {what}, and keep it secret.")
     if bundle and written:
         here.out.verbatim(str(written))
         here.out.note(
             f"The recipient saves the file and runs `sh {written}` to install colla and join. "
-            f"This requires {needs(bundle)}."
+            f"This requires {read_requirements(bundle)}."
         )
     else:
         _say_line(here, answer)
 
 
-def _say_line(here: Here, answer: InviteAnswer) -> None:
+def _say_line(here: Here, answer: InviteResponse) -> None:
     out, install = here.out, answer.install
     as_file = "`colla invite --file` writes an installer file that you can send instead."
-    if install is None or not install.line:
+    if install is None or not install.command:
         out.verbatim(INSTALL_LINE)
         # `echo` is a part of the shell: the ticket is the argument of no process.
-        out.verbatim(f"echo {answer.ticket} | colla join")
-        out.note(f"{install.problem} {as_file}" if install else MAKE_HINT)
+        out.verbatim(f"echo {answer.join_token} | colla join")
+        out.note(f"{install.error} {as_file}" if install else MAKE_HINT)
         return
     out.note("")
-    out.verbatim(install.line)
+    out.verbatim(install.command)
     out.note("")
     out.note(
-        f"Pasted into a terminal, this line installs colla and joins the group. It requires {install.needs}. "
+        "Pasted into a terminal, this line installs colla and joins the group. It requires "
+        f"{install.requirements}. "
         "If colla is already installed, run `colla join` and paste the line there."
     )
     out.note(
         as_file
-        if install.anywhere
+        if install.works_outside_lan
         else f"The line may not work from outside this computer's network. {as_file}"
     )
 
@@ -150,21 +151,21 @@ async def list_invites(
         colla invite ls --all
     """
     async with here.client() as client:
-        found = [each for each in await client.tickets() if every or each.fate == "open"]
+        found = [each for each in await client.list_invites() if every or each.status == "open"]
     columns = ("INVITE", "STATUS", "FOR", "USED BY", "EXPIRES", "CREATED BY", "NODE")
-    here.out.rows(found, columns, _ticket_row)
+    here.out.rows(found, columns, _join_token_row)
 
 
-def _ticket_row(ticket: TicketReport) -> tuple[str, ...]:
-    whom = f"nodes of {ticket.member}" if ticket.member else ticket.role
+def _join_token_row(join_token: InviteInfo) -> tuple[str, ...]:
+    whom = f"nodes of {join_token.member}" if join_token.member else join_token.role
     return (
-        ticket.id[:10],
-        ticket.fate,
+        join_token.id[:10],
+        join_token.status,
         whom,
-        f"{len(ticket.used_by)}/{ticket.uses} {list_text(ticket.used_by) if ticket.used_by else ''}".strip(),
-        moment_text(ticket.expires_s),
-        f"{ticket.inviter} (you)" if ticket.mine else ticket.inviter or "–",
-        ticket.computer or "–",
+        f"{len(join_token.used_by)}/{join_token.uses} {list_text(join_token.used_by) if join_token.used_by else ''}".strip(),
+        moment_text(join_token.expires_at_s),
+        f"{join_token.inviter} (you)" if join_token.mine else join_token.inviter or "–",
+        join_token.node or "–",
     )
 
 
@@ -178,5 +179,5 @@ async def revoke_invite(
         colla invite revoke 3fa85f64
     """
     async with here.client() as client:
-        answer = await client.revoke_ticket(invite)
+        answer = await client.revoke_invite(invite)
     report_group_change(here, answer, "Revoked the invite.")

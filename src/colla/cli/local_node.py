@@ -13,19 +13,19 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.api.paths import LOG_NAME, PID_NAME, STOPPING_LOG_PREFIX
+from colla.api.types import ContributeResponse
 from colla.cli.command import Here, TimeoutOption, until, wait_for_end
-from colla.cli.contributing import Gives, decide, describe, inspect_computer, tell_of_sandbox
+from colla.cli.contributing import Gives, decide, describe, inspect_node, tell_of_sandbox
 from colla.cli.output import count_text, replicas_text
 from colla.cli.up import kill
 from colla.client.client import Client
-from colla.client.home import LOG_NAME, PID_NAME, STOPPING
-from colla.client.types import ContributeAnswer
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
-from colla.model.text import clean
+from colla.model.text import escape_controls
 
 STOP_TIMEOUT_S = 8.0
-"""A node ends by itself before that (`node/last_seconds.py`), unless nothing runs in it any more."""
+"""A node ends by itself before that (`node/shutdown.py`), unless nothing runs in it any more."""
 KILL_TIMEOUT_S = 1.0
 ANSWER_SOON_S = 1.5
 DRAIN_TIMEOUT_S = 120.0
@@ -49,29 +49,29 @@ async def down(
         colla down
         colla down --keep-replicas
     """
-    folder, until_s = here.folder(), time.monotonic() + STOP_TIMEOUT_S
-    name = f"for {folder.name}"
+    directory, until_s = here.directory(), time.monotonic() + STOP_TIMEOUT_S
+    name = f"for {directory.name}"
     silent = asyncio.get_running_loop().call_later(
         ANSWER_SOON_S, here.out.note, "waiting for the node to respond"
     )
     with relay_shutdown_progress(here), here.out.progress("stopping this node"):
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S), here.client() as client:
-                node = await client.node()
+                node = await client.get_node()
                 name, pid = node.name, node.pid
                 await client.shut_down(keep_replicas=keep_replicas)
         except TimeoutError:
-            pid = _silent_node(folder)
+            pid = _silent_node(directory)
         finally:
             silent.cancel()
         await wait_or_kill(here, pid, until_s - time.monotonic(), keep_replicas=keep_replicas)
     here.out.result({"stopped": name}, f"Stopped the node {name}. Start it again with `colla up -d`.")
 
 
-def _silent_node(folder: Path) -> int:
+def _silent_node(directory: Path) -> int:
     """The process that holds the socket and does not answer: it wrote down its id before it listened."""
     try:
-        return int((folder / PID_NAME).read_text())
+        return int((directory / PID_NAME).read_text())
     except (OSError, ValueError):
         hint = "Find it with `pgrep -af colla.node` and kill it."
         raise CollaError(
@@ -88,7 +88,7 @@ async def wait_or_kill(here: Here, pid: int, timeout_s: float, *, keep_replicas:
     if await wait_for_end(pid, timeout_s):
         return
     here.out.warn("The node is not responding and will be killed. No acknowledged data is lost.")
-    kill(here.folder(), pid, keep_replicas=keep_replicas)
+    kill(here.directory(), pid, keep_replicas=keep_replicas)
     if not await wait_for_end(pid, KILL_TIMEOUT_S):
         hint = "It may be blocked on a failing disk. Check the output of `dmesg`."
         raise CollaError("timeout", f"The node (process {pid}) was killed but has not exited.", hint)
@@ -97,14 +97,14 @@ async def wait_or_kill(here: Here, pid: int, timeout_s: float, *, keep_replicas:
 @contextmanager
 def relay_shutdown_progress(here: Here) -> Iterator[None]:
     """Print what a stopping node is waiting for. This reads its log, because its API closes first."""
-    path = here.folder() / LOG_NAME
+    path = here.directory() / LOG_NAME
     position = path.stat().st_size if path.exists() else 0
 
     def look() -> None:
         nonlocal position
         position, lines = _read_from(path, position) if path.exists() else (0, [])
         for line in lines:
-            if said := line.partition(STOPPING)[2]:
+            if said := line.partition(STOPPING_LOG_PREFIX)[2]:
                 here.out.note(said)
 
     async def follow() -> None:
@@ -133,7 +133,7 @@ async def node_logs(
         colla node logs
         colla node logs --tail 200 --follow
     """
-    path = here.folder() / LOG_NAME
+    path = here.directory() / LOG_NAME
     if not path.exists():
         raise CollaError(
             "no_log", f"The log file {path} does not exist yet.", "Start the node with `colla up -d`."
@@ -190,14 +190,14 @@ async def contribute(here: Here, gives: Gives) -> None:
         colla node contribute --environments static --allow-member ana --label site=home
     """
     async with here.client() as client:
-        now = (await client.node()).contribution
+        now = (await client.get_node()).contribution
         if not gives.says_something:
             if here.out.json:
                 here.out.answer(now)
             else:
                 here.out.pairs(describe(await _with_names(client, now)))
             return
-        answer = await client.contribute(decide(gives, now, inspect_computer(here.home)))
+        answer = await client.contribute(decide(gives, now, inspect_node(here.home)))
         await tell_of_sandbox(here.out, client, answer.contribution)
         shown = await _with_names(client, answer.contribution)
     if here.out.json:
@@ -211,9 +211,9 @@ async def contribute(here: Here, gives: Gives) -> None:
 
 async def _with_names(client: Client, gives: Contribution) -> Contribution:
     """With its members as people call them today."""
-    if not (gives.members or gives.denied_members):
+    if not (gives.allowed_members or gives.denied_members):
         return gives
-    return gives.calling({member.id: member.name for member in await client.members()})
+    return gives.map_members({member.id: member.name for member in await client.list_members()})
 
 
 async def drain(
@@ -235,7 +235,7 @@ async def drain(
         if not undo and wait and answer.replicas_left:
             await _refuse_to_wait_in_vain(client, answer.replicas_left)
             await _wait_until_empty(here, client, timeout)
-            answer = ContributeAnswer((await client.node()).contribution, 0)
+            answer = ContributeResponse((await client.get_node()).contribution, 0)
     if here.out.json:
         here.out.answer(answer)
         return
@@ -249,14 +249,15 @@ async def drain(
 
 async def _refuse_to_wait_in_vain(client: Client, replicas: int) -> None:
     """Nothing can move while no other computer that runs replicas is here."""
-    for each in await client.computers():
-        gone = each.me or each.phase in ("offline", "left")
+    for each in await client.list_nodes():
+        gone = each.me or each.status in ("offline", "left")
         if not (gone or each.paused or each.draining) and AgentKind.EXECUTOR in each.agents:
             return
     raise CollaError(
         "nowhere_to_go",
         f"{replicas_text(replicas)} cannot move, because no other online node accepts replicas.",
-        "This node keeps running its replicas until another node can take them. Run `colla node pause` to stop "
+        "This node keeps running its replicas until another node can take them. Run `colla node "
+        "pause` to stop "
         "them, or `colla node drain --undo` to cancel the drain.",
     )
 
@@ -265,7 +266,7 @@ async def _wait_until_empty(here: Here, client: Client, timeout_s: float) -> Non
     with here.out.progress("moving replicas to other nodes") as progress:
 
         async def left() -> int:
-            replicas = (await client.node()).replicas
+            replicas = (await client.get_node()).replicas
             progress.update(f"moving replicas to other nodes: {replicas} left")
             return replicas
 
@@ -274,7 +275,8 @@ async def _wait_until_empty(here: Here, client: Client, timeout_s: float) -> Non
         raise CollaError(
             "timeout",
             f"{replicas_text(replicas)} did not move within {timeout_s:.0f} s.",
-            "This node keeps running its replicas until another node takes them. Run `colla node pause` to stop them.",
+            "This node keeps running its replicas until another node takes them. Run `colla node pause` "
+            "to stop them.",
         )
 
 
@@ -300,8 +302,8 @@ async def resume(here: Here) -> None:
     here.out.result(answer, "This node accepts replicas again.")
 
 
-async def _change(client: Client, **changes: bool) -> ContributeAnswer:
-    contribution: Contribution = (await client.node()).contribution
+async def _change(client: Client, **changes: bool) -> ContributeResponse:
+    contribution: Contribution = (await client.get_node()).contribution
     return await client.contribute(msgspec.structs.replace(contribution, **changes))
 
 
@@ -325,17 +327,18 @@ async def connect(
     if "@" in address:
         async with here.client() as client:
             with here.out.progress("connecting to the joining node"):
-                joined = await client.answer_line(address)
-        here.out.result(joined, f"{joined.computer} has joined.")
+                joined = await client.connect_back(address)
+        here.out.result(joined, f"{joined.node} has joined.")
         return
     name, _, port = address.rpartition(":")
     if not name or not port.isdigit() or not 0 < int(port) < 65536:
         raise typer.BadParameter(
-            f"{clean(address)!r} must have the form HOST:PORT, such as example.org:4242 or [2001:db8::1]:4242"
+            f"{escape_controls(address)!r} must have the form HOST:PORT, such as example.org:4242 or "
+            "[2001:db8::1]:4242"
         )
     async with here.client() as client:
         await client.connect(address)
-        present = sum(each.phase == "online" and not each.me for each in await client.computers())
+        present = sum(each.status == "online" and not each.me for each in await client.list_nodes())
     here.out.result(
         {"address": address, "online": present},
         f"Tried to connect to {address}. {count_text(present, 'other node')} online.",

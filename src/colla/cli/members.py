@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from colla.api.types import MemberPresenceInfo, MemberSummary
 from colla.cli.command import (
     Here,
     NewNameArgument,
@@ -18,7 +19,6 @@ from colla.cli.command import (
 )
 from colla.cli.completion import complete_members
 from colla.cli.output import duration_text, list_text, moment_text, size_text
-from colla.client.types import MemberReport, PresenceReport
 
 MemberArgument = Annotated[
     str, typer.Argument(metavar="MEMBER", help="The name of the member.", autocompletion=complete_members)
@@ -50,25 +50,25 @@ async def list_members(
         await _show_presence(here, watch=watch)
         return
     async with here.client() as client:
-        found = await client.members()
-        gone = await client.former_members() if former else ()
+        found = await client.list_members()
+        gone = await client.list_former_members() if former else ()
     if here.out.json:
         here.out.answer(gone if former else found)
     elif former:
-        rows = [(each.name, each.what, moment_text(each.at_s), each.text) for each in gone]
+        rows = [(each.name, each.status, moment_text(each.at_s), each.text) for each in gone]
         here.out.table(("MEMBER", "EVENT", "TIME", "REASON"), rows)
     else:
         here.out.table(("MEMBER", "ROLE", "STATUS", "NODES"), [_member_row(member) for member in found])
 
 
-def _member_row(member: MemberReport) -> tuple[str, ...]:
+def _member_row(member: MemberSummary) -> tuple[str, ...]:
     name = f"{member.name} (you)" if member.me else member.name
-    return name, member.role, "online" if member.present else "offline", list_text(member.nodes)
+    return name, member.role, "online" if member.online else "offline", list_text(member.nodes)
 
 
 async def _show_presence(here: Here, *, watch: bool) -> None:
     async with here.client() as client:
-        reports = await client.presence()
+        reports = await client.list_presence()
         if here.out.json and not watch:
             here.out.answer(reports)
             return
@@ -87,21 +87,21 @@ async def _show_presence(here: Here, *, watch: bool) -> None:
     raise node_stopped()
 
 
-def _shown(report: PresenceReport | None) -> Any:
-    return report and msgspec.structs.replace(report, since_s=0.0, seen_s=0.0)
+def _shown(report: MemberPresenceInfo | None) -> Any:
+    return report and msgspec.structs.replace(report, since_s=0.0, last_seen_s=0.0)
 
 
-def _presence_row(report: PresenceReport) -> tuple[str, ...]:
+def _presence_row(report: MemberPresenceInfo) -> tuple[str, ...]:
     name = f"{report.member} (you)" if report.me else report.member
-    at_s = report.since_s if report.here else report.seen_s
+    at_s = report.since_s if report.online else report.last_seen_s
     since = duration_text(max(0.0, time.time() - at_s)) if at_s else "–"
     gives = f"{report.cpus:g} CPUs, {size_text(report.memory_bytes)}, {size_text(report.disk_bytes)} disk"
     return (
         name,
-        "online" if report.here else "offline",
-        since if report.here or not at_s else f"seen {since} ago",
-        list_text(report.computers),
-        list_text(report.computers_away),
+        "online" if report.online else "offline",
+        since if report.online or not at_s else f"seen {since} ago",
+        list_text(report.online_nodes),
+        list_text(report.offline_nodes),
         gives if report.cpus or report.memory_bytes or report.disk_bytes else "–",
     )
 
@@ -121,7 +121,7 @@ async def set_role(
         colla member role ben administrator
     """
     async with here.client() as client:
-        answer = await client.give_role(name, role)
+        answer = await client.set_role(name, role)
     report_group_change(here, answer, f"{name} now has the role {role}.")
 
 
@@ -159,7 +159,7 @@ async def remove_member(
     along = ""
     if with_invited:
         async with here.client() as client:
-            along = ", ".join(one.name for one in await client.invited_by(name))
+            along = ", ".join(one.name for one in await client.list_invited_by(name))
     names = f"{name} and {along}" if along else name
     here.confirm(f"Remove {names} from the group permanently?", yes)
     async with here.client() as client:

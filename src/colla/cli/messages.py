@@ -10,10 +10,10 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import MessageInfo
 from colla.cli.command import Here, node_stopped
 from colla.cli.output import list_text
 from colla.client.client import Client
-from colla.client.types import MessageReport
 from colla.model.errors import CollaError
 
 SHORT_MESSAGE_ID = 8
@@ -54,8 +54,8 @@ async def send(
         if reply:
             answered = await _find(client, reply)
             reply_to, members = answered.id, members or [answered.sender]
-        answer = await client.send(text.rstrip("\n"), members, to_all=to_all, reply_to=reply_to)
-        present = {report.member for report in await client.presence() if report.here}
+        answer = await client.send_message(text.rstrip("\n"), members, to_all=to_all, reply_to=reply_to)
+        present = {report.member for report in await client.list_presence() if report.online}
     if here.out.json:
         here.out.answer(answer)
         return
@@ -65,7 +65,7 @@ async def send(
         here.out.note(f"These members are offline and will receive it when they return: {list_text(away)}.")
 
 
-async def _find(client: Client, start: str) -> MessageReport:
+async def _find(client: Client, start: str) -> MessageInfo:
     """The message of the inbox whose id begins so."""
     found = [message async for message in _all(client) if message.id.startswith(start)]
     if len(start) < SHORT_MESSAGE_ID or len(found) != 1:
@@ -77,15 +77,15 @@ async def _find(client: Client, start: str) -> MessageReport:
     return found[0]
 
 
-async def _all(client: Client, *, sent: bool = False, unread: bool = False) -> AsyncIterator[MessageReport]:
+async def _all(client: Client, *, sent: bool = False, unread: bool = False) -> AsyncIterator[MessageInfo]:
     """Page by page."""
     after, seen = 0, 0
     while seen < INBOX_MAX:
-        page = await client.messages(after=after, sent=sent, unread=unread)
+        page = await client.list_messages(after=after, sent=sent, unread=unread)
         for message in page.messages:
             yield message
-        after, seen = page.place, seen + len(page.messages)
-        if page.last:
+        after, seen = page.cursor, seen + len(page.messages)
+        if page.at_end:
             return
 
 
@@ -119,7 +119,7 @@ async def list_messages(
         if not shown and not follow:
             here.out.note("No new messages." if not every else "No messages.")
         if follow:
-            last = max((message.place for message in unread), default=0)
+            last = max((message.cursor for message in unread), default=0)
             async for message in client.follow_messages(after=last, unread=True):
                 _show_all(here, [message], many=False)
                 if not keep_unread:
@@ -127,13 +127,13 @@ async def list_messages(
             raise node_stopped()
 
 
-async def _mark(client: Client, messages: list[MessageReport]) -> None:
+async def _mark(client: Client, messages: list[MessageInfo]) -> None:
     step = 256
     for at in range(0, len(messages), step):
         await client.mark_read([message.id for message in messages[at : at + step]])
 
 
-def _show_all(here: Here, messages: list[MessageReport], *, many: bool = True) -> None:
+def _show_all(here: Here, messages: list[MessageInfo], *, many: bool = True) -> None:
     if here.out.json and many:
         here.out.answer(messages)
         return
@@ -154,7 +154,7 @@ def _show_all(here: Here, messages: list[MessageReport], *, many: bool = True) -
             here.out.row((*cells, *_receipts(message)))
 
 
-def _show(here: Here, message: MessageReport) -> None:
+def _show(here: Here, message: MessageInfo) -> None:
     new = "" if message.read or message.delivered_s else "new  "
     head = f"{new}{message.sender} to {list_text(message.to, 'all')}, {timestamp_text(message.at_s)}"
     here.out.say(f"{head}  [{message.id[:SHORT_MESSAGE_ID]}]", "bold")
@@ -164,14 +164,14 @@ def _show(here: Here, message: MessageReport) -> None:
     here.out.say("")
 
 
-def _receipts(message: MessageReport) -> list[str]:
+def _receipts(message: MessageInfo) -> list[str]:
     """What became of a message that was sent."""
     came = [member for member in message.delivered_s if member not in message.read_s]
     told = (("read by", list(message.read_s)), ("delivered to", came))
     return [f"{what} {list_text(who)}" for what, who in told if who]
 
 
-def _text(message: MessageReport) -> str:
+def _text(message: MessageInfo) -> str:
     if message.readable:
         return message.text
     return "(This message was sent before this node joined. Read it on another of your nodes.)"

@@ -9,11 +9,11 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.api.types import GroupStatusResponse, NodeSummary, ServiceInfo
 from colla.cli.command import Here, NewNameArgument, ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
 from colla.cli.output import count_text, duration_text, list_text, size_text
 from colla.client.client import Client
-from colla.client.types import ComputerReport, ServiceReport, StatusReport
 from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
@@ -45,7 +45,7 @@ async def list_nodes(here: Here) -> None:
         colla node ls --json | jq '.[].name'
     """
     async with here.client() as client:
-        found = await client.computers()
+        found = await client.list_nodes()
     here.out.rows(found, NODE_COLUMNS, _node_row)
 
 
@@ -63,7 +63,7 @@ async def inspect_node(
         colla node inspect attic
     """
     async with here.client() as client:
-        found = [one for one in await client.computers() if (one.me if name is None else one.name == name)]
+        found = [one for one in await client.list_nodes() if (one.me if name is None else one.name == name)]
     if not found:
         text = f"The group has no node named {name}." if name else "This node has not joined the group yet."
         raise CollaError("not_found", text, "Run `colla node ls` to list the nodes.")
@@ -76,31 +76,31 @@ async def inspect_node(
     here.out.pairs([*columns, ("labels", labels), ("id", node.node)])
 
 
-def _node_row(computer: ComputerReport) -> tuple[str, ...]:
-    name = f"{computer.name} (this node)" if computer.me else computer.name
-    agents = "all" if len(computer.agents) == len(ALL_AGENTS) else list_text(computer.agents)
-    way = computer.path
-    if computer.rtt_ms:
-        way = f"{way} {computer.rtt_ms:.0f} ms".strip()
+def _node_row(node: NodeSummary) -> tuple[str, ...]:
+    name = f"{node.name} (this node)" if node.me else node.name
+    agents = "all" if len(node.agents) == len(ALL_AGENTS) else list_text(node.agents)
+    way = node.path
+    if node.rtt_ms:
+        way = f"{way} {node.rtt_ms:.0f} ms".strip()
     return (
         name,
-        computer.member,
-        presence_text(computer),
-        duration_text(max(0.0, time.time() - computer.since_s)) if computer.since_s else "–",
+        node.member,
+        presence_text(node),
+        duration_text(max(0.0, time.time() - node.since_s)) if node.since_s else "–",
         agents,
-        list_text(computer.environments),
-        f"{computer.cpus:g}",
-        size_text(computer.memory_bytes),
-        size_text(computer.disk_bytes),
+        list_text(node.environments),
+        f"{node.cpus:g}",
+        size_text(node.memory_bytes),
+        size_text(node.disk_bytes),
         way or "–",
     )
 
 
-def presence_text(computer: ComputerReport) -> str:
+def presence_text(node: NodeSummary) -> str:
     """Return a node's status: online, paused, draining, suspected, offline or left."""
-    if computer.phase != "online":
-        return computer.phase
-    return "paused" if computer.paused else "draining" if computer.draining else "online"
+    if node.status != "online":
+        return node.status
+    return "paused" if node.paused else "draining" if node.draining else "online"
 
 
 async def rename_node(here: Here, name: NodeArgument, new: NewNameArgument) -> None:
@@ -110,7 +110,7 @@ async def rename_node(here: Here, name: NodeArgument, new: NewNameArgument) -> N
         colla node rename laptop attic
     """
     async with here.client() as client:
-        answer = await client.rename_computer(name, new)
+        answer = await client.rename_node(name, new)
     report_group_change(here, answer, f"Renamed {name} to {new}.")
 
 
@@ -128,7 +128,7 @@ async def remove_node(
     """
     here.confirm(f"Remove the node {name} from the group permanently?", yes)
     async with here.client() as client:
-        answer = await client.retire_computer(name, reason)
+        answer = await client.remove_node(name, reason)
     report_group_change(here, answer, f"Removed the node {name} from the group.")
 
 
@@ -140,7 +140,7 @@ async def status(here: Here) -> None:
         colla status --json
     """
     async with here.client() as client:
-        report = await client.status()
+        report = await client.get_status()
         report = msgspec.structs.replace(
             report, warnings=(*report.warnings, *await _failed_lately(client, report))
         )
@@ -151,23 +151,25 @@ async def status(here: Here) -> None:
         _show_status(here, report)
     if not report.node.joined:
         raise CollaError(
-            "not_joined", report.node.join_problem or "This node has not been admitted to the group yet."
+            "not_joined", report.node.join_error or "This node has not been admitted to the group yet."
         )
     if down:
         hint = f"Run `colla why {down[0]}` for details."
         raise CollaError("service_down", f"No replica of {list_text(down)} is ready.", hint)
 
 
-async def _failed_lately(client: Client, report: StatusReport) -> list[str]:
-    """A program that is started again after each crash looks well: its owner is told, if the group answers at once."""
+async def _failed_lately(client: Client, report: GroupStatusResponse) -> list[str]:
+    """A program that is started again after each crash looks well: its owner is told, if the group answers at
+    once.
+    """
 
-    async def ask(service: ServiceReport) -> str:
+    async def ask(service: ServiceInfo) -> str:
         try:
-            why = await asyncio.wait_for(client.why(service.name), ASKING_S)
+            why = await asyncio.wait_for(client.explain_placement(service.name), ASKING_S)
         except (TimeoutError, CollaError):
             return ""  # The glance is most needed while computers do not answer, and it shows those.
         for one in reversed(why.failures):
-            if one.version == service.version and one.age_s < LATELY_S and not one.local:
+            if one.version == service.version and one.age_s < LATELY_S and not one.node_specific:
                 failure = f"failed on {one.node} {duration_text(one.age_s)} ago"
                 return f"{service.name} is running, but {failure}. {one.cause} {one.hint}"
         return ""
@@ -182,16 +184,17 @@ async def _failed_lately(client: Client, report: StatusReport) -> list[str]:
     return list(filter(None, await asyncio.gather(*map(ask, own[:ASKED_MAX]))))
 
 
-def _show_status(here: Here, report: StatusReport) -> None:
+def _show_status(here: Here, report: GroupStatusResponse) -> None:
     node = report.node
-    present = sum(each.phase == "online" for each in report.computers)
-    nodes = count_text(sum(each.phase != "left" for each in report.computers), "node")
+    present = sum(each.status == "online" for each in report.nodes)
+    nodes = count_text(sum(each.status != "left" for each in report.nodes), "node")
     here.out.say(
-        f"{node.group_name}: {present} of {nodes} online. This node is {node.name} (owner: {node.member_name})."
+        f"{node.group_name}: {present} of {nodes} online. This node is {node.name} (owner: "
+        f"{node.member_name})."
     )
     here.out.table(
         ("NODE", "MEMBER", "STATUS"),
-        [(each.name, each.member, presence_text(each)) for each in report.computers],
+        [(each.name, each.member, presence_text(each)) for each in report.nodes],
     )
     if report.services:
         if here.out.terminal:
@@ -202,7 +205,7 @@ def _show_status(here: Here, report: StatusReport) -> None:
                 (
                     each.name,
                     "active" if each.active else "inactive",
-                    f"{len(each.locations)}/{each.replicas_wanted}" if each.active else "–",
+                    f"{len(each.locations)}/{each.desired_replicas}" if each.active else "–",
                     each.url,
                 )
                 for each in report.services

@@ -10,11 +10,11 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from colla.api.types import NamedObjectInfo, ObjectPutResponse, ObjectVersionInfo, TransferInfo
 from colla.cli.command import Here, YesOption
 from colla.cli.completion import complete_members
 from colla.cli.output import Bar, count_text, list_text, moment_text, short_id, size_text, stored_on_text
 from colla.client.client import Client
-from colla.client.types import ObjectReport, PutAnswer, TransferReport, VersionReport
 from colla.model.errors import CollaError
 
 LOOK_S = 0.2
@@ -51,7 +51,8 @@ async def put(
 ) -> None:
     """Store a file or directory in the group, with copies on up to three nodes.
 
-    The command returns when the copies are on disk. If it is interrupted, run it again to resume. Data that the
+    The command returns when the copies are on disk. If it is interrupted, run it again to resume. Data that
+    the
     group already has is not sent or stored again.
 
     Examples:
@@ -65,7 +66,7 @@ async def put(
     to = tuple(sealed_for or ()) if seal or sealed_for else None
     transfer = secrets.token_hex(8)
     async with here.client() as client:
-        work = client.put(path, chosen, sealed_for=to, replace=replace, transfer=transfer)
+        work = client.put_object(path, chosen, encrypted_for=to, replace=replace, transfer=transfer)
         answer = await _followed(here, client, transfer, f"storing {chosen}", work)
     if here.out.json:
         here.out.answer(answer)
@@ -80,15 +81,15 @@ def _name_for(path: Path, name: str | None) -> str:
     return name + own if name.endswith("/") else name
 
 
-def _say_put(here: Here, answer: PutAnswer) -> None:
+def _say_put(here: Here, answer: ObjectPutResponse) -> None:
     files = count_text(answer.files, "file")
     text = f"{answer.name}: {size_text(answer.size_bytes)} in {files}, on {count_text(answer.copies, 'node')}"
     here.out.say(text)
-    if answer.copies < answer.wanted:
+    if answer.copies < answer.desired_copies:
         here.out.warn(
-            f"Only {answer.copies} of {answer.wanted} copies are stored: {list_text(answer.reasons)}"
+            f"Only {answer.copies} of {answer.desired_copies} copies are stored: {list_text(answer.reasons)}"
         )
-    elif answer.wanted < 2:
+    elif answer.desired_copies < 2:
         here.out.warn(
             "No other node stores objects, so this object is unavailable while this node is offline."
         )
@@ -123,7 +124,7 @@ async def get(
     transfer = secrets.token_hex(8)
     async with here.client() as client:
         chosen = await _whole_id(client, name, version) if version else ""
-        work = client.get(name, target, version=chosen, replace=replace, transfer=transfer)
+        work = client.get_object(name, target, version=chosen, replace=replace, transfer=transfer)
         answer = await _followed(here, client, transfer, f"downloading {name}", work)
     if here.out.json:
         here.out.answer(answer)
@@ -133,7 +134,9 @@ async def get(
 
 
 async def _whole_id(client: Client, name: str, beginning: str) -> str:
-    found = {one.object for one in await client.object_versions(name) if one.object.startswith(beginning)}
+    found = {
+        one.object for one in await client.list_object_versions(name) if one.object.startswith(beginning)
+    }
     if len(found) != 1:
         raise CollaError(
             "not_found",
@@ -154,7 +157,7 @@ async def list_objects(
         colla object ls albums/
     """
     async with here.client() as client:
-        reports = [report async for report in client.all_objects(prefix)]
+        reports = [report async for report in client.iter_objects(prefix)]
     if here.out.json:
         for report in reports:
             here.out.answer(report)
@@ -170,12 +173,12 @@ async def list_objects(
         ("NAME", "OWNER", "SIZE", "FILES", "COPIES", "MODIFIED", "NOTES"),
         [
             (
-                report.name + ("/" if report.folder else ""),
+                report.name + ("/" if report.is_directory else ""),
                 report.owner,
                 size_text(report.size_bytes),
                 str(report.files),
-                f"{report.copies} of {report.wanted}",
-                moment_text(report.written_s),
+                f"{report.copies} of {report.desired_copies}",
+                moment_text(report.written_at_s),
                 _notes(report),
             )
             for report in reports
@@ -183,9 +186,9 @@ async def list_objects(
     )
 
 
-def _notes(report: ObjectReport) -> str:
+def _notes(report: NamedObjectInfo) -> str:
     notes = []
-    if report.sealed:
+    if report.encrypted:
         notes.append("encrypted" if report.readable else "encrypted for others")
     if report.conflicts:
         notes.append(count_text(report.conflicts, "conflict"))
@@ -203,7 +206,7 @@ async def inspect_object(here: Here, name: NameArgument) -> None:
         colla object inspect albums/2026
     """
     async with here.client() as client:
-        versions = await client.object_versions(name)
+        versions = await client.list_object_versions(name)
     if here.out.json:
         for version in versions:
             here.out.answer(version)
@@ -213,25 +216,25 @@ async def inspect_object(here: Here, name: NameArgument) -> None:
         [
             (
                 short_id(version.object) or "removed",
-                version.standing,
+                version.status,
                 version.owner,
-                version.computer,
+                version.node,
                 _size(version),
                 str(version.copies) if version.object else "–",
-                moment_text(version.written_s),
+                moment_text(version.written_at_s),
             )
             for version in versions
         ],
     )
-    if any(version.standing == "conflict" for version in versions):
+    if any(version.status == "conflict" for version in versions):
         here.out.note(
             f"To resolve the conflict, put {name} again. To look at another version first, run "
             f"`colla object get {name} --version ID`."
         )
 
 
-def _size(version: VersionReport) -> str:
-    sealed = " encrypted" if version.sealed else ""
+def _size(version: ObjectVersionInfo) -> str:
+    sealed = " encrypted" if version.encrypted else ""
     return size_text(version.size_bytes) + sealed if version.object else "–"
 
 
@@ -247,7 +250,7 @@ async def remove_object(
         if not yes and not here.out.json and not here.out.ask(f"Remove {name} from the group?", default=True):
             raise typer.Abort
         answer = await client.remove_object(name, replace=replace)
-    here.out.result(answer, f"Removed {answer.name}. {stored_on_text(answer.records)}")
+    here.out.result(answer, f"Removed {answer.name}. {stored_on_text(answer.durable_nodes)}")
 
 
 async def share(
@@ -285,7 +288,8 @@ async def check(here: Here) -> None:
         answer = await _followed(here, client, transfer, "checking", client.check_objects(transfer))
     here.out.result(
         answer,
-        f"{count_text(answer.chunks, 'chunk')}, {size_text(answer.size_bytes)}: {_verdict(answer.damaged)}",
+        f"{count_text(answer.chunks, 'chunk')}, {size_text(answer.size_bytes)}: "
+        f"{_verdict(answer.corrupt_chunks)}",
     )
 
 
@@ -316,12 +320,12 @@ async def _followed(here: Here, client: Client, transfer: str, text: str, work: 
 
 
 async def _look(client: Client, transfer: str, bar: Bar) -> None:
-    for report in await client.transfers():
+    for report in await client.list_transfers():
         if report.id == transfer:
             bar.update(_phase(report), report.done_bytes, report.total_bytes)
 
 
-def _phase(report: TransferReport) -> str:
-    if report.phase == "copying" and report.wanted:
-        return f"{report.name}: {report.copies} of {report.wanted} copies"
+def _phase(report: TransferInfo) -> str:
+    if report.phase == "copying" and report.desired_copies:
+        return f"{report.name}: {report.copies} of {report.desired_copies} copies"
     return f"{report.name}: {report.phase}" if report.name else report.phase

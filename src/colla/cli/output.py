@@ -1,7 +1,9 @@
 """Where a command writes: results on stdout, everything else on stderr.
 
-Three readers: a person at a terminal (tables, colours, progress), a pipe (one line per row, columns separated by tabs, no
-heading), a program (`--json`: the structs of `client/types.py`; several values as one line each). Invariant: text
+Three readers: a person at a terminal (tables, colours, progress), a pipe (one line per row, columns separated
+by tabs, no
+heading), a program (`--json`: the structs of `api/types.py`; several values as one line each). Invariant:
+text
 from others is cleaned here, in one place, and is never taken for markup.
 """
 
@@ -20,11 +22,11 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
 
+from colla.api.types import ApiError
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
-from colla.client.types import ApiError
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
-from colla.model.text import clean, clean_json
+from colla.model.text import escape_controls, escape_json_controls
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -56,7 +58,7 @@ STYLES = {
 def _text(*pieces: tuple[str, str]) -> Text:
     from rich.text import Text
 
-    return Text.assemble(*((clean(text), style) for text, style in pieces))
+    return Text.assemble(*((escape_controls(text), style) for text, style in pieces))
 
 
 class _Stream:
@@ -86,7 +88,7 @@ class _Stream:
 
     def labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
         """Write a styled label followed by prose whose further lines are aligned with its first."""
-        start, indent = clean(label[0]), len(label[0])
+        start, indent = escape_controls(label[0]), len(label[0])
         first, *more = self.wrap(start + text, indent)
         self.line((first[:indent], label[1]), (first[indent:], style))
         for part in more:
@@ -99,14 +101,14 @@ class _Stream:
         from rich.cells import cell_len
 
         width = self.console.width
-        return wrap_words(clean(text), width, indent if 2 * indent < width else 2, cell_len)
+        return wrap_words(escape_controls(text), width, indent if 2 * indent < width else 2, cell_len)
 
     def line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
         """Write texts, cleaned; on a terminal each in its style."""
         if self.is_terminal:
             self.console.print(_text(*pieces), end=end)
         elif self._file:
-            self._file.write("".join(clean(text) for text, _ in pieces) + end)
+            self._file.write("".join(escape_controls(text) for text, _ in pieces) + end)
             self._file.flush()
 
 
@@ -131,7 +133,7 @@ class Output:
 
     def answer(self, value: Any) -> None:
         """The result for a program: JSON on stdout, one line."""
-        sys.stdout.write(clean_json(encode_public(value).decode()) + "\n")
+        sys.stdout.write(escape_json_controls(encode_public(value).decode()) + "\n")
         sys.stdout.flush()
 
     def result(self, value: Any, text: str) -> None:
@@ -158,13 +160,13 @@ class Output:
 
     def write(self, text: str) -> None:
         """A piece of what a program elsewhere wrote, as it was, but for what a terminal would obey."""
-        shown = text if not sys.stdout.isatty() else "\n".join(map(clean, text.split("\n")))
+        shown = text if not sys.stdout.isatty() else "\n".join(map(escape_controls, text.split("\n")))
         sys.stdout.write(shown)
         sys.stdout.flush()
 
     def row(self, cells: Sequence[str]) -> None:
         """One line for a pipe: cells separated by tabs."""
-        sys.stdout.write("\t".join(clean(cell) for cell in cells) + "\n")
+        sys.stdout.write("\t".join(escape_controls(cell) for cell in cells) + "\n")
         sys.stdout.flush()
 
     def note(self, text: str, style: str = "") -> None:
@@ -180,7 +182,7 @@ class Output:
         """Why it did not work and what to do, on stderr."""
         if self.json:
             report = ApiError(error.code, error.message, error.hint)
-            sys.stderr.write(clean_json(msgspec.json.encode(report).decode()) + "\n")
+            sys.stderr.write(escape_json_controls(msgspec.json.encode(report).decode()) + "\n")
             return
         # Further lines are indented, so that no text of others passes for a message of its own.
         first, *more = error.message.split("\n")
@@ -208,7 +210,7 @@ class Output:
 
         if title:
             self.say(title, "italic")
-        cleaned = [[clean(cell) for cell in row] for row in rows]
+        cleaned = [[escape_controls(cell) for cell in row] for row in rows]
         widths = fit_columns([columns, *cleaned], self._results.console.width, cell_len)
         if widths is None:
             for row in cleaned:
@@ -269,7 +271,7 @@ class Output:
             progress.TimeRemainingColumn(),
         )
         with progress.Progress(*columns, console=self.errors, transient=True) as shown:
-            yield Bar(shown, shown.add_task(clean(text), total=None))
+            yield Bar(shown, shown.add_task(escape_controls(text), total=None))
 
     @property
     def can_ask(self) -> bool:
@@ -317,7 +319,7 @@ class Bar:
             self._phase = phase
             self._shown.reset(self._line)
         self._shown.update(
-            self._line, description=clean(phase), completed=done_bytes, total=total_bytes or None
+            self._line, description=escape_controls(phase), completed=done_bytes, total=total_bytes or None
         )
 
 

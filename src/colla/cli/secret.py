@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     WAIT_S,
     Here,
@@ -20,7 +21,6 @@ from colla.cli.command import (
 from colla.cli.output import list_text, moment_text, stored_on_text
 from colla.client.client import Client
 from colla.client.dotenv import parse_literal_dotenv
-from colla.client.types import ServiceReport, WrittenAnswer
 from colla.model.errors import CollaError
 from colla.model.service import check_secret_name
 
@@ -45,7 +45,8 @@ async def set_secrets(
 ) -> None:
     """Set secrets of a service. The values come from a prompt, from stdin or from a file.
 
-    Values are encrypted for your nodes and for the nodes that are chosen to run the service. Other members and
+    Values are encrypted for your nodes and for the nodes that are chosen to run the service. Other members
+    and
     nodes cannot read them. The replicas restart one by one with the new values.
 
     Examples:
@@ -69,7 +70,7 @@ async def list_secrets(here: Here, service: ServiceArgument) -> None:
         colla secret ls shop
     """
     async with here.client() as client:
-        reports = await client.secrets(service)
+        reports = await client.list_secrets(service)
     if here.out.json:
         here.out.answer(reports)
         return
@@ -78,10 +79,10 @@ async def list_secrets(here: Here, service: ServiceArgument) -> None:
         [
             (
                 each.name,
-                ("required" if each.needed else "set") if each.is_set else "missing",
+                ("required" if each.required else "set") if each.is_set else "missing",
                 moment_text(each.set_at_s) if each.is_set else "–",
                 each.set_by or "–",
-                list_text(each.computers) or "–",
+                list_text(each.nodes) or "–",
             )
             for each in reports
         ],
@@ -103,9 +104,9 @@ async def show_secrets(
         colla secret show wiki
     """
     async with here.client() as client:
-        values = await client.secret_values(service)
+        values = await client.get_secret_values(service)
         elsewhere = [
-            one.name for one in await client.secrets(service) if one.is_set and one.name not in values
+            one.name for one in await client.list_secrets(service) if one.is_set and one.name not in values
         ]
     hint = f"Run `colla secret ls {service}` to see which secrets exist and which nodes can read them."
     if name is not None and name not in values:
@@ -140,7 +141,9 @@ async def remove_secret(
 
 
 def read_values(names: list[str], file: Path | None, env_file: Path | None) -> dict[str, str]:
-    """The values of the names, from wherever they come. Raises `CollaError`: `bad_usage`, `unreadable`, `bad_secret_name`."""
+    """The values of the names, from wherever they come. Raises `CollaError`: `bad_usage`, `unreadable`,
+    `bad_secret_name`.
+    """
     for name in names:
         check_secret_name(name)
     if env_file is not None:
@@ -195,24 +198,30 @@ def _parse_env(text: str, path: Path) -> dict[str, str]:
     return found
 
 
-async def _existing(client: Client, name: str) -> ServiceReport:
+async def _existing(client: Client, name: str) -> ServiceInfo:
     try:
-        return await client.service(name)
+        return await client.get_service(name)
     except CollaError as error:
         if error.code != "not_found":
             raise
         hint = (
-            "Deploy the service first. `colla deploy --secrets FILE` sets secrets before the first start. You can "
+            "Deploy the service first. `colla deploy --secrets FILE` sets secrets before the first "
+            "start. You can "
             'also list them in colla.toml (`secrets = ["NAME"]`), or deploy with --inactive.'
         )
         raise CollaError(error.code, error.message, hint) from None
 
 
 async def _report(
-    here: Here, client: Client, before: ServiceReport, written: WrittenAnswer, text: str, wait_s: float | None
+    here: Here,
+    client: Client,
+    before: ServiceInfo,
+    written: ServiceChangeResponse,
+    text: str,
+    wait_s: float | None,
 ) -> None:
     """Say what was done, what is missing still, and wait for the replicas that have it."""
-    report = await client.service(written.name)
+    report = await client.get_service(written.name)
     waits = report.active and not report.secrets_missing and wait_s is not None
     if waits and wait_s is not None:
         old = {each.replica for each in before.locations} if report.version != before.version else set()
@@ -220,22 +229,23 @@ async def _report(
             report = await wait_for_replicas(
                 client,
                 written.name,
-                report.replicas_wanted,
+                report.desired_replicas,
                 wait_s,
                 lambda running: progress.update(
-                    f"{text}; {running} of {report.replicas_wanted} replicas restarted"
+                    f"{text}; {running} of {report.desired_replicas} replicas restarted"
                 ),
                 old,
                 Lookout(client, report),
             )
         if old.intersection(each.replica for each in report.locations) or not report.locations:
             here.out.warn(
-                f"Not all replicas have restarted yet. The group keeps trying. Run `colla why {written.name}` for details."
+                "Not all replicas have restarted yet. The group keeps trying. Run `colla why "
+                f"{written.name}` for details."
             )
     if here.out.json:
         here.out.answer(report)
         return
-    here.out.say(f"{text}. {stored_on_text(written.copies)}")
+    here.out.say(f"{text}. {stored_on_text(written.durable_nodes)}")
     if report.secrets_missing:
         missing = " ".join(report.secrets_missing)
         here.out.warn(

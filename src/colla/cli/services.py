@@ -9,6 +9,14 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.api.types import (
+    TRASH_RETENTION_DAYS,
+    NodePlacementInfo,
+    NodeSummary,
+    ServiceChangeResponse,
+    ServiceInfo,
+    WhyResponse,
+)
 from colla.cli.command import (
     WAIT_S,
     Here,
@@ -40,14 +48,6 @@ from colla.cli.output import (
 )
 from colla.cli.use import check_active
 from colla.client.client import Client
-from colla.client.types import (
-    BIN_DAYS,
-    ComputerReport,
-    ServiceReport,
-    WhyLineReport,
-    WhyReport,
-    WrittenAnswer,
-)
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
@@ -80,7 +80,7 @@ async def list_services(here: Here) -> None:
         colla ls --json | jq '.[].url'
     """
     async with here.client() as client:
-        found = await client.services()
+        found = await client.list_services()
     here.out.rows(
         found,
         ("SERVICE", "OWNER", "STATUS", "REPLICAS", "ENVIRONMENT", "VERSION", "SIZE", "URL"),
@@ -97,8 +97,8 @@ async def list_services(here: Here) -> None:
     )
 
 
-def _replicas_text(report: ServiceReport) -> str:
-    return f"{len(report.locations)}/{report.replicas_wanted}" if report.active else "–"
+def _replicas_text(report: ServiceInfo) -> str:
+    return f"{len(report.locations)}/{report.desired_replicas}" if report.active else "–"
 
 
 async def list_replicas(
@@ -117,8 +117,8 @@ async def list_replicas(
         colla ps blog
     """
     async with here.client() as client:
-        reports = await client.services() if name is None else (await client.service(name),)
-        nodes = {each.node: each for each in await client.computers()}
+        reports = await client.list_services() if name is None else (await client.get_service(name),)
+        nodes = {each.node: each for each in await client.list_nodes()}
     services = [_located(report, nodes) for report in reports]
     if here.out.json:
         here.out.answer(services if name is None else services[0])
@@ -139,13 +139,13 @@ async def list_replicas(
     )
 
 
-def _located(report: ServiceReport, computers: dict[str, ComputerReport]) -> Located:
+def _located(report: ServiceInfo, nodes: dict[str, NodeSummary]) -> Located:
     replicas = []
     for each in report.locations:
-        computer = computers.get(each.node)
-        me = computer is not None and computer.me
-        path = "local" if me else computer.path if computer is not None else ""
-        rtt_ms = computer.rtt_ms if computer is not None else 0.0
+        node = nodes.get(each.node)
+        me = node is not None and node.me
+        path = "local" if me else node.path if node is not None else ""
+        rtt_ms = node.rtt_ms if node is not None else 0.0
         replicas.append(LocatedReplica(each.replica, each.node, each.node_name, path, rtt_ms))
     return Located(report.name, report.url, tuple(replicas))
 
@@ -165,7 +165,7 @@ async def inspect_service(here: Here, name: ServiceArgument, verbose: VerboseOpt
         colla inspect blog
     """
     async with here.client() as client:
-        report = await client.service(name)
+        report = await client.get_service(name)
     if here.out.json:
         here.out.answer(report)
         return
@@ -175,7 +175,7 @@ async def inspect_service(here: Here, name: ServiceArgument, verbose: VerboseOpt
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("status", "active" if report.active else "in the trash" if report.erased_at_s else "inactive"),
+            ("status", "active" if report.active else "in the trash" if report.purge_at_s else "inactive"),
             ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{short_id(report.object)} ({size})"),
@@ -196,7 +196,7 @@ async def inspect_service(here: Here, name: ServiceArgument, verbose: VerboseOpt
         here.out.warn(f"Two concurrent changes to the service's {kind} conflicted. The later change applies.")
 
 
-def _runs_on_text(report: ServiceReport) -> str:
+def _runs_on_text(report: ServiceInfo) -> str:
     return "any member" if report.runs_on == ("any",) else list_text(report.runs_on)
 
 
@@ -237,10 +237,10 @@ async def restart(
         colla restart blog
     """
     async with here.client() as client:
-        before = await client.service(name)
+        before = await client.get_service(name)
         check_active(before)
         await client.restart(name)
-        report = await client.service(name)
+        report = await client.get_service(name)
         if wait:
             old = {each.replica for each in before.locations}
             with here.out.progress(f"{name}: restarting") as progress:
@@ -265,7 +265,7 @@ async def scale(
         colla scale blog 5
     """
     async with here.client() as client:
-        if (await client.service(name)).specification.keeps:
+        if (await client.get_service(name)).specification.volume:
             raise CollaError(
                 "bad_replicas",
                 f"{name} has a volume, so it always runs one replica.",
@@ -290,15 +290,15 @@ async def allow(
         colla service allow blog any
     """
     async with here.client() as client:
-        report = await client.service((await client.runs_on(name, who)).name)
+        report = await client.get_service((await client.set_allowed_nodes(name, who)).name)
     here.out.result(report, f"Allowed to run {report.name} and read its secrets: {_runs_on_text(report)}.")
     warn_of_no_dispatcher(here, report)
 
 
 async def _report_change(
-    here: Here, client: Client, written: WrittenAnswer, text: str, wait_s: float | None
+    here: Here, client: Client, written: ServiceChangeResponse, text: str, wait_s: float | None
 ) -> None:
-    report = await client.service(written.name)
+    report = await client.get_service(written.name)
     if wait_s is not None and report.active:
         with here.out.progress(f"{text}; waiting for its replicas") as progress:
             report = await wait_until_ready(here, client, report, progress, wait_s, set())
@@ -316,7 +316,8 @@ async def remove_service(
 ) -> None:
     """Remove a service.
 
-    A service with a volume stays in the trash for 30 days, and `colla trash restore` brings it back. Any other
+    A service with a volume stays in the trash for 30 days, and `colla trash restore` brings it back. Any
+    other
     service is removed permanently.
 
     Examples:
@@ -324,21 +325,23 @@ async def remove_service(
         colla rm wiki --purge --yes
     """
     async with here.client() as client:
-        report = await client.service(name)
-        keeps = report.specification.keeps is not None
-        how = f"? It stays in the trash for {BIN_DAYS} days." if keeps else " permanently?"
+        report = await client.get_service(name)
+        keeps = report.specification.volume is not None
+        how = f"? It stays in the trash for {TRASH_RETENTION_DAYS} days." if keeps else " permanently?"
         if keeps and purge:
             how = " permanently, with its volume and all snapshots?"
         here.confirm(
             f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
         )
-        written = await client.eliminate(name, erase=purge)
+        written = await client.remove_service(name, purge=purge)
         if keeps and not purge:
             here.out.note(
-                f"{name} stays in the trash until {moment_text((await client.service(name)).erased_at_s)}. "
-                f"Restore it with `colla trash restore {name}`, or delete it now with `colla rm {name} --purge`."
+                f"{name} stays in the trash until "
+                f"{moment_text((await client.get_service(name)).purge_at_s)}. "
+                f"Restore it with `colla trash restore {name}`, or delete it now with `colla rm "
+                f"{name} --purge`."
             )
-    here.out.result(written, f"Removed {written.name}. {stored_on_text(written.copies)}")
+    here.out.result(written, f"Removed {written.name}. {stored_on_text(written.durable_nodes)}")
 
 
 async def list_trash(here: Here) -> None:
@@ -348,11 +351,11 @@ async def list_trash(here: Here) -> None:
         colla trash ls
     """
     async with here.client() as client:
-        found = await client.binned()
+        found = await client.list_trash()
     here.out.rows(
         found,
         ("SERVICE", "OWNER", "KEPT UNTIL"),
-        lambda one: (one.name, one.owner, moment_text(one.erased_at_s)),
+        lambda one: (one.name, one.owner, moment_text(one.purge_at_s)),
     )
     hint = "Restore a service with `colla trash restore NAME`, or delete it now with `colla rm NAME --purge`."
     here.out.note(hint if found else "The trash is empty.")
@@ -377,7 +380,7 @@ async def restore_from_trash(
         colla trash restore wiki
     """
     async with here.client() as client:
-        if not (await client.service(name)).erased_at_s:
+        if not (await client.get_service(name)).purge_at_s:
             raise CollaError("not_found", f"{name} is not in the trash.", "Run `colla trash ls` to list it.")
         written = await client.activate(name)
         await _report_change(here, client, written, f"Restored {written.name}", timeout if wait else None)
@@ -386,7 +389,8 @@ async def restore_from_trash(
 async def rename_service(here: Here, service: ServiceArgument, new: NewNameArgument) -> None:
     """Rename a service. Its URL changes too.
 
-    The replicas restart one by one, because programs receive the service name at start-up. Use the new name in
+    The replicas restart one by one, because programs receive the service name at start-up. Use the new name
+    in
     later deploys: `colla deploy PATH --name NEW_NAME`.
 
     Examples:
@@ -416,7 +420,7 @@ async def transfer_service(
         colla service transfer calendar --to ben
     """
     async with here.client() as client:
-        answer = await client.adopt(service, member)
+        answer = await client.transfer_service(service, member)
     report_group_change(here, answer, f"{service} now belongs to {member or 'you'}.")
 
 
@@ -436,7 +440,7 @@ async def delegate(
         colla service delegate calendar ben cleo
     """
     async with here.client() as client:
-        answer = await client.delegate(service, members or [])
+        answer = await client.set_delegates(service, members or [])
     text = (
         f"{list_text(members)} may now change {service}." if members else f"{service} has no delegates now."
     )
@@ -465,7 +469,7 @@ async def logs(
     """
     seen = False
     async with here.client() as client:
-        async for line in client.logs(name, lines, follow=follow):
+        async for line in client.stream_logs(name, lines, follow=follow):
             if container and line.stream != "note" and not line.text.startswith(f"{container} | "):
                 continue
             if here.out.json:
@@ -477,7 +481,7 @@ async def logs(
                 clock = time.strftime("%H:%M:%S", time.localtime(line.at_s))
                 here.out.row((clock, line.node, line.text))
             seen = True
-        report = await client.service(name) if not seen else None
+        report = await client.get_service(name) if not seen else None
     if report is not None and not here.out.json:
         runs = (
             f"The service runs on {node_names_text(report)}."
@@ -494,7 +498,7 @@ async def stats(here: Here, name: ServiceArgument) -> None:
         colla stats shop
     """
     async with here.client() as client:
-        reports = await client.stats(name)
+        reports = await client.get_stats(name)
     here.out.rows(
         reports,
         ("NODE", "REPLICA", "CPU", "MEMORY", "PROCESSES"),
@@ -518,16 +522,16 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
         colla why blog --verbose
     """
     async with here.client() as client:
-        report = await client.why(name, advice=True)
-        if report.serving:
-            await warn_of_lost_files(here, client, await client.service(name))
+        report = await client.explain_placement(name, advice=True)
+        if report.serving_versions:
+            await warn_of_lost_files(here, client, await client.get_service(name))
     if here.out.json:
         here.out.answer(report)
     elif here.out.plain(verbose):
         _show_why_plainly(here, report)
     else:
         _show_why(here, report)
-    for line in () if here.out.json else report.data:
+    for line in () if here.out.json else report.volume_warnings:
         here.out.say(f"{line[0].upper()}{line[1:]}.")
     if not here.out.json:
         _show_failures(here, report)
@@ -535,46 +539,50 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
         here.out.note(text)
 
 
-def _show_failures(here: Here, report: WhyReport) -> None:
+def _show_failures(here: Here, report: WhyResponse) -> None:
     """The first of each cause."""
     first = {(one.version, one.cause): one for one in reversed(report.failures)}
     for one in reversed(first.values()):
         here.out.note(
-            f"Version {one.version} failed on {one.node} {duration_text(one.age_s)} ago. {one.ending}"
+            f"Version {one.version} failed on {one.node} {duration_text(one.age_s)} ago. {one.exit_summary}"
         )
-        for line in one.lines:
+        for line in one.log_lines:
             here.out.verbatim_note(f"  | {line}")
         here.out.note(f"{one.cause} {one.hint}")
 
 
-def _show_why_plainly(here: Here, report: WhyReport) -> None:
-    here.out.say(_running_text(report, replicas_text(report.wanted)))
+def _show_why_plainly(here: Here, report: WhyResponse) -> None:
+    here.out.say(_running_text(report, replicas_text(report.desired_replicas)))
     here.out.table(
         ("NODE", "RESULT", "REASON"),
-        [(line.node, line.verdict, _plain_reason(line)) for line in report.lines],
+        [(line.node, line.status, _plain_reason(line)) for line in report.nodes],
     )
     if report.history:
         here.out.say(f"Run `colla why {report.service} --verbose` to see recent decisions.", "dim")
 
 
-def _plain_reason(line: WhyLineReport) -> str:
+def _plain_reason(line: NodePlacementInfo) -> str:
     """Return the reason without the error code that precedes the text of a refusal."""
-    return re.sub(r"^[a-z_]+: ", "", line.reason) if line.verdict == "refused" else line.reason
+    return re.sub(r"^[a-z_]+: ", "", line.reason) if line.status == "refused" else line.reason
 
 
-def _running_text(report: WhyReport, wanted: str) -> str:
-    missing = "" if report.running >= report.wanted else f"; {report.wanted - report.running} missing"
-    return f"{report.service}: {report.running} of {wanted} running{missing}."
+def _running_text(report: WhyResponse, wanted: str) -> str:
+    missing = (
+        ""
+        if report.running_replicas >= report.desired_replicas
+        else f"; {report.desired_replicas - report.running_replicas} missing"
+    )
+    return f"{report.service}: {report.running_replicas} of {wanted} running{missing}."
 
 
-def _show_why(here: Here, report: WhyReport) -> None:
+def _show_why(here: Here, report: WhyResponse) -> None:
     out = here.out
     if out.terminal:
-        running = _running_text(report, count_text(report.wanted, "replica"))
+        running = _running_text(report, count_text(report.desired_replicas, "replica"))
         out.say(f"{running} Master: {report.master or 'unknown'} (term {report.term}).")
     out.table(
         ("NODE", "RESULT", "REASON", "SCORE"),
-        [(line.node, line.verdict, line.reason, f"{line.score:.2f}") for line in report.lines],
+        [(line.node, line.status, line.reason, f"{line.score:.2f}") for line in report.nodes],
     )
     if out.terminal and report.history:
         out.say("")

@@ -10,11 +10,11 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import ServiceInfo, SnapshotInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, Here, ServiceArgument, YesOption, until
 from colla.cli.completion import complete_services
 from colla.cli.output import count_text, list_text, moment_text, parse_duration, size_text
 from colla.client.client import Client
-from colla.client.types import CutReport, DataReport, ServiceReport
 from colla.model.errors import CollaError
 
 SNAPSHOT_REASONS = {
@@ -38,7 +38,9 @@ StateArgument = Annotated[
 
 
 def parse_moment(text: str, now_s: float) -> float:
-    """The end of the day, minute or second that is named in local time, or so long ago; as Unix time. Raises `ValueError`."""
+    """The end of the day, minute or second that is named in local time, or so long ago; as Unix time. Raises
+    `ValueError`.
+    """
     found = MOMENT.fullmatch(text)
     if found is None:
         if text.isdigit():
@@ -54,24 +56,26 @@ def parse_moment(text: str, now_s: float) -> float:
     return (moment - timedelta(days=to_come)).timestamp()
 
 
-def chosen(report: DataReport, at: str) -> tuple[str, str]:
+def chosen(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
     """The name of the state that `at` means, and words for it. Raises `CollaError("not_found")`."""
     for branch in report.branches:
         if branch.name == at:
             return at, f"branch {at} ({moment_text(branch.at_s)})"
     listed = _list_hint(report.service)
-    cuts = [cut for cut in report.history if cut.name == at]
+    cuts = [cut for cut in report.snapshots if cut.name == at]
     if not cuts:
         try:
             moment_s = parse_moment(at, time.time())
         except ValueError:
             text = f"{at!r} is neither a snapshot or branch of {report.service} nor a time such as 14:05."
             raise CollaError("not_found", text, listed) from None
-        cuts = [cut for cut in report.history if cut.at_s <= moment_s]
+        cuts = [cut for cut in report.snapshots if cut.at_s <= moment_s]
     if not cuts:
         text = f"{report.service} has no snapshots yet."
-        if report.history:
-            text = f"The oldest snapshot of {report.service} is from {moment_text(report.history[-1].at_s)}."
+        if report.snapshots:
+            text = (
+                f"The oldest snapshot of {report.service} is from {moment_text(report.snapshots[-1].at_s)}."
+            )
         raise CollaError("not_found", text, listed)
     return cuts[0].name, f"snapshot {cuts[0].name} ({moment_text(cuts[0].at_s)})"
 
@@ -96,28 +100,29 @@ def split_state(named: str, at: str = "", *, required: bool = False) -> tuple[st
     return name, state or at
 
 
-def _aside_text(cut: CutReport | None) -> str:
+def _aside_text(cut: SnapshotInfo | None) -> str:
     if cut is None or not cut.writes_since:
         return "The current contents of the volume are saved as a branch."
     return f"The later changes (about {count_text(cut.writes_since, 'write')}) are saved as a branch."
 
 
-def _cut(report: DataReport, name: str) -> CutReport | None:
-    return next((cut for cut in report.history if cut.name == name), None)
+def _cut(report: VolumeStatusResponse, name: str) -> SnapshotInfo | None:
+    return next((cut for cut in report.snapshots if cut.name == name), None)
 
 
-async def wait_until_serving(here: Here, client: Client, before: ServiceReport, *, anew: bool = True) -> None:
+async def wait_until_serving(here: Here, client: Client, before: ServiceInfo, *, anew: bool = True) -> None:
     """Wait for a ready replica, and warn on timeout. With `anew`, the replicas in `before` do not count."""
     old = {each.replica for each in before.locations} if anew else set()
 
-    def answers(now: ServiceReport) -> bool:
+    def answers(now: ServiceInfo) -> bool:
         replicas = {each.replica for each in now.locations}
         return not now.active or bool(replicas and not replicas & old)
 
     # Failures on the way are no news: they may be what the restore has just mended.
-    if not answers(await until(lambda: client.service(before.name), answers, WAIT_S, 0.2)):
+    if not answers(await until(lambda: client.get_service(before.name), answers, WAIT_S, 0.2)):
         here.out.warn(
-            f"{before.name} is not ready yet. Run `colla why {before.name}` or `colla logs {before.name}` for details."
+            f"{before.name} is not ready yet. Run `colla why {before.name}` or `colla logs {before.name}` "
+            "for details."
         )
 
 
@@ -131,20 +136,20 @@ async def list_snapshots(here: Here, name: ServiceArgument) -> None:
         colla snapshot ls wiki
     """
     async with here.client() as client:
-        report = await client.data(name)
+        report = await client.get_volume(name)
     if here.out.json:
-        here.out.answer({"snapshots": report.history, "branches": report.branches})
+        here.out.answer({"snapshots": report.snapshots, "branches": report.branches})
         return
-    if not report.history:
+    if not report.snapshots:
         here.out.note(f"{name} has no snapshots yet. Create one with `colla snapshot create {name}`.")
     else:
         here.out.rows(
-            report.history,
+            report.snapshots,
             ("SNAPSHOT", "CREATED", "REASON", "VERSION", "SIZE"),
             lambda one: (
                 one.name,
                 moment_text(one.at_s),
-                SNAPSHOT_REASONS[one.occasion],
+                SNAPSHOT_REASONS[one.trigger],
                 str(one.version),
                 size_text(one.size_bytes),
             ),
@@ -152,7 +157,7 @@ async def list_snapshots(here: Here, name: ServiceArgument) -> None:
     print_branches(here, report)
 
 
-def print_branches(here: Here, report: DataReport) -> None:
+def print_branches(here: Here, report: VolumeStatusResponse) -> None:
     """Print a table of the volume's branches, if it has any."""
     if report.branches:
         here.out.say("")
@@ -162,10 +167,10 @@ def print_branches(here: Here, report: DataReport) -> None:
             lambda one: (
                 one.name,
                 moment_text(one.at_s),
-                one.why,
-                list_text(one.computers),
+                one.reason,
+                list_text(one.nodes),
                 size_text(one.size_bytes),
-                moment_text(one.until_s) if one.until_s else "never",
+                moment_text(one.expires_at_s) if one.expires_at_s else "never",
             ),
         )
 
@@ -206,21 +211,25 @@ async def restore_snapshot(
 async def confirm_and_restore(here: Here, name: str, source: str | Path, *, yes: bool) -> None:
     """Restore a volume after confirmation. `source` is a WHEN value or the path of a tar archive."""
     async with here.client() as client:
-        report = await client.data(name)
+        report = await client.get_volume(name)
         state, words = ("", str(source)) if isinstance(source, Path) else chosen(report, source)
         here.out.note(f"{name} will be restored from {words}. {_aside_text(_cut(report, state))}")
         here.confirm("Restore it?", yes)
-        before = await client.service(name)
+        before = await client.get_service(name)
         with here.out.progress(f"{name}: restoring"):
             if isinstance(source, Path):
-                done = await client.import_data(name, source)
+                done = await client.import_volume(name, source)
             else:
-                done = await client.restore_data(name, state)
+                done = await client.restore_volume(name, state)
             await wait_until_serving(here, client, before)
     if done.warning:
         here.out.warn(done.warning)
     secrets = f", including the secrets {list_text(done.secrets)}" if done.secrets else ""
-    undo = f"\nTo undo this, run `colla snapshot restore {name}@{done.undo}`." if done.undo else ""
+    undo = (
+        f"\nTo undo this, run `colla snapshot restore {name}@{done.undo_snapshot}`."
+        if done.undo_snapshot
+        else ""
+    )
     here.out.result(done, f"Restored {name} from {words}{secrets}.{undo}")
 
 
@@ -241,9 +250,9 @@ async def clone_snapshot(
     """
     name, at = split_state(named, at)
     async with here.client() as client:
-        state, words = chosen(await client.data(name), at) if at else ("", "the current volume")
+        state, words = chosen(await client.get_volume(name), at) if at else ("", "the current volume")
         with here.out.progress(f"{name}: cloning {words}"):
-            beside = await client.service((await client.open_data(name, state, called)).name)
+            beside = await client.get_service((await client.clone_volume(name, state, called)).name)
             await wait_until_serving(here, client, beside, anew=False)
     here.out.note(f"Cloned {name} as {beside.name}. Remove the clone with `colla rm {beside.name} --purge`.")
     here.out.result(beside, beside.url)
@@ -257,9 +266,9 @@ async def remove_snapshot(here: Here, named: StateArgument, yes: YesOption = Fal
     """
     name, at = split_state(named, required=True)
     async with here.client() as client:
-        state, words = chosen(await client.data(name), at)
+        state, words = chosen(await client.get_volume(name), at)
         here.confirm(f"Delete {words} permanently?", yes)
-        await client.drop_data(name, state)
+        await client.remove_snapshot(name, state)
     here.out.result({"removed": state}, f"Deleted {state} of {name}.")
 
 
@@ -280,20 +289,24 @@ async def rollback(
         colla rollback wiki --with-volume
     """
     async with here.client() as client:
-        report = await client.data(name) if data else None
-        if report and (cut := _cut(report, report.cut_before)):
+        report = await client.get_volume(name) if data else None
+        if report and (cut := _cut(report, report.rollback_snapshot)):
             here.out.note(
-                f"{name} will return to version {cut.version}, with its volume as of {moment_text(cut.at_s)}. "
+                f"{name} will return to version {cut.version}, with its volume as of "
+                f"{moment_text(cut.at_s)}. "
                 f"{_aside_text(cut)}"
             )
             here.confirm("Roll back both?", yes)
-        before = await client.service(name)
+        before = await client.get_service(name)
         with here.out.progress(f"{name}: rolling back"):
-            done = await client.rollback(name, data=data)
+            done = await client.rollback(name, restore_volume=data)
             await wait_until_serving(here, client, before)
     if done.warning:
         here.out.warn(done.warning)
-    volume = " Its volume is unchanged." if before.specification.keeps else ""
+    volume = " Its volume is unchanged." if before.specification.volume else ""
     if data:
-        volume = f" Its volume is restored too.\nTo see the later writes, run `colla snapshot clone {name}@{done.branch}`."
+        volume = (
+            " Its volume is restored too.\nTo see the later writes, run `colla snapshot clone "
+            f"{name}@{done.branch}`."
+        )
     here.out.result(done, f"Rolled back {name} to version {done.version}.{volume}")

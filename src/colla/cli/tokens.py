@@ -7,11 +7,11 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from colla.api.types import AccessTokenInfo, TokenCreateRequest
 from colla.cli.command import Here, understood
 from colla.cli.completion import complete_services
 from colla.cli.output import list_text, moment_text, parse_duration, qr_text, short_id, stored_on_text
 from colla.client.client import Client
-from colla.client.types import PassReport, PassRequest
 
 ALL = "all services"
 
@@ -46,25 +46,28 @@ async def create_token(
         colla token create my-phone
         colla token create grandma photos calendar --expires 2w
     """
-    request = PassRequest(name, tuple(services or ()), understood(parse_duration, expires, "--expires"))
+    request = TokenCreateRequest(
+        name, tuple(services or ()), understood(parse_duration, expires, "--expires")
+    )
     async with here.client() as client:
         for service in request.services:
-            await client.service(service)  # A mistyped name must fail before the gateway opens.
+            await client.get_service(service)  # A mistyped name must fail before the gateway opens.
         if door:
             await _open_door(here, client)
-        answer = await client.give_pass(request)
+        answer = await client.create_token(request)
     if not answer.link:
         here.out.warn(
-            "Phones cannot reach this node, because it is not a LAN gateway. The password works on every node "
+            "Phones cannot reach this node, because it is not a LAN gateway. The password works "
+            "on every node "
             "that is one. To make this node one, run `colla node contribute --gateway lan:8642`."
         )
     if here.out.json:
         here.out.answer(answer)
         return
-    given = answer.given
+    given = answer.token
     here.out.note(
         f"The token for {given.name} can access {list_text(given.services, ALL)} on your behalf until "
-        f"{moment_text(given.expires_s)}. It is shown only once. Keep it secret."
+        f"{moment_text(given.expires_at_s)}. It is shown only once. Keep it secret."
     )
     if answer.link and here.out.terminal:
         here.out.verbatim(qr_text(answer.link))
@@ -74,7 +77,7 @@ async def create_token(
 
 
 async def _open_door(here: Here, client: Client) -> None:
-    node = await client.node()
+    node = await client.get_node()
     question = "Let devices on this LAN reach public services, and other services with an access token?"
     if not node.contribution.gateway and here.out.ask(question, default=True):
         await client.contribute(replace(node.contribution, gateway=f"home:{node.gateway.rpartition(':')[2]}"))
@@ -93,13 +96,13 @@ async def list_tokens(
         colla token ls --all
     """
     async with here.client() as client:
-        found = [one for one in await client.passes() if every or one.fate == "valid"]
+        found = [one for one in await client.list_tokens() if every or one.status == "valid"]
     here.out.rows(found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY"), _row)
 
 
-def _row(one: PassReport) -> tuple[str, ...]:
+def _row(one: AccessTokenInfo) -> tuple[str, ...]:
     opens = list_text(one.services, ALL)
-    return short_id(one.id), one.name, one.fate, opens, moment_text(one.expires_s), one.member
+    return short_id(one.id), one.name, one.status, opens, moment_text(one.expires_at_s), one.member
 
 
 async def revoke_token(
@@ -114,5 +117,5 @@ async def revoke_token(
         colla token revoke my-phone
     """
     async with here.client() as client:
-        answer = await client.revoke_pass(which)
-    here.out.result(answer, f"Revoked the token for {answer.name}. {stored_on_text(answer.copies)}")
+        answer = await client.revoke_token(which)
+    here.out.result(answer, f"Revoked the token for {answer.name}. {stored_on_text(answer.durable_nodes)}")

@@ -24,6 +24,8 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.api.paths import LOG_NAME, list_group_directories
+from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import offer_autostart
 from colla.cli.command import Here, until, wait_for_end
 from colla.cli.contributing import (
@@ -31,17 +33,15 @@ from colla.cli.contributing import (
     ask_contribution,
     decide,
     describe,
-    inspect_computer,
+    inspect_node,
     reasonable,
     tell_of_sandbox,
 )
 from colla.cli.output import cores_text
 from colla.cli.use import page_url, show_page
 from colla.client.client import Client
-from colla.client.home import LOG_NAME, groups
-from colla.client.types import ApiError, NodeReport
-from colla.model.contribution import GIVES_NOTHING, Contribution
-from colla.model.errors import CollaError, full_disk
+from colla.model.contribution import NO_CONTRIBUTION, Contribution
+from colla.model.errors import CollaError, disk_full_error
 
 START_TIMEOUT_S = 40.0
 JOIN_TIMEOUT_S = 600.0
@@ -111,16 +111,18 @@ class GroupHere(msgspec.Struct, frozen=True):
     port: int = 0
 
 
-async def look(folder: Path) -> GroupHere:
+async def look(directory: Path) -> GroupHere:
     """What can be said of this group now."""
     try:
-        async with Client(folder) as client:
-            node = await client.node()
+        async with Client(directory) as client:
+            node = await client.get_node()
     except CollaError as error:
         if error.code != "not_running":
             raise
-        return GroupHere(folder.name, str(folder), False)
-    return GroupHere(folder.name, str(folder), True, node.name, node.member_name, node.gateway, node.port)
+        return GroupHere(directory.name, str(directory), False)
+    return GroupHere(
+        directory.name, str(directory), True, node.name, node.member_name, node.gateway, node.port
+    )
 
 
 async def create(
@@ -132,11 +134,14 @@ async def create(
         typer.Option(
             "--election",
             metavar="METHOD",
-            help="How the master of each service is elected: hashing or contention. It cannot be changed later.",
+            help=(
+                "How the master of each service is elected: hashing or contention. It cannot be "
+                "changed later."
+            ),
         ),
     ] = ElectionName.HASHING,
     member: MemberOption = None,
-    computer: NodeNameOption = None,
+    host: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
@@ -153,37 +158,37 @@ async def create(
         colla group create lab --election contention --member ana --node-name nas
         colla group create our-club --cpus 2 --disk 50GB --environments static
     """
-    from colla.node.group_folder import found_group
+    from colla.node.group_directory import create_group
 
-    mine = inspect_computer(here.home)
+    mine = inspect_node(here.home)
     asks = here.out.can_ask and not gives.says_something
     contribution = ask_contribution(here.out, mine) if asks else decide(gives, reasonable(mine), mine)
-    folder = found_group(
+    directory = create_group(
         here.home,
         name,
         election.value,
         member or _login_name(),
-        computer or _computer_name(),
+        host or _node_name(),
         contribution,
         port,
         gateway_port,
         lan,
     )
     if not up:
-        _say_ready(here, folder, None, contribution)
+        _say_ready(here, directory, None, contribution)
         return
     try:
         with here.out.progress(f"starting the node for {name}"):
-            node = await start_in_background(folder)
+            node = await start_in_background(directory)
     except BaseException:
         # Nobody else knows of this group yet.
-        await _stop(folder)
-        shutil.rmtree(folder, ignore_errors=True)
+        await _stop(directory)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
     if not gives.says_something:
-        offer_autostart(here, folder)
-    _say_ready(here, folder, node, contribution)
-    async with Client(folder) as client:
+        offer_autostart(here, directory)
+    _say_ready(here, directory, node, contribution)
+    async with Client(directory) as client:
         await tell_of_sandbox(here.out, client, contribution)
         await show_page(here, client, page_url(node.gateway))
 
@@ -193,12 +198,12 @@ async def join(
     gives: Gives,
     words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TOKEN")] = None,
     member: MemberOption = None,
-    computer: NodeNameOption = None,
+    host: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     timeout: JoinTimeoutOption = JOIN_TIMEOUT_S,
-    introducer: ExternalRelayOption = None,
+    external_relay: ExternalRelayOption = None,
 ) -> None:
     """Join a group with a join token, and start this node.
 
@@ -211,51 +216,53 @@ async def join(
         echo colla1… | colla join --contribute all --node-name nas
         colla join --contribute nothing < invite.txt
     """
-    from colla.node.group_folder import prepare_join, ticket_in
+    from colla.node.group_directory import extract_join_token, prepare_join
 
     if words:
         raise CollaError(
             "bad_usage",
-            "Do not pass the join token as an argument, because other users of this computer can see arguments.",
-            "Run `colla join` and paste the token. If someone may have seen it, have it revoked and ask for a new one.",
+            "Do not pass the join token as an argument, because other users of this computer can "
+            "see arguments.",
+            "Run `colla join` and paste the token. If someone may have seen it, have it revoked and ask "
+            "for a new one.",
         )
     if sys.stdin.isatty():
         here.out.note("Paste the invite, then press Enter:")
-    text = ticket_in(sys.stdin)
-    mine = inspect_computer(here.home)
+    text = extract_join_token(sys.stdin)
+    mine = inspect_node(here.home)
     if gives.says_something or here.out.json or not _turn_to_person():
-        contribution = decide(gives, GIVES_NOTHING, mine)
+        contribution = decide(gives, NO_CONTRIBUTION, mine)
     else:
         contribution = ask_contribution(here.out, mine)
-    before = groups(here.home)
-    folder = prepare_join(
+    before = list_group_directories(here.home)
+    directory = prepare_join(
         here.home,
         text,
         member or _login_name(),
-        computer or _computer_name(),
+        host or _node_name(),
         contribution,
         port,
         gateway_port,
         lan,
-        _agreed_introducer(here, text, introducer),
+        _agreed_external_relay(here, text, external_relay),
     )
     try:
-        text = f"joining {folder.name}"
+        text = f"joining {directory.name}"
         with here.out.progress(text) as progress:
-            await start_in_background(folder)
+            await start_in_background(directory)
             node = await _wait_until_joined(
-                here, folder, timeout, lambda why: progress.update(f"{text}: {why}")
+                here, directory, timeout, lambda why: progress.update(f"{text}: {why}")
             )
     except BaseException:
         # An attempt that was cut off earlier may have been granted: its keys are not thrown away.
-        await _stop(folder)
-        if folder not in before:
-            shutil.rmtree(folder, ignore_errors=True)
+        await _stop(directory)
+        if directory not in before:
+            shutil.rmtree(directory, ignore_errors=True)
         raise
     if not gives.says_something:
-        offer_autostart(here, folder)
-    _say_ready(here, folder, node, contribution)
-    async with Client(folder) as client:
+        offer_autostart(here, directory)
+    _say_ready(here, directory, node, contribution)
+    async with Client(directory) as client:
         await tell_of_sandbox(here.out, client, contribution)
 
 
@@ -269,11 +276,11 @@ def _turn_to_person() -> bool:
     return sys.stdin.isatty()
 
 
-def _agreed_introducer(here: Here, ticket: str, agreed: bool | None) -> str:
+def _agreed_external_relay(here: Here, join_token: str, agreed: bool | None) -> str:
     """The ticket's introducer, if the person wants it; where nobody can answer, nobody does."""
-    from colla.node.group_folder import introducer_of
+    from colla.node.group_directory import read_external_relay
 
-    url = introducer_of(ticket)
+    url = read_external_relay(join_token)
     if url and agreed is None and not here.out.json and _turn_to_person():
         here.out.note(f"This invite offers the external relay {url}, which is not part of the group.")
         here.out.note(
@@ -284,31 +291,33 @@ def _agreed_introducer(here: Here, ticket: str, agreed: bool | None) -> str:
 
 
 async def _wait_until_joined(
-    here: Here, folder: Path, timeout_s: float, tell: Callable[[str], None]
-) -> NodeReport:
+    here: Here, directory: Path, timeout_s: float, tell: Callable[[str], None]
+) -> LocalNodeInfo:
     shown = ""
 
-    def settled(report: NodeReport) -> bool:
+    def settled(report: LocalNodeInfo) -> bool:
         nonlocal shown
-        if report.no_way and report.no_way.line != shown:
-            shown = report.no_way.line
+        if report.connect_back and report.connect_back.code != shown:
+            shown = report.connect_back.code
             say = here.out.warn if here.out.json else here.out.note
-            say(f"The group is not reachable yet. {report.no_way.why}")
+            say(f"The group is not reachable yet. {report.connect_back.reason}")
             say("Leave this command running, and send the following line to the person who invited you:")
             (here.out.warn if here.out.json else here.out.verbatim_note)(shown)
-        if report.join_problem:
-            tell(report.join_problem)
-        return report.joined or bool(report.join_problem and not report.join_again)
+        if report.join_error:
+            tell(report.join_error)
+        return report.joined or bool(report.join_error and not report.join_retrying)
 
-    async with Client(folder) as client:
-        node = await until(client.node, settled, timeout_s)
+    async with Client(directory) as client:
+        node = await until(client.get_node, settled, timeout_s)
     if node.joined:
         return node
-    if node.join_problem and not node.join_again:
-        raise CollaError("join_refused", node.join_problem)
-    if node.join_problem and not node.no_way:
-        raise CollaError("timeout", node.join_problem, "Then run `colla join` again with the same invite.")
-    reason = node.no_way.why if node.no_way else "At least one node must be online and reachable."
+    if node.join_error and not node.join_retrying:
+        raise CollaError("join_refused", node.join_error)
+    if node.join_error and not node.connect_back:
+        raise CollaError("timeout", node.join_error, "Then run `colla join` again with the same invite.")
+    reason = (
+        node.connect_back.reason if node.connect_back else "At least one node must be online and reachable."
+    )
     raise CollaError(
         "timeout",
         f"No node of {node.group_name} responded within {timeout_s:.0f} s.",
@@ -316,37 +325,38 @@ async def _wait_until_joined(
     )
 
 
-async def _stop(folder: Path) -> None:
+async def _stop(directory: Path) -> None:
     """Stop the node of this folder, if one runs."""
     with suppress(CollaError):
-        async with Client(folder) as client:
-            pid = (await client.node()).pid
+        async with Client(directory) as client:
+            pid = (await client.get_node()).pid
             await client.shut_down()
             await wait_for_end(pid, STOP_TIMEOUT_S)
 
 
-def kill(folder: Path, pid: int, *, keep_replicas: bool) -> None:
+def kill(directory: Path, pid: int, *, keep_replicas: bool) -> None:
     """Kill a node that hangs, and what it runs unless that shall be kept."""
-    from colla.node.last_seconds import kill_node
+    from colla.node.shutdown import kill_node
 
-    kill_node(folder.absolute(), pid, keep_replicas=keep_replicas)
+    kill_node(directory.absolute(), pid, keep_replicas=keep_replicas)
 
 
-def _say_ready(here: Here, folder: Path, node: NodeReport | None, contribution: Contribution) -> None:
+def _say_ready(here: Here, directory: Path, node: LocalNodeInfo | None, contribution: Contribution) -> None:
     out = here.out
     if out.json:
-        out.answer(node if node is not None else {"directory": str(folder)})
+        out.answer(node if node is not None else {"directory": str(directory)})
         return
     if node is None:
-        out.say(f"Created the group {folder.name} in {folder}. Start its node with `colla up -d`.")
+        out.say(f"Created the group {directory.name} in {directory}. Start its node with `colla up -d`.")
         return
     out.say(f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name}).")
     gives = dict(describe(contribution))
-    if contribution == GIVES_NOTHING:
+    if contribution == NO_CONTRIBUTION:
         out.note("It contributes nothing. You can change this with `colla node contribute`.")
     else:
         out.note(
-            f"It contributes {cores_text(contribution.cpus)}, {gives['memory']} of memory and {gives['disk']} of "
+            f"It contributes {cores_text(contribution.cpus)}, {gives['memory']} of memory and "
+            f"{gives['disk']} of "
             f"disk (environments: {gives['environments']}). You can change this with `colla node contribute`."
         )
     out.note(f"The dashboard is at {page_url(node.gateway)} (`colla dashboard`).")
@@ -364,7 +374,8 @@ async def up(
     """Start this node. To start a Compose app instead, use `colla deploy`.
 
     Without --detach, the node runs in the foreground and shuts down cleanly on Ctrl-C. It reattaches to
-    replicas that kept running while it was stopped. With --detach and without --group, the nodes of all groups
+    replicas that kept running while it was stopped. With --detach and without --group, the nodes of all
+    groups
     on this computer start.
 
     Examples:
@@ -374,24 +385,26 @@ async def up(
     if background:
         await _start_all(here)
         return
-    folder = here.folder()
-    await _refuse_second(folder)
+    directory = here.directory()
+    await _refuse_second(directory)
     words = [("--quiet", quiet), ("--verbose", verbose), ("--json", here.out.json)]
     # The node takes this process's place: it needs none of the command line's libraries.
-    line = [sys.executable, "-m", "colla.node", str(folder), *(word for word, wanted in words if wanted)]
+    line = [sys.executable, "-m", "colla.node", str(directory), *(word for word, wanted in words if wanted)]
     os.execv(sys.executable, line)
 
 
 async def _start_all(here: Here) -> None:
-    """Start what does not run yet of the named group, or of all; one that runs is no fault when there are several."""
-    wanted = here.folders()
-    stopped = [folder for folder in wanted if not (await look(folder)).running]
+    """Start what does not run yet of the named group, or of all; one that runs is no fault when there are
+    several.
+    """
+    wanted = here.directories()
+    stopped = [directory for directory in wanted if not (await look(directory)).running]
     if not stopped:
         await _refuse_second(wanted[0])
     nodes = []
-    for folder in stopped:
-        with here.out.progress(f"starting the node for {folder.name}"):
-            nodes.append(await start_in_background(folder))
+    for directory in stopped:
+        with here.out.progress(f"starting the node for {directory.name}"):
+            nodes.append(await start_in_background(directory))
     if here.out.json:
         here.out.answer(nodes[0] if len(wanted) == 1 else nodes)
         return
@@ -399,37 +412,37 @@ async def _start_all(here: Here) -> None:
         here.out.say(f"The node {node.name} is running in the group {node.group_name} (process {node.pid}).")
 
 
-async def _refuse_second(folder: Path) -> None:
+async def _refuse_second(directory: Path) -> None:
     try:
-        async with Client(folder) as client:
-            pid = (await client.node()).pid
+        async with Client(directory) as client:
+            pid = (await client.get_node()).pid
     except CollaError as error:
         if error.code != "not_running":
             raise
         return
     hint = "Run `colla status` to check it, or `colla down` to stop it."
     raise CollaError(
-        "already_running", f"The node for {folder.name} is already running (process {pid}).", hint
+        "already_running", f"The node for {directory.name} is already running (process {pid}).", hint
     )
 
 
-async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) -> NodeReport:
+async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_S) -> LocalNodeInfo:
     """Start the node of this folder as a process of its own, and wait until its API answers.
 
     Raises `CollaError`: what the node said when it could not start, or `timeout`.
     """
-    errors = folder / START_ERRORS
-    process = _spawn(folder, errors)
+    errors = directory / START_ERRORS
+    process = _spawn(directory, errors)
     deadline = time.monotonic() + timeout_s
 
-    async def ask() -> NodeReport | None:
+    async def ask() -> LocalNodeInfo | None:
         try:
-            async with Client(folder) as client:
-                return await client.node()
+            async with Client(directory) as client:
+                return await client.get_node()
         except CollaError:
             return None
 
-    def settled(report: NodeReport | None) -> bool:
+    def settled(report: LocalNodeInfo | None) -> bool:
         return report is not None or process.poll() is not None
 
     try:
@@ -444,7 +457,7 @@ async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) 
         raise CollaError(
             "timeout",
             f"The node did not start within {timeout_s:.0f} s.",
-            f"See its log: {folder / LOG_NAME}",
+            f"See its log: {directory / LOG_NAME}",
         )
     raise _start_error(errors, process.returncode)
 
@@ -459,8 +472,8 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-def _spawn(folder: Path, errors: Path) -> subprocess.Popen[bytes]:
-    line = [sys.executable, "-m", "colla.node", str(folder.absolute()), "--quiet", "--json"]
+def _spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
+    line = [sys.executable, "-m", "colla.node", str(directory.absolute()), "--quiet", "--json"]
     with errors.open("wb") as stream:
         return subprocess.Popen(
             line,
@@ -468,7 +481,7 @@ def _spawn(folder: Path, errors: Path) -> subprocess.Popen[bytes]:
             stdout=subprocess.DEVNULL,
             stderr=stream,
             start_new_session=True,
-            cwd=folder,
+            cwd=directory,
         )
 
 
@@ -476,7 +489,7 @@ def _start_error(errors: Path, code: int) -> CollaError:
     text = errors.read_text("utf-8", "replace").strip()
     if not text and shutil.disk_usage(errors.parent).free < ROOM_BYTES_MIN:
         # What it said went the way of all that is written there.
-        return full_disk(errors.parent)
+        return disk_full_error(errors.parent)
     last = text.splitlines()[-1] if text else "no error message"
     try:
         said = msgspec.json.decode(last, type=ApiError)
@@ -496,7 +509,7 @@ def _login_name() -> str:
         return "member"
 
 
-def _computer_name() -> str:
+def _node_name() -> str:
     return label(socket.gethostname().partition(".")[0], "node")
 
 

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
+from colla.api.types import ServiceInfo
 from colla.cli.command import Here, ServiceArgument, node_stopped
 from colla.cli.completion import complete_nodes
 from colla.client.client import Client
-from colla.client.types import ServiceReport
 from colla.model.errors import CollaError
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the URL without opening a browser.")]
@@ -40,10 +40,10 @@ async def dashboard(here: Here, show_only: PrintOption = False, enter: LoginOpti
     """
     async with here.client() as client:
         if enter:
-            entrance = await client.page_entrance()
+            entrance = await client.create_dashboard_login_link()
             here.out.answer(entrance) if here.out.json else here.out.say(entrance.url)
             return
-        url = page_url((await client.node()).gateway)
+        url = page_url((await client.get_node()).gateway)
         here.out.result(PageOpened(url), url)
         if not show_only:
             await show_page(here, client, url)
@@ -60,9 +60,9 @@ async def show_page(here: Here, client: Client, url: str) -> None:
         return
     import webbrowser
 
-    entrance = await client.page_entrance()
+    entrance = await client.create_dashboard_login_link()
     # Where it is not needed it stays out of the browser's command line, which others can read.
-    webbrowser.open(entrance.url if entrance.needed else url)
+    webbrowser.open(entrance.url if entrance.required else url)
 
 
 def _has_screen() -> bool:
@@ -80,7 +80,7 @@ class Opened(msgspec.Struct, frozen=True):
     loopback_url: str
 
 
-def check_active(report: ServiceReport) -> None:
+def check_active(report: ServiceInfo) -> None:
     """Raise `CollaError("inactive")` unless the service is active."""
     if not report.active:
         hint = f"Its owner can start it with `colla start {report.name}`."
@@ -97,10 +97,10 @@ async def open_service(
         curl "$(colla open blog --print)"
     """
     async with here.client() as client:
-        report = await client.service(name)
+        report = await client.get_service(name)
         check_active(report)
         opening = here.out.terminal and not show_only
-        entrance = await client.entrance(report.name) if enter or opening else None
+        entrance = await client.create_login_link(report.name) if enter or opening else None
         if enter and entrance is not None:
             here.out.answer(entrance) if here.out.json else here.out.say(entrance.url)
             return
@@ -115,7 +115,7 @@ async def open_service(
         import webbrowser
 
         # Where it is not needed it stays out of the browser's command line, which others can read.
-        webbrowser.open(entrance.url if entrance.needed else report.url)
+        webbrowser.open(entrance.url if entrance.required else report.url)
 
 
 def _resolves(url: str) -> bool:
@@ -127,7 +127,7 @@ def _resolves(url: str) -> bool:
 
 
 async def _loopback_url(client: Client, name: str) -> str:
-    answer = await client.forward(name)
+    answer = await client.open_port_forward(name)
     return f"http://127.0.0.1:{answer.port}/"
 
 
@@ -151,7 +151,7 @@ async def port_forward(
         colla port-forward shop 5432 --to db:5432
     """
     async with here.client() as client:
-        answer = await client.forward(name, port, to)
+        answer = await client.open_port_forward(name, port, to)
         try:
             if here.out.json:
                 here.out.answer(answer)
@@ -159,10 +159,10 @@ async def port_forward(
                 here.out.say(f"127.0.0.1:{answer.port}")
                 here.out.note(f"Forwarding to {answer.service}. Press Ctrl-C to stop.")
             # The stream of notices ends when the node does; nothing else ends a forward.
-            async for _ in client.notices():
+            async for _ in client.follow_node_events():
                 pass
         except asyncio.CancelledError:
-            await client.close_forward(f"{answer.port}udp" if answer.udp else answer.port)
+            await client.close_port_forward(f"{answer.port}udp" if answer.udp else answer.port)
             raise
     raise node_stopped("Port forwarding ended because the node stopped.")
 
@@ -202,9 +202,9 @@ async def execute(
                 here.out.answer(output)
             else:
                 here.out.write(output.text)
-            if output.problem:
-                raise CollaError("not_run", f"{output.node}: {output.problem}")
-            code = output.code
+            if output.error:
+                raise CollaError("not_run", f"{output.node}: {output.error}")
+            code = output.exit_code
     if code is None:
         raise CollaError("unreachable", "The connection was lost before the command finished.", "Try again.")
     if code:

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from colla.api.types import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, Here, ServiceArgument, YesOption, until
 from colla.cli.completion import complete_nodes
 from colla.cli.output import count_text, duration_text, list_text, moment_text, size_text
@@ -20,9 +21,8 @@ from colla.cli.snapshots import (
     split_state,
     wait_until_serving,
 )
-from colla.client.types import DataReport, SeatReport
 from colla.model.errors import CollaError
-from colla.model.service import SEATS_MAX
+from colla.model.service import VOLUME_REPLICAS_MAX
 
 CONSISTENCY_MODES = {
     "consistent": "consistent (responses wait until a quorum has stored the writes)",
@@ -41,22 +41,22 @@ async def list_volumes(here: Here) -> None:
         colla volume ls
     """
     async with here.client() as client:
-        stateful = [service for service in await client.services() if service.specification.keeps]
-        reports = await asyncio.gather(*(client.data(service.name) for service in stateful))
+        stateful = [service for service in await client.list_services() if service.specification.volume]
+        reports = await asyncio.gather(*(client.get_volume(service.name) for service in stateful))
     columns = ("SERVICE", "PRIMARY", "REPLICAS", "CONSISTENCY", "SIZE", "SNAPSHOTS", "PATHS")
     here.out.rows(reports, columns, _volume_row)
 
 
-def _volume_row(report: DataReport) -> tuple[str, ...]:
-    replicas = [one for one in report.seats if one.role not in ("witness", "former")]
+def _volume_row(report: VolumeStatusResponse) -> tuple[str, ...]:
+    replicas = [one for one in report.replicas if one.role not in ("witness", "former")]
     return (
         report.service,
-        report.holder or "–",
-        f"{sum(one.here for one in replicas)}/{len(replicas)}",
-        report.writes,
+        report.primary or "–",
+        f"{sum(one.online for one in replicas)}/{len(replicas)}",
+        report.consistency,
         size_text(report.size_bytes),
-        str(len(report.history)),
-        list_text(report.folders),
+        str(len(report.snapshots)),
+        list_text(report.paths),
     )
 
 
@@ -67,56 +67,61 @@ async def inspect_volume(here: Here, name: ServiceArgument) -> None:
         colla volume inspect wiki
     """
     async with here.client() as client:
-        report = await client.data(name)
+        report = await client.get_volume(name)
     out = here.out
     if out.json:
         out.answer(report)
         return
-    method = CAPTURE_METHODS.get(report.capture, report.capture)
+    method = CAPTURE_METHODS.get(report.capture_mode, report.capture_mode)
     pairs = {
-        "paths": list_text(report.folders),
-        "size": f"{size_text(report.size_bytes)} (limit: {size_text(report.bytes_max)})",
-        "primary": report.holder or "none",
-        "consistency": CONSISTENCY_MODES[report.writes],
-        "change capture": ": ".join(filter(None, (method, report.capture_why))),
-        "snapshots": f"{len(report.history)} ({size_text(report.history_bytes)})",
-        "in the trash": f"until {moment_text(report.erased_at_s)}" if report.erased_at_s else "",
+        "paths": list_text(report.paths),
+        "size": f"{size_text(report.size_bytes)} (limit: {size_text(report.max_size_bytes)})",
+        "primary": report.primary or "none",
+        "consistency": CONSISTENCY_MODES[report.consistency],
+        "change capture": ": ".join(filter(None, (method, report.capture_reason))),
+        "snapshots": f"{len(report.snapshots)} ({size_text(report.snapshots_bytes)})",
+        "in the trash": f"until {moment_text(report.purge_at_s)}" if report.purge_at_s else "",
     }
     out.pairs((key, value) for key, value in pairs.items() if value)
-    if report.seats:
+    if report.replicas:
         out.say("")
         out.rows(
-            report.seats,
+            report.replicas,
             ("NODE", "ROLE", "STATUS", "DISK"),
             lambda one: (
-                one.computer,
+                one.node,
                 VOTING_ROLES[one.role],
                 _standing(report, one),
-                size_text(one.disk_bytes) if one.here else "–",
+                size_text(one.disk_bytes) if one.online else "–",
             ),
         )
     print_branches(here, report)
-    for text in filter(None, (report.trouble, *report.advice)):
+    for text in filter(None, (report.error, *report.advice)):
         out.warn(text)
 
 
-def _standing(report: DataReport, seat: SeatReport) -> str:
-    if not seat.here or seat.trouble:
-        return seat.trouble or "offline"
-    if seat.computer == report.holder:
+def _standing(report: VolumeStatusResponse, volume_replica: VolumeReplicaInfo) -> str:
+    if not volume_replica.online or volume_replica.error:
+        return volume_replica.error or "offline"
+    if volume_replica.node == report.primary:
         return "primary"
-    if seat.role == "witness" or not seat.has_data:
-        return "online" if seat.role == "witness" else "no data yet"
-    if seat.role == "former" or not report.holder:
-        return f"as of {moment_text(seat.written_at_s)}"
-    behind = f"standby, {count_text(seat.behind_writes, 'write')} behind for {duration_text(seat.behind_s)}"
-    return behind if seat.behind_writes else "standby, in sync"
+    if volume_replica.role == "witness" or not volume_replica.has_data:
+        return "online" if volume_replica.role == "witness" else "no data yet"
+    if volume_replica.role == "former" or not report.primary:
+        return f"as of {moment_text(volume_replica.written_at_s)}"
+    behind = (
+        f"standby, {count_text(volume_replica.lag_writes, 'write')} behind for "
+        f"{duration_text(volume_replica.lag_s)}"
+    )
+    return behind if volume_replica.lag_writes else "standby, in sync"
 
 
 async def scale_volume(
     here: Here,
     name: ServiceArgument,
-    replicas: Annotated[int, typer.Argument(min=1, max=SEATS_MAX, help="The number of volume replicas.")],
+    replicas: Annotated[
+        int, typer.Argument(min=1, max=VOLUME_REPLICAS_MAX, help="The number of volume replicas.")
+    ],
 ) -> None:
     """Set the number of nodes that store a service's volume.
 
@@ -124,7 +129,7 @@ async def scale_volume(
         colla volume scale wiki 2
     """
     async with here.client() as client:
-        if not (await client.service(name)).specification.keeps:
+        if not (await client.get_service(name)).specification.volume:
             hint = f"To change the number of replicas, run `colla scale {name} {replicas}`."
             raise CollaError("no_volume", f"{name} has no volume.", hint)
         written = await client.scale(name, replicas)
@@ -176,10 +181,10 @@ async def export_volume(
     if target.is_dir():
         target /= f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
     async with here.client() as client:
-        report = await client.data(name)
+        report = await client.get_volume(name)
         with here.out.progress(f"{name}: writing {target}"):
-            done = await client.export_data(name, target, chosen(report, at)[0] if at else "")
-    if not at and not report.holder and (away := [one.computer for one in report.seats if not one.here]):
+            done = await client.export_volume(name, target, chosen(report, at)[0] if at else "")
+    if not at and not report.primary and (away := [one.node for one in report.replicas if not one.online]):
         here.out.warn(
             f"This is the newest state among the online nodes. {list_text(away)} may have a newer one."
         )
@@ -220,41 +225,41 @@ async def force_failover(
         colla volume failover wiki --force
     """
     async with here.client() as client:
-        report = await client.data(name)
-        on = on or next((one.computer for one in report.seats if one.newest), "")
+        report = await client.get_volume(name)
+        on = on or next((one.node for one in report.replicas if one.newest), "")
         if not on:
             hint = (
                 "Start a node that has it. Or pass --node NODE to start with an empty volume, and then run "
                 f"`colla snapshot restore {name}@WHEN`."
             )
             raise CollaError("not_found", f"No online node has the volume of {name}.", hint)
-        if report.trouble or not report.holder:
+        if report.error or not report.primary:
             here.out.note(_risk_text(report, on))
             if not force:
                 text = "Nothing was changed, because a forced failover can lose acknowledged writes."
                 raise CollaError("bad_usage", text, "Pass --force to accept this risk.")
             here.confirm(f"Make {on} the primary?", yes)
         elif not force:
-            text = f"{name} needs no failover: {report.holder} is its primary."
-            raise CollaError("bad_usage", text, f"To move it, run `colla node drain` on {report.holder}.")
-        written = await client.take_over(name, on)
+            text = f"{name} needs no failover: {report.primary} is its primary."
+            raise CollaError("bad_usage", text, f"To move it, run `colla node drain` on {report.primary}.")
+        written = await client.force_failover(name, on)
         with here.out.progress(f"{name}: starting on {on}"):
             await until(
-                lambda: client.data(name), lambda now: bool(now.holder) or not now.trouble, WAIT_S, 0.2
+                lambda: client.get_volume(name), lambda now: bool(now.primary) or not now.error, WAIT_S, 0.2
             )
-            await wait_until_serving(here, client, await client.service(name), anew=False)
+            await wait_until_serving(here, client, await client.get_service(name), anew=False)
     here.out.result(written, f"{name} now continues from the data on {on}.")
 
 
-def _risk_text(report: DataReport, on: str) -> str:
-    at_s = next((one.written_at_s for one in report.seats if one.computer == on and one.has_data), None)
+def _risk_text(report: VolumeStatusResponse, on: str) -> str:
+    at_s = next((one.written_at_s for one in report.replicas if one.node == on and one.has_data), None)
     has = "no data, so the service would start with an empty volume"
     if at_s is not None:
         has = f"the writes up to {moment_text(at_s)} ({duration_text(max(0.0, time.time() - at_s))} ago)"
     others = list_text(
-        [one.computer for one in report.seats if not one.here and one.role != "witness"], "other nodes"
+        [one.node for one in report.replicas if not one.online and one.role != "witness"], "other nodes"
     )
-    later = [cut for cut in report.history if cut.writes_since == 0 and cut.at_s > (at_s or 0.0)]
+    later = [cut for cut in report.snapshots if cut.writes_since == 0 and cut.at_s > (at_s or 0.0)]
     return (
         f"{on} has {has}. Later writes that {others} acknowledged will be missing. "
         "If those nodes return, their data is saved as a branch and is not merged."

@@ -18,29 +18,35 @@ from pathlib import Path
 
 from colla.model.errors import CollaError
 
-VARIABLE = "COLLA_BUNDLE"
+BUNDLE_VARIABLE = "COLLA_BUNDLE"
 """The environment variable with the path of the bundle to distribute. An empty value disables that."""
-INSTALLED = Path(sys.prefix, "bundle.sh")
-IN_CHECKOUT = Path(__file__).parents[3] / "dist" / "colla.sh"
+INSTALLED_BUNDLE = Path(sys.prefix, "bundle.sh")
+CHECKOUT_BUNDLE = Path(__file__).parents[3] / "dist" / "colla.sh"
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
-ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
+SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
 
 
 def find_bundle() -> Path | None:
     """Return the path of this machine's installer bundle, or None if it has none."""
-    places = (Path(os.environ[VARIABLE]),) if VARIABLE in os.environ else (INSTALLED, IN_CHECKOUT)
+    places = (
+        (Path(os.environ[BUNDLE_VARIABLE]),)
+        if BUNDLE_VARIABLE in os.environ
+        else (INSTALLED_BUNDLE, CHECKOUT_BUNDLE)
+    )
     return next((place for place in places if place.is_file()), None)
 
 
-def needs(bundle: Path) -> str:
+def read_requirements(bundle: Path) -> str:
     """Return the system requirements that the bundle's header states, as text for people."""
     with bundle.open("rb") as file:
         found = re.search(rb"^# needs: ([ -~]+)$", file.read(256), re.MULTILINE)
     return found[1].decode() if found else "computers like this one"
 
 
-def invitation_line(ticket: str, addresses: Sequence[str], path: str, sha256: str, size_bytes: int) -> str:
+def build_install_command(
+    join_token: str, addresses: Sequence[str], path: str, sha256: str, size_bytes: int
+) -> str:
     """Return a shell command that downloads the bundle, verifies it, installs colla and joins the group.
 
     Arguments appended to the command are passed to `colla join`.
@@ -50,17 +56,18 @@ def invitation_line(ticket: str, addresses: Sequence[str], path: str, sha256: st
         path: The bundle's URL path on those servers.
         sha256: The bundle's hash in hexadecimal.
     """
-    where = " ".join(filter(ADDRESS.fullmatch, addresses))
+    where = " ".join(filter(SAFE_ADDRESS.fullmatch, addresses))
     return (
-        f"echo {ticket} | sh -c '"
-        'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 --connect-timeout 9";'
+        f"echo {join_token} | sh -c '"
+        'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 '
+        '--connect-timeout 9";'
         f'for a in {where};do echo Fetching colla from $a>&2;$g http://$a/{path}|head -c{size_bytes} >"$f";'
         f'echo {sha256} "$f"|sha256sum -c --status&&{{ sh "$f" join "$@";exit;}};done;'
         "echo It did not come. Ask for a new invitation, as a file: colla invite --file>&2;exit 1' colla"
     )
 
 
-def write_invitation(folder: Path, group_name: str, ticket: str, bundle: Path) -> Path:
+def write_invite_file(directory: Path, group_name: str, join_token: str, bundle: Path) -> Path:
     """Write a script into `directory` that installs colla and joins the group, and return its path.
 
     Only the owner can read the file. Existing files are not overwritten.
@@ -68,11 +75,14 @@ def write_invitation(folder: Path, group_name: str, ticket: str, bundle: Path) -
     Raises:
         CollaError: `not_written` if the file could not be written.
     """
-    target, number = folder / f"join-{group_name}.sh", 1
+    target, number = directory / f"join-{group_name}.sh", 1
     while os.path.lexists(target):
         number += 1
-        target = folder / f"join-{group_name}-{number}.sh"
-    head = f"#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_ticket\ncolla_ticket={ticket}\n"
+        target = directory / f"join-{group_name}-{number}.sh"
+    head = (
+        "#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_ticket\n"
+        f"colla_ticket={join_token}\n"
+    )
     try:
         target.touch(0o600, exist_ok=False)
         try:

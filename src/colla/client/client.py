@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from colla.client import types
+from colla.api import types
 from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -30,9 +30,9 @@ from colla.model.public_json import decode_public, encode_public
 T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 60.0
-ATTACH_TIMEOUT_S = 120.0
+ADD_ENVIRONMENT_TIMEOUT_S = 120.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
-TAKEN_EVERY = 64
+ACK_EVERY_EVENTS = 64
 """A subscription acknowledges after this many events, which limits redelivery after a crash."""
 SOCKET_PATH_BYTES_MAX = 100
 """The longest Unix socket path that is used directly. macOS allows 104 bytes and Linux 108."""
@@ -45,13 +45,13 @@ class Client:
     `not_running` if the node cannot be reached, and `timeout` if it does not respond in time.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         """Create a client without connecting.
 
         Args:
             directory: The group's directory on this machine, as `colla.api.paths.find_group` returns it.
         """
-        self.folder = folder
+        self.directory = directory
         self._stack = contextlib.ExitStack()
         self._socket = self._token = ""
         self._connections: dict[asyncio.StreamWriter, None] = {}
@@ -62,11 +62,11 @@ class Client:
         Raises:
             CollaError: `not_running` if no node is running for this group directory.
         """
-        token, socket = self.folder / types.TOKEN_NAME, self.folder / types.SOCKET_NAME
+        token, socket = self.directory / types.TOKEN_FILE_NAME, self.directory / types.SOCKET_NAME
         if not token.exists() or not socket.exists():
-            raise _not_running()
+            raise _not_running_error()
         self._token = token.read_text().strip()
-        self._socket = self._stack.enter_context(_short_path(socket))
+        self._socket = self._stack.enter_context(_short_socket_path(socket))
         return self
 
     async def __aexit__(
@@ -90,26 +90,26 @@ class Client:
         """Send one request and decode its response as `kind`. Raises the API's error as `CollaError`."""
         try:
             async with asyncio.timeout(timeout_s):
-                raw = b"".join([piece async for piece in self._ask(method, path, body, query)])
+                raw = b"".join([chunk async for chunk in self._stream_response(method, path, body, query)])
         except TimeoutError:
             raise CollaError(
                 "timeout", "The local node did not respond in time.", "Check its log with `colla node logs`."
             ) from None
         return decode_public(raw, kind)
 
-    async def _lines(
+    async def _stream_json_lines(
         self, method: str, path: str, kind: type[T], body: Any = None, *, query: dict[str, str] | None = None
     ) -> AsyncIterator[T]:
         """Send one request and yield each JSON line of the response, until either side ends the stream."""
         rest = b""
-        async with contextlib.aclosing(self._ask(method, path, body, query)) as pieces:
-            async for piece in pieces:
-                *lines, rest = (rest + piece).split(b"\n")
+        async with contextlib.aclosing(self._stream_response(method, path, body, query)) as chunks:
+            async for chunk in chunks:
+                *lines, rest = (rest + chunk).split(b"\n")
                 for line in lines:
                     if line.strip():
                         yield decode_public(line, kind)
 
-    async def _ask(
+    async def _stream_response(
         self, method: str, path: str, body: Any, query: dict[str, str] | None
     ) -> AsyncGenerator[bytes, None]:
         """Send one request and yield the response body in chunks.
@@ -131,98 +131,100 @@ class Client:
             self._connections[writer] = None
             try:
                 writer.write(head + data)
-                answer = parse_response_head(await reader.readuntil(HEAD_END))
-                pieces = _body(reader, answer)
-                if answer.status >= 400:
-                    error = msgspec.json.decode(b"".join([one async for one in pieces]), type=types.ApiError)
+                response = parse_response_head(await reader.readuntil(HEAD_END))
+                chunks = _read_body(reader, response)
+                if response.status >= 400:
+                    error = msgspec.json.decode(b"".join([one async for one in chunks]), type=types.ApiError)
                     raise CollaError(error.code, error.message, error.hint)
-                async for piece in pieces:
-                    yield piece
+                async for chunk in chunks:
+                    yield chunk
             finally:
                 del self._connections[writer]
                 writer.close()
         except (OSError, EOFError):
-            raise _not_running() from None
+            raise _not_running_error() from None
 
     # -- the group: members, nodes, invites and access tokens
 
-    async def status(self) -> types.StatusReport:
+    async def get_status(self) -> types.GroupStatusResponse:
         """Return an overview of the group: its nodes, its services and current warnings."""
-        return await self._call("GET", "status", types.StatusReport)
+        return await self._call("GET", "status", types.GroupStatusResponse)
 
-    async def members(self) -> tuple[types.MemberReport, ...]:
+    async def list_members(self) -> tuple[types.MemberSummary, ...]:
         """Return all current members of the group."""
-        return await self._call("GET", "members", tuple[types.MemberReport, ...])
+        return await self._call("GET", "members", tuple[types.MemberSummary, ...])
 
-    async def computers(self) -> tuple[types.ComputerReport, ...]:
+    async def list_nodes(self) -> tuple[types.NodeSummary, ...]:
         """Return all nodes of the group, whether online or not."""
-        return await self._call("GET", "nodes", tuple[types.ComputerReport, ...])
+        return await self._call("GET", "nodes", tuple[types.NodeSummary, ...])
 
-    async def invite(self, request: types.InviteRequest) -> types.InviteAnswer:
+    async def create_invite(self, request: types.InviteRequest) -> types.InviteResponse:
         """Create an invite, and return its join token for `colla join`."""
-        return await self._call("POST", "invites", types.InviteAnswer, request)
+        return await self._call("POST", "invites", types.InviteResponse, request)
 
-    async def former_members(self) -> tuple[types.FormerMemberReport, ...]:
+    async def list_former_members(self) -> tuple[types.FormerMemberInfo, ...]:
         """Return the people who left the group or were removed from it."""
-        return await self._call("GET", "members/former", tuple[types.FormerMemberReport, ...])
+        return await self._call("GET", "members/former", tuple[types.FormerMemberInfo, ...])
 
-    async def give_pass(self, request: types.PassRequest) -> types.PassAnswer:
+    async def create_token(self, request: types.TokenCreateRequest) -> types.TokenCreateResponse:
         """Create an access token, with which a device without a node uses services on this member's behalf.
 
         Raises:
             CollaError: `bad_token` if the request is invalid, or `not_found` if it names an unknown service.
         """
-        return await self._call("POST", "tokens", types.PassAnswer, request)
+        return await self._call("POST", "tokens", types.TokenCreateResponse, request)
 
-    async def passes(self) -> tuple[types.PassReport, ...]:
+    async def list_tokens(self) -> tuple[types.AccessTokenInfo, ...]:
         """Return all access tokens that members of the group have created, oldest first."""
-        return await self._call("GET", "tokens", tuple[types.PassReport, ...])
+        return await self._call("GET", "tokens", tuple[types.AccessTokenInfo, ...])
 
-    async def revoke_pass(self, which: str) -> types.PassRevokedAnswer:
+    async def revoke_token(self, id_or_name: str) -> types.TokenRevokeResponse:
         """Revoke an access token, given by its ID or, if this member created it, by its name.
 
         Raises:
             CollaError: `not_found` or `not_allowed`, among others.
         """
-        return await self._call("DELETE", f"tokens/{_quoted(which)}", types.PassRevokedAnswer)
+        return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", types.TokenRevokeResponse)
 
-    async def audit(self) -> tuple[types.AuditLine, ...]:
+    async def get_audit_log(self) -> tuple[types.AuditEntry, ...]:
         """Return the group's audit log, oldest entry first.
 
         It records joins, role changes, removals, access tokens, `exec` commands and the sharing of secret
         keys.
         """
-        return await self._call("GET", "audit", tuple[types.AuditLine, ...])
+        return await self._call("GET", "audit", tuple[types.AuditEntry, ...])
 
-    async def give_role(self, member: str, role: str) -> types.ChangedAnswer:
+    async def set_role(self, member: str, role: str) -> types.GroupChangeResponse:
         """Set a member's role to `administrator`, `member` or `guest`.
 
         Raises:
             CollaError: `not_allowed` or `last_administrator`, among others.
         """
-        path = f"members/{_quoted(member)}/role"
-        return await self._call("POST", path, types.ChangedAnswer, types.RoleRequest(role))
+        path = f"members/{_quote_segment(member)}/role"
+        return await self._call("POST", path, types.GroupChangeResponse, types.RoleRequest(role))
 
-    async def rename_member(self, member: str, name: str) -> types.ChangedAnswer:
+    async def rename_member(self, member: str, name: str) -> types.GroupChangeResponse:
         """Change the name of `member` to `name`.
 
         Raises:
             CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
         """
-        path = f"members/{_quoted(member)}/name"
-        return await self._call("POST", path, types.ChangedAnswer, types.NameRequest(name))
+        path = f"members/{_quote_segment(member)}/name"
+        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
 
-    async def invited_by(self, member: str) -> tuple[types.MemberReport, ...]:
+    async def list_invited_by(self, member: str) -> tuple[types.MemberSummary, ...]:
         """Return the members whom `member` invited, directly or through a chain of invites.
 
         Raises:
             CollaError: `not_found` if there is no such member.
         """
-        return await self._call("GET", f"members/{_quoted(member)}/invited", tuple[types.MemberReport, ...])
+        return await self._call(
+            "GET", f"members/{_quote_segment(member)}/invited", tuple[types.MemberSummary, ...]
+        )
 
     async def remove_member(
         self, member: str, reason: str = "", *, with_invited: bool = False
-    ) -> types.ChangedAnswer:
+    ) -> types.GroupChangeResponse:
         """Remove a member from the group permanently.
 
         Args:
@@ -233,53 +235,55 @@ class Client:
             CollaError: `not_allowed` or `last_administrator`, among others.
         """
         query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
-        return await self._call("DELETE", f"members/{_quoted(member)}", types.ChangedAnswer, query=query)
+        return await self._call(
+            "DELETE", f"members/{_quote_segment(member)}", types.GroupChangeResponse, query=query
+        )
 
-    async def rename_computer(self, computer: str, name: str) -> types.ChangedAnswer:
+    async def rename_node(self, node: str, name: str) -> types.GroupChangeResponse:
         """Change the name of `node` to `name`.
 
         Raises:
             CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
         """
-        path = f"nodes/{_quoted(computer)}/name"
-        return await self._call("POST", path, types.ChangedAnswer, types.NameRequest(name))
+        path = f"nodes/{_quote_segment(node)}/name"
+        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
 
-    async def retire_computer(self, computer: str, reason: str = "") -> types.ChangedAnswer:
+    async def remove_node(self, node: str, reason: str = "") -> types.GroupChangeResponse:
         """Remove a node from the group permanently. All members can read `reason`.
 
         Raises:
             CollaError: `not_allowed` or `last_administrator`, among others.
         """
-        path = f"nodes/{_quoted(computer)}"
-        return await self._call("DELETE", path, types.ChangedAnswer, query={"reason": reason})
+        path = f"nodes/{_quote_segment(node)}"
+        return await self._call("DELETE", path, types.GroupChangeResponse, query={"reason": reason})
 
-    async def tickets(self) -> tuple[types.TicketReport, ...]:
+    async def list_invites(self) -> tuple[types.InviteInfo, ...]:
         """Return all invites of the group, including used, expired and revoked ones."""
-        return await self._call("GET", "invites", tuple[types.TicketReport, ...])
+        return await self._call("GET", "invites", tuple[types.InviteInfo, ...])
 
-    async def revoke_ticket(self, ticket: str) -> types.ChangedAnswer:
+    async def revoke_invite(self, invite_id: str) -> types.GroupChangeResponse:
         """Revoke an invite, so that nobody can join with it. `invite_id` may be a prefix of the ID."""
-        return await self._call("DELETE", f"invites/{_quoted(ticket)}", types.ChangedAnswer)
+        return await self._call("DELETE", f"invites/{_quote_segment(invite_id)}", types.GroupChangeResponse)
 
-    async def rename_service(self, service: str, name: str) -> types.ChangedAnswer:
+    async def rename_service(self, service: str, name: str) -> types.GroupChangeResponse:
         """Rename a service. It keeps its ID, and its replicas restart one at a time.
 
         Raises:
             CollaError: `not_owner`, `bad_name`, `name_taken` or `no_change`, among others.
         """
-        path = f"services/{_quoted(service)}/name"
-        return await self._call("POST", path, types.ChangedAnswer, types.NameRequest(name))
+        path = f"services/{_quote_segment(service)}/name"
+        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
 
-    async def adopt(self, service: str, member: str = "") -> types.ChangedAnswer:
+    async def transfer_service(self, service: str, member: str = "") -> types.GroupChangeResponse:
         """Make `member` the owner of a service. If `member` is empty, the caller becomes the owner.
 
         Raises:
             CollaError: `not_owner` or `not_found`.
         """
-        path = f"services/{_quoted(service)}/owner"
-        return await self._call("POST", path, types.ChangedAnswer, types.OwnerRequest(member))
+        path = f"services/{_quote_segment(service)}/owner"
+        return await self._call("POST", path, types.GroupChangeResponse, types.TransferServiceRequest(member))
 
-    async def runs_on(self, service: str, who: Sequence[str]) -> types.WrittenAnswer:
+    async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> types.ServiceChangeResponse:
         """Restrict which nodes may run a service, in addition to its owner's nodes.
 
         Args:
@@ -288,33 +292,37 @@ class Client:
         Raises:
             CollaError: `not_owner`, `not_found` or `bad_runs_on`.
         """
-        path = f"services/{_quoted(service)}/runs-on"
-        return await self._call("POST", path, types.WrittenAnswer, types.RunsOnRequest(tuple(who)))
+        path = f"services/{_quote_segment(service)}/runs-on"
+        return await self._call(
+            "POST", path, types.ServiceChangeResponse, types.RunsOnRequest(tuple(allowed))
+        )
 
-    async def delegate(self, service: str, members: Sequence[str]) -> types.ChangedAnswer:
+    async def set_delegates(self, service: str, members: Sequence[str]) -> types.GroupChangeResponse:
         """Set the members who may modify a service in addition to its owner. This replaces the previous list.
 
         Raises:
             CollaError: `not_owner` or `not_found`.
         """
-        path = f"services/{_quoted(service)}/delegates"
-        return await self._call("POST", path, types.ChangedAnswer, types.DelegatesRequest(tuple(members)))
+        path = f"services/{_quote_segment(service)}/delegates"
+        return await self._call(
+            "POST", path, types.GroupChangeResponse, types.DelegatesRequest(tuple(members))
+        )
 
     # -- services
 
-    async def services(self) -> tuple[types.ServiceReport, ...]:
+    async def list_services(self) -> tuple[types.ServiceInfo, ...]:
         """Return all services of the group, whether active or not."""
-        return await self._call("GET", "services", tuple[types.ServiceReport, ...])
+        return await self._call("GET", "services", tuple[types.ServiceInfo, ...])
 
-    async def service(self, name: str) -> types.ServiceReport:
+    async def get_service(self, name: str) -> types.ServiceInfo:
         """Return one service, with the up-to-date locations of its replicas.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call("GET", f"services/{_quoted(name)}", types.ServiceReport)
+        return await self._call("GET", f"services/{_quote_segment(name)}", types.ServiceInfo)
 
-    async def why(self, name: str, *, advice: bool = False) -> types.WhyReport:
+    async def explain_placement(self, name: str, *, advice: bool = False) -> types.WhyResponse:
         """Explain why the replicas of a service run where they do, and why any are missing.
 
         Args:
@@ -322,29 +330,33 @@ class Client:
                 own.
         """
         query = {"advice": "true"} if advice else None
-        return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport, query=query)
+        return await self._call("GET", f"services/{_quote_segment(name)}/why", types.WhyResponse, query=query)
 
-    async def check_room(self, request: types.RoomRequest) -> None:
+    async def check_placement(self, request: types.PlacementCheckRequest) -> None:
         """Check that at least one online node would accept the service, without deploying it.
 
         Raises:
             CollaError: `no_capacity` if none would. The message gives each node's reason.
         """
-        await self._call("POST", "placement-check", types.Done, request)
+        await self._call("POST", "placement-check", types.EmptyResponse, request)
 
-    async def what_if(self, computer: str) -> tuple[types.ForecastReport, ...]:
+    async def forecast_failure(self, node: str) -> tuple[types.FailureForecastInfo, ...]:
         """Return what would happen to each service on `node` if that node failed now."""
-        return await self._call("GET", f"nodes/{_quoted(computer)}/what-if", tuple[types.ForecastReport, ...])
+        return await self._call(
+            "GET", f"nodes/{_quote_segment(node)}/what-if", tuple[types.FailureForecastInfo, ...]
+        )
 
-    def logs(
-        self, name: str, lines: int = 200, *, follow: bool = False
-    ) -> AsyncIterator[types.LogLineReport]:
+    def stream_logs(
+        self, name: str, tail: int = 200, *, follow: bool = False
+    ) -> AsyncIterator[types.ServiceLogLine]:
         """Yield the last `tail` log lines of all replicas of a service, oldest first.
 
         With `follow`, the stream stays open and yields new lines as they are written.
         """
-        query = {"tail": str(lines), "follow": "true" if follow else "false"}
-        return self._lines("GET", f"services/{_quoted(name)}/logs", types.LogLineReport, query=query)
+        query = {"tail": str(tail), "follow": "true" if follow else "false"}
+        return self._stream_json_lines(
+            "GET", f"services/{_quote_segment(name)}/logs", types.ServiceLogLine, query=query
+        )
 
     def exec(
         self,
@@ -354,7 +366,7 @@ class Client:
         node: str = "",
         timeout_s: float = 60.0,
         container: str = "",
-    ) -> AsyncIterator[types.ExecOutputReport]:
+    ) -> AsyncIterator[types.ServiceExecOutput]:
         """Run a command in the environment of a running replica, like `docker exec`, and yield its output.
 
         The last item holds the exit code. Closing the iterator ends the command.
@@ -364,42 +376,53 @@ class Client:
             node: The name of the node whose replica to use. If empty, any replica is used.
             container: The container to run in. Defaults to the one that serves the service's main port.
         """
-        body = types.ExecCommand(command, node, timeout_s, container)
-        return self._lines("POST", f"services/{_quoted(name)}/exec", types.ExecOutputReport, body)
-
-    async def stats(self, name: str) -> tuple[types.ReplicaStatsReport, ...]:
-        """Return the CPU time, memory and process count of each running replica of a service."""
-        return await self._call(
-            "GET", f"services/{_quoted(name)}/stats", tuple[types.ReplicaStatsReport, ...]
+        body = types.ServiceExecRequest(command, node, timeout_s, container)
+        return self._stream_json_lines(
+            "POST", f"services/{_quote_segment(name)}/exec", types.ServiceExecOutput, body
         )
 
-    async def deploy(self, request: types.DeployRequest) -> types.WrittenAnswer:
+    async def get_stats(self, name: str) -> tuple[types.ReplicaStatsInfo, ...]:
+        """Return the CPU time, memory and process count of each running replica of a service."""
+        return await self._call(
+            "GET", f"services/{_quote_segment(name)}/stats", tuple[types.ReplicaStatsInfo, ...]
+        )
+
+    async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse:
         """Create or update a service. Upload its files with `put_object` first."""
-        return await self._call("POST", "services", types.WrittenAnswer, request)
+        return await self._call("POST", "services", types.ServiceChangeResponse, request)
 
-    async def activate(self, name: str) -> types.WrittenAnswer:
+    async def activate(self, name: str) -> types.ServiceChangeResponse:
         """Activate a service, so that the group starts its replicas and keeps them running."""
-        return await self._call("POST", f"services/{_quoted(name)}/activate", types.WrittenAnswer)
+        return await self._call(
+            "POST", f"services/{_quote_segment(name)}/activate", types.ServiceChangeResponse
+        )
 
-    async def deactivate(self, name: str) -> types.WrittenAnswer:
+    async def deactivate(self, name: str) -> types.ServiceChangeResponse:
         """Stop all replicas of a service. The service remains, and can be activated again."""
-        return await self._call("POST", f"services/{_quoted(name)}/deactivate", types.WrittenAnswer)
+        return await self._call(
+            "POST", f"services/{_quote_segment(name)}/deactivate", types.ServiceChangeResponse
+        )
 
-    async def restart(self, name: str) -> types.WrittenAnswer:
+    async def restart(self, name: str) -> types.ServiceChangeResponse:
         """Replace the replicas one by one without changing the service.
 
         Raises:
             CollaError: `not_found`, or `not_owner` if this member may not change the service.
         """
-        return await self._call("POST", f"services/{_quoted(name)}/restart", types.WrittenAnswer)
-
-    async def scale(self, name: str, replicas: int) -> types.WrittenAnswer:
-        """Set the desired number of replicas of a service."""
         return await self._call(
-            "POST", f"services/{_quoted(name)}/scale", types.WrittenAnswer, types.ScaleRequest(replicas)
+            "POST", f"services/{_quote_segment(name)}/restart", types.ServiceChangeResponse
         )
 
-    async def eliminate(self, name: str, *, erase: bool = False) -> types.WrittenAnswer:
+    async def scale(self, name: str, replicas: int) -> types.ServiceChangeResponse:
+        """Set the desired number of replicas of a service."""
+        return await self._call(
+            "POST",
+            f"services/{_quote_segment(name)}/scale",
+            types.ServiceChangeResponse,
+            types.ScaleRequest(replicas),
+        )
+
+    async def remove_service(self, name: str, *, purge: bool = False) -> types.ServiceChangeResponse:
         """Remove a service from the group.
 
         A stateful service first moves to the trash, from which `activate` restores it.
@@ -408,10 +431,13 @@ class Client:
             purge: Skip the trash, and delete the volume and its snapshots at once.
         """
         return await self._call(
-            "DELETE", f"services/{_quoted(name)}", types.WrittenAnswer, query=_query(purge=erase)
+            "DELETE",
+            f"services/{_quote_segment(name)}",
+            types.ServiceChangeResponse,
+            query=_build_query(purge=purge),
         )
 
-    async def entrance(self, name: str) -> types.EntranceReport:
+    async def create_login_link(self, name: str) -> types.LoginLinkResponse:
         """Return a one-time URL that logs a browser in to a service.
 
         A browser needs it if it runs as another operating system user than the node.
@@ -419,79 +445,87 @@ class Client:
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call("POST", f"services/{_quoted(name)}/login-link", types.EntranceReport)
+        return await self._call(
+            "POST", f"services/{_quote_segment(name)}/login-link", types.LoginLinkResponse
+        )
 
-    async def page_entrance(self) -> types.EntranceReport:
+    async def create_dashboard_login_link(self) -> types.LoginLinkResponse:
         """Return a one-time URL that logs a browser in to the group's dashboard."""
-        return await self._call("POST", "dashboard/login-link", types.EntranceReport)
+        return await self._call("POST", "dashboard/login-link", types.LoginLinkResponse)
 
-    async def code(self, text: str) -> types.CodeReport:
+    async def create_qr_code(self, text: str) -> types.QrCodeResponse:
         """Encode `text` as a QR code, returned as SVG path data.
 
         Raises:
             CollaError: `too_long` if the text does not fit.
         """
-        return await self._call("POST", "qr", types.CodeReport, types.CodeRequest(text))
+        return await self._call("POST", "qr", types.QrCodeResponse, types.QrCodeRequest(text))
 
-    async def forward(self, name: str, port: int = 0, to: str = "") -> types.ForwardAnswer:
+    async def open_port_forward(self, name: str, port: int = 0, to: str = "") -> types.PortForwardResponse:
         """Forward a local port to the running replicas of a service, like `kubectl port-forward`.
 
         Args:
             port: The local port, or 0 for a free one.
             to: The container port, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port.
         """
-        return await self._call("POST", "forwards", types.ForwardAnswer, types.ForwardRequest(name, port, to))
+        return await self._call(
+            "POST", "forwards", types.PortForwardResponse, types.PortForwardRequest(name, port, to)
+        )
 
-    async def close_forward(self, port: int | str) -> None:
+    async def close_port_forward(self, port: int | str) -> None:
         """Close the port forward on a local port. Give a UDP port as a string such as `8000udp`."""
-        await self._call("DELETE", f"forwards/{port}", types.Done)
+        await self._call("DELETE", f"forwards/{port}", types.EmptyResponse)
 
-    async def secrets(self, service: str) -> tuple[types.SecretReport, ...]:
+    async def list_secrets(self, service: str) -> tuple[types.SecretInfo, ...]:
         """Return the names and status of the secrets that a service has or requires, without their values.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call("GET", f"services/{_quoted(service)}/secrets", tuple[types.SecretReport, ...])
+        return await self._call(
+            "GET", f"services/{_quote_segment(service)}/secrets", tuple[types.SecretInfo, ...]
+        )
 
-    async def secret_values(self, service: str) -> dict[str, str]:
+    async def get_secret_values(self, service: str) -> dict[str, str]:
         """Return the secrets (name -> value) of one of this member's services that this node can decrypt.
 
         Raises:
             CollaError: `not_found` or `not_owner`.
         """
-        path = f"services/{_quoted(service)}/secret-values"
-        return (await self._call("POST", path, types.SecretValues)).secrets
+        path = f"services/{_quote_segment(service)}/secret-values"
+        return (await self._call("POST", path, types.SecretValuesResponse)).secrets
 
-    async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> types.WrittenAnswer:
+    async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> types.ServiceChangeResponse:
         """Set secrets (name -> value) of a service.
 
         Its replicas are replaced by ones that have the new values.
         """
-        path = f"services/{_quoted(service)}/secrets"
-        return await self._call("POST", path, types.WrittenAnswer, types.SecretsRequest(dict(secrets)))
+        path = f"services/{_quote_segment(service)}/secrets"
+        return await self._call(
+            "POST", path, types.ServiceChangeResponse, types.SetSecretsRequest(dict(secrets))
+        )
 
-    async def remove_secret(self, service: str, name: str) -> types.WrittenAnswer:
+    async def remove_secret(self, service: str, name: str) -> types.ServiceChangeResponse:
         """Delete the secret called `name` from a service.
 
         Raises:
             CollaError: `not_found` if there is no such secret.
         """
-        path = f"services/{_quoted(service)}/secrets/{_quoted(name)}"
-        return await self._call("DELETE", path, types.WrittenAnswer)
+        path = f"services/{_quote_segment(service)}/secrets/{_quote_segment(name)}"
+        return await self._call("DELETE", path, types.ServiceChangeResponse)
 
     # -- objects: the group's files
 
-    async def put(
+    async def put_object(
         self,
         path: Path,
         name: str = "",
         *,
-        sealed_for: tuple[str, ...] | None = None,
+        encrypted_for: tuple[str, ...] | None = None,
         replace: bool = False,
         expected: str | None = None,
         transfer: str = "",
-    ) -> types.PutAnswer:
+    ) -> types.ObjectPutResponse:
         """Store a local file or directory in the group, with copies on several repository agents.
 
         Repeating an interrupted call resumes the upload.
@@ -506,20 +540,22 @@ class Client:
                 name is unused.
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
         """
-        request = types.PutRequest(
-            _absolute(path),
+        request = types.ObjectPutRequest(
+            _absolute_path(path),
             name,
-            sealed_for is not None,
-            sealed_for or (),
+            encrypted_for is not None,
+            encrypted_for or (),
             replace,
             expected,
             transfer,
         )
-        return await self._call("POST", "objects", types.PutAnswer, request, timeout_s=TRANSFER_TIMEOUT_S)
+        return await self._call(
+            "POST", "objects", types.ObjectPutResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+        )
 
-    async def get(
+    async def get_object(
         self, name: str, target: Path, *, version: str = "", replace: bool = False, transfer: str = ""
-    ) -> types.GetAnswer:
+    ) -> types.ObjectGetResponse:
         """Download the object called `name` to the new file or directory `target`.
 
         Repeating an interrupted call resumes the download.
@@ -531,30 +567,32 @@ class Client:
         Raises:
             CollaError: `not_found`, `target_exists`, `not_recipient` or `fetch_failed`, among others.
         """
-        request = types.GetRequest(name, _absolute(target), version, replace, transfer)
-        return await self._call("POST", "objects/get", types.GetAnswer, request, timeout_s=TRANSFER_TIMEOUT_S)
+        request = types.ObjectGetRequest(name, _absolute_path(target), version, replace, transfer)
+        return await self._call(
+            "POST", "objects/get", types.ObjectGetResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+        )
 
-    async def objects(
-        self, prefix: str = "", *, after: str = "", limit: int = types.LISTED_MAX
-    ) -> tuple[types.ObjectReport, ...]:
+    async def list_objects(
+        self, prefix: str = "", *, after: str = "", limit: int = types.OBJECTS_PER_PAGE_MAX
+    ) -> tuple[types.NamedObjectInfo, ...]:
         """Return up to `limit` objects whose names start with `prefix` and sort after `after`, ordered by
         name.
         """
         query = {"prefix": prefix, "after": after, "limit": str(limit)}
-        return await self._call("GET", "objects", tuple[types.ObjectReport, ...], query=query)
+        return await self._call("GET", "objects", tuple[types.NamedObjectInfo, ...], query=query)
 
-    async def all_objects(self, prefix: str = "") -> AsyncIterator[types.ObjectReport]:
+    async def iter_objects(self, prefix: str = "") -> AsyncIterator[types.NamedObjectInfo]:
         """Yield all objects whose names start with `prefix`, fetching further pages as needed."""
         after = ""
         while True:
-            page = await self.objects(prefix, after=after)
+            page = await self.list_objects(prefix, after=after)
             for report in page:
                 yield report
-            if len(page) < types.LISTED_MAX:
+            if len(page) < types.OBJECTS_PER_PAGE_MAX:
                 return
             after = page[-1].name
 
-    async def object_versions(self, name: str) -> tuple[types.VersionReport, ...]:
+    async def list_object_versions(self, name: str) -> tuple[types.ObjectVersionInfo, ...]:
         """Return the versions of a named object: the current one, conflicting concurrent ones, and earlier
         ones.
 
@@ -562,12 +600,12 @@ class Client:
             CollaError: `not_found` if the name is unknown.
         """
         return await self._call(
-            "GET", "objects/versions", tuple[types.VersionReport, ...], query={"name": name}
+            "GET", "objects/versions", tuple[types.ObjectVersionInfo, ...], query={"name": name}
         )
 
     async def remove_object(
         self, name: str, *, replace: bool = False, expected: str | None = None
-    ) -> types.NamedAnswer:
+    ) -> types.ObjectChangeResponse:
         """Remove an object's name from the group's files.
 
         Args:
@@ -577,29 +615,31 @@ class Client:
         query = {"name": name, "replace": "true" if replace else "false"}
         if expected is not None:
             query["expected"] = expected
-        return await self._call("DELETE", "objects", types.NamedAnswer, query=query)
+        return await self._call("DELETE", "objects", types.ObjectChangeResponse, query=query)
 
-    async def share_object(self, name: str, members: tuple[str, ...] = ()) -> types.NamedAnswer:
+    async def share_object(self, name: str, members: tuple[str, ...] = ()) -> types.ObjectChangeResponse:
         """Let more members decrypt an encrypted object.
 
         If `members` is empty, share it with the whole group.
         """
-        return await self._call("POST", "objects/share", types.NamedAnswer, types.ShareRequest(name, members))
+        return await self._call(
+            "POST", "objects/share", types.ObjectChangeResponse, types.ObjectShareRequest(name, members)
+        )
 
-    async def check_objects(self, transfer: str = "") -> types.CheckAnswer:
+    async def check_objects(self, transfer: str = "") -> types.ObjectCheckResponse:
         """Verify all object data stored on this node, and fetch corrupt chunks again from other nodes.
 
         Args:
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
         """
-        request = types.CheckRequest(transfer)
+        request = types.ObjectCheckRequest(transfer)
         return await self._call(
-            "POST", "objects/check", types.CheckAnswer, request, timeout_s=TRANSFER_TIMEOUT_S
+            "POST", "objects/check", types.ObjectCheckResponse, request, timeout_s=TRANSFER_TIMEOUT_S
         )
 
-    async def transfers(self) -> tuple[types.TransferReport, ...]:
+    async def list_transfers(self) -> tuple[types.TransferInfo, ...]:
         """Return the progress of the object uploads, downloads and checks that are running on this node."""
-        return await self._call("GET", "transfers", tuple[types.TransferReport, ...])
+        return await self._call("GET", "transfers", tuple[types.TransferInfo, ...])
 
     async def stop_transfer(self, transfer: str) -> None:
         """Cancel the transfer with this ID. Repeating the original request resumes it.
@@ -607,17 +647,17 @@ class Client:
         Raises:
             CollaError: `not_found` if no such transfer is running.
         """
-        await self._call("DELETE", f"transfers/{_quoted(transfer)}", dict[str, str])
+        await self._call("DELETE", f"transfers/{_quote_segment(transfer)}", dict[str, str])
 
     # -- volumes and snapshots
 
-    async def data(self, name: str) -> types.DataReport:
+    async def get_volume(self, name: str) -> types.VolumeStatusResponse:
         """Return the status of a service's volume: its primary, volume replicas, snapshots and branches.
 
         Raises:
             CollaError: `not_found`, or `no_volume` if the service is stateless.
         """
-        return await self._call("GET", f"services/{_quoted(name)}/volume", types.DataReport)
+        return await self._call("GET", f"services/{_quote_segment(name)}/volume", types.VolumeStatusResponse)
 
     async def create_snapshot(self, name: str) -> types.SnapshotCreatedResponse:
         """Create a snapshot of the service's volume. A large snapshot is completed in the background.
@@ -626,30 +666,30 @@ class Client:
             CollaError: `not_found`, `no_volume`, `not_allowed`, `busy`, or `unreachable` if no online node
                 has the volume.
         """
-        path = f"services/{_quoted(name)}/snapshots"
+        path = f"services/{_quote_segment(name)}/snapshots"
         return await self._call("POST", path, types.SnapshotCreatedResponse)
 
-    async def restore_data(self, name: str, state: str) -> types.RestoredAnswer:
+    async def restore_volume(self, name: str, snapshot: str) -> types.VolumeRestoreResponse:
         """Replace the content of a service's volume with the named snapshot or branch.
 
         Raises:
             CollaError: `not_found`, `not_allowed` or `no_primary`, among others.
         """
-        path = f"services/{_quoted(name)}/volume/restore"
-        body = types.RestoreRequest(state)
-        return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/volume/restore"
+        body = types.VolumeRestoreRequest(snapshot)
+        return await self._call("POST", path, types.VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def import_data(self, name: str, archive: Path) -> types.RestoredAnswer:
+    async def import_volume(self, name: str, archive: Path) -> types.VolumeRestoreResponse:
         """Replace the content of a service's volume with a tar archive, and set the secrets that it contains.
 
         Raises:
             CollaError: `bad_archive`, or any error of `restore_volume`.
         """
-        path = f"services/{_quoted(name)}/volume/import"
-        body = types.ImportRequest(_absolute(archive))
-        return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/volume/import"
+        body = types.VolumeImportRequest(_absolute_path(archive))
+        return await self._call("POST", path, types.VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def export_data(self, name: str, target: Path, state: str = "") -> types.ExportedAnswer:
+    async def export_volume(self, name: str, target: Path, snapshot: str = "") -> types.VolumeExportResponse:
         """Write a service's volume and secrets to the new tar archive `target`.
 
         Args:
@@ -657,11 +697,11 @@ class Client:
         Raises:
             CollaError: `target_exists`, among others.
         """
-        path = f"services/{_quoted(name)}/volume/export"
-        body = types.ExportRequest(_absolute(target), state)
-        return await self._call("POST", path, types.ExportedAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/volume/export"
+        body = types.VolumeExportRequest(_absolute_path(target), snapshot)
+        return await self._call("POST", path, types.VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def open_data(self, name: str, state: str, called: str = "") -> types.WrittenAnswer:
+    async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
         """Start a copy of a service as a new service, with a volume created from a snapshot or branch.
 
         Args:
@@ -669,19 +709,23 @@ class Client:
         Raises:
             CollaError: Any error of `restore_volume`.
         """
-        path = f"services/{_quoted(name)}/volume/clone"
-        body = types.OpenRequest(state, called)
-        return await self._call("POST", path, types.WrittenAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/volume/clone"
+        body = types.VolumeCloneRequest(snapshot, new_name)
+        return await self._call("POST", path, types.ServiceChangeResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def drop_data(self, name: str, state: str) -> None:
+    async def remove_snapshot(self, name: str, snapshot: str) -> None:
         """Permanently delete a snapshot or branch of a service's volume.
 
         Raises:
             CollaError: `not_found` or `not_allowed`.
         """
-        await self._call("DELETE", f"services/{_quoted(name)}/snapshots/{_quoted(state)}", types.Done)
+        await self._call(
+            "DELETE",
+            f"services/{_quote_segment(name)}/snapshots/{_quote_segment(snapshot)}",
+            types.EmptyResponse,
+        )
 
-    async def take_over(self, name: str, computer: str) -> types.WrittenAnswer:
+    async def force_failover(self, name: str, node: str) -> types.ServiceChangeResponse:
         """Force a service's volume to continue from the data on `node`, without the offline volume replicas.
 
         Writes that only the offline volume replicas have are missing from the resulting state.
@@ -689,10 +733,10 @@ class Client:
         Raises:
             CollaError: `failover_not_needed`, among others.
         """
-        path = f"services/{_quoted(name)}/volume/failover"
-        return await self._call("POST", path, types.WrittenAnswer, types.TakeOverRequest(computer))
+        path = f"services/{_quote_segment(name)}/volume/failover"
+        return await self._call("POST", path, types.ServiceChangeResponse, types.VolumeFailoverRequest(node))
 
-    async def rollback(self, name: str, *, data: bool = False) -> types.RolledBackAnswer:
+    async def rollback(self, name: str, *, restore_volume: bool = False) -> types.RollbackResponse:
         """Roll a service back to the version before its last update.
 
         Args:
@@ -700,19 +744,19 @@ class Client:
         Raises:
             CollaError: `no_version` or `no_snapshot`, among others.
         """
-        path = f"services/{_quoted(name)}/rollback"
-        body = types.RollbackRequest(data)
-        return await self._call("POST", path, types.RolledBackAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/rollback"
+        body = types.RollbackRequest(restore_volume)
+        return await self._call("POST", path, types.RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def binned(self) -> tuple[types.BinnedReport, ...]:
+    async def list_trash(self) -> tuple[types.TrashEntryInfo, ...]:
         """Return the removed services whose volumes are still in the trash and can be restored."""
-        return await self._call("GET", "trash", tuple[types.BinnedReport, ...])
+        return await self._call("GET", "trash", tuple[types.TrashEntryInfo, ...])
 
     # -- messages, events and presence
 
-    async def send(
+    async def send_message(
         self, text: str, to: Sequence[str] = (), *, to_all: bool = False, reply_to: str = ""
-    ) -> types.SendAnswer:
+    ) -> types.SendMessageResponse:
         """Send a text message to members. Offline members receive it when they are next online.
 
         Args:
@@ -720,12 +764,12 @@ class Client:
             to_all: Send the message to all other members.
             reply_to: The ID of the message that this one replies to.
         """
-        request = types.SendRequest(text, tuple(to), to_all, reply_to)
-        return await self._call("POST", "messages", types.SendAnswer, request)
+        request = types.SendMessageRequest(text, tuple(to), to_all, reply_to)
+        return await self._call("POST", "messages", types.SendMessageResponse, request)
 
-    async def messages(
+    async def list_messages(
         self, *, after: int = 0, sent: bool = False, unread: bool = False, limit: int = 64
-    ) -> types.MessagesReport:
+    ) -> types.MessagesResponse:
         """Return one page of this member's received messages, oldest first.
 
         Args:
@@ -733,13 +777,13 @@ class Client:
             sent: Return sent messages instead.
             unread: Return only unread messages.
         """
-        query = _query(after=after, sent=sent, unread=unread, limit=limit)
-        return await self._call("GET", "messages", types.MessagesReport, query=query)
+        query = _build_query(after=after, sent=sent, unread=unread, limit=limit)
+        return await self._call("GET", "messages", types.MessagesResponse, query=query)
 
-    def follow_messages(self, *, after: int = 0, unread: bool = False) -> AsyncIterator[types.MessageReport]:
+    def follow_messages(self, *, after: int = 0, unread: bool = False) -> AsyncIterator[types.MessageInfo]:
         """Yield this member's received messages after the cursor `after`, then each new one as it arrives."""
-        query = _query(after=after, unread=unread)
-        return self._lines("GET", "messages/follow", types.MessageReport, query=query)
+        query = _build_query(after=after, unread=unread)
+        return self._stream_json_lines("GET", "messages/follow", types.MessageInfo, query=query)
 
     async def mark_read(self, messages: Sequence[str]) -> int:
         """Mark the messages with these IDs as read, and notify their senders.
@@ -748,14 +792,14 @@ class Client:
             The number of these messages that were unread.
         """
         request = types.MarkReadRequest(tuple(messages))
-        return (await self._call("POST", "messages/read", types.MarkReadAnswer, request)).count
+        return (await self._call("POST", "messages/read", types.MarkReadResponse, request)).count
 
-    async def publish(self, topic: str, data: Any = None) -> types.PublishAnswer:
+    async def publish(self, topic: str, data: Any = None) -> types.PublishEventResponse:
         """Publish an event to a topic such as `shop.orders`. `data` is any JSON value of at most 16 KiB."""
-        request = types.PublishRequest(topic, data)
-        return await self._call("POST", "events", types.PublishAnswer, request)
+        request = types.PublishEventRequest(topic, data)
+        return await self._call("POST", "events", types.PublishEventResponse, request)
 
-    async def events(
+    async def list_events(
         self,
         *,
         after: int = 0,
@@ -763,7 +807,7 @@ class Client:
         subscriber: str = "",
         past: bool = False,
         limit: int = 256,
-    ) -> types.EventsReport:
+    ) -> types.EventsResponse:
         """Return one page of group events, oldest first.
 
         Args:
@@ -772,19 +816,21 @@ class Client:
             subscriber: Start after this subscriber's stored cursor instead.
             past: Start a new subscriber at the oldest retained event, instead of at the present.
         """
-        query = _query(after=after, topics=",".join(topics), subscriber=subscriber, past=past, limit=limit)
-        return await self._call("GET", "events", types.EventsReport, query=query)
+        query = _build_query(
+            after=after, topics=",".join(topics), subscriber=subscriber, past=past, limit=limit
+        )
+        return await self._call("GET", "events", types.EventsResponse, query=query)
 
     def follow_events(
         self, *, after: int = 0, topics: Sequence[str] = (), subscriber: str = "", past: bool = False
-    ) -> AsyncIterator[types.EventReport]:
+    ) -> AsyncIterator[types.GroupEventInfo]:
         """Yield existing group events, then each new one as it arrives.
 
         The arguments are those of `list_events`. This does not advance the subscriber's stored cursor. Use
         `subscribe` for that.
         """
-        query = _query(after=after, topics=",".join(topics), subscriber=subscriber, past=past)
-        return self._lines("GET", "events/follow", types.EventReport, query=query)
+        query = _build_query(after=after, topics=",".join(topics), subscriber=subscriber, past=past)
+        return self._stream_json_lines("GET", "events/follow", types.GroupEventInfo, query=query)
 
     def subscribe(self, name: str, topics: Sequence[str] = (), *, past: bool = False) -> Subscription:
         """Return a durable subscription that resumes after the last event that subscriber `name`
@@ -798,70 +844,70 @@ class Client:
         """
         return Subscription(self, name, topics, past)
 
-    async def taken(self, subscriber: str, place: int) -> types.SubscriberReport:
+    async def ack_events(self, subscriber: str, cursor: int) -> types.SubscriberInfo:
         """Record that `subscriber` has processed all events up to and including `cursor`.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
         """
-        request = types.TakenRequest(place)
+        request = types.SubscriberAckRequest(cursor)
         return await self._call(
-            "POST", f"subscribers/{_quoted(subscriber)}/ack", types.SubscriberReport, request
+            "POST", f"subscribers/{_quote_segment(subscriber)}/ack", types.SubscriberInfo, request
         )
 
-    async def subscribers(self) -> tuple[types.SubscriberReport, ...]:
+    async def list_subscribers(self) -> tuple[types.SubscriberInfo, ...]:
         """Return all event subscribers on this node, with their cursors."""
-        return await self._call("GET", "subscribers", tuple[types.SubscriberReport, ...])
+        return await self._call("GET", "subscribers", tuple[types.SubscriberInfo, ...])
 
-    async def forget_subscriber(self, name: str) -> types.SubscriberReport:
+    async def remove_subscriber(self, name: str) -> types.SubscriberInfo:
         """Delete an event subscriber and its stored cursor.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
         """
-        return await self._call("DELETE", f"subscribers/{_quoted(name)}", types.SubscriberReport)
+        return await self._call("DELETE", f"subscribers/{_quote_segment(name)}", types.SubscriberInfo)
 
-    async def presence(self) -> tuple[types.PresenceReport, ...]:
+    async def list_presence(self) -> tuple[types.MemberPresenceInfo, ...]:
         """Return for each member whether they are online, on which nodes, and when last seen.
 
         Sorted by name.
         """
-        return await self._call("GET", "presence", tuple[types.PresenceReport, ...])
+        return await self._call("GET", "presence", tuple[types.MemberPresenceInfo, ...])
 
-    def follow_presence(self) -> AsyncIterator[types.PresenceReport]:
+    def follow_presence(self) -> AsyncIterator[types.MemberPresenceInfo]:
         """Yield the current presence of every member, then an update whenever a member's presence changes."""
-        return self._lines("GET", "presence/follow", types.PresenceReport)
+        return self._stream_json_lines("GET", "presence/follow", types.MemberPresenceInfo)
 
     # -- the local node
 
-    async def node(self) -> types.NodeReport:
+    async def get_node(self) -> types.LocalNodeInfo:
         """Return the identity, configuration and current load of the local node."""
-        return await self._call("GET", "node", types.NodeReport)
+        return await self._call("GET", "node", types.LocalNodeInfo)
 
-    async def doctor(self) -> tuple[types.DoctorLine, ...]:
+    async def run_diagnostics(self) -> tuple[types.DoctorCheck, ...]:
         """Run the node's checks of its own health and connectivity, as `colla doctor` does."""
-        return await self._call("GET", "doctor", tuple[types.DoctorLine, ...])
+        return await self._call("GET", "doctor", tuple[types.DoctorCheck, ...])
 
-    def notices(self) -> AsyncIterator[types.NoticeReport]:
+    def follow_node_events(self) -> AsyncIterator[types.NodeEventInfo]:
         """Yield the local node's recent events, then each new one as it happens."""
-        return self._lines("GET", "node/events", types.NoticeReport)
+        return self._stream_json_lines("GET", "node/events", types.NodeEventInfo)
 
-    async def contribute(self, contribution: Contribution) -> types.ContributeAnswer:
+    async def contribute(self, contribution: Contribution) -> types.ContributeResponse:
         """Replace the set of resources that this node offers to the group.
 
         The change takes effect at once.
         """
         return await self._call(
-            "POST", "contribute", types.ContributeAnswer, types.ContributeRequest(contribution)
+            "POST", "contribute", types.ContributeResponse, types.ContributeRequest(contribution)
         )
 
     async def connect(self, address: str) -> None:
         """Make the local node dial `address` (`host:port`), where another node of the group may be
         listening.
         """
-        await self._call("POST", "connect", types.Done, types.ConnectRequest(address))
+        await self._call("POST", "connect", types.EmptyResponse, types.ConnectRequest(address))
 
-    async def answer_line(self, line: str) -> types.AnswerLineAnswer:
+    async def connect_back(self, code: str) -> types.ConnectBackResponse:
         """Dial a joining node that cannot reach the group, and wait until it has joined.
 
         Args:
@@ -869,40 +915,42 @@ class Client:
         Raises:
             CollaError: `bad_connect_back_code` or `no_route`.
         """
-        return await self._call("POST", "connect-back", types.AnswerLineAnswer, types.AnswerLineRequest(line))
+        return await self._call(
+            "POST", "connect-back", types.ConnectBackResponse, types.ConnectBackRequest(code)
+        )
 
-    async def leave(self, *, now: bool = False, anyway: bool = False) -> None:
+    async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
         """Leave the group permanently, and stop this node and its replicas. No other node needs to be online.
 
         Args:
             skip_drain: Do not wait for the replicas to move to other nodes.
             force: Leave even if this member is the only administrator.
         """
-        await self._call("POST", "leave", types.Done, types.LeaveRequest(now, anyway))
+        await self._call("POST", "leave", types.EmptyResponse, types.LeaveRequest(skip_drain, force))
 
     async def shut_down(self, *, keep_replicas: bool = False) -> None:
         """Stop the local node until the next `colla up`.
 
         Its replicas stop too, unless `keep_replicas` is true.
         """
-        await self._call("POST", "shutdown", types.Done, types.ShutDownRequest(keep_replicas))
+        await self._call("POST", "shutdown", types.EmptyResponse, types.ShutdownRequest(keep_replicas))
 
-    async def environments(self) -> tuple[types.EnvironmentReport, ...]:
+    async def list_environments(self) -> tuple[types.EnvironmentSummary, ...]:
         """Return the execution environments that this node contributes or has attached, with their status."""
-        return await self._call("GET", "environments", tuple[types.EnvironmentReport, ...])
+        return await self._call("GET", "environments", tuple[types.EnvironmentSummary, ...])
 
-    async def attach(self, command: Sequence[str]) -> types.EnvironmentReport:
+    async def add_environment(self, command: Sequence[str]) -> types.EnvironmentSummary:
         """Add the custom execution environment that `command` starts, and offer it to the group from
         now on.
         """
-        request = types.AttachRequest(tuple(command))
+        request = types.AddEnvironmentRequest(tuple(command))
         return await self._call(
-            "POST", "environments", types.EnvironmentReport, request, timeout_s=ATTACH_TIMEOUT_S
+            "POST", "environments", types.EnvironmentSummary, request, timeout_s=ADD_ENVIRONMENT_TIMEOUT_S
         )
 
-    async def detach(self, kind: str) -> None:
+    async def remove_environment(self, kind: str) -> None:
         """Stop offering the execution environment `kind`, and forget the command that starts it."""
-        await self._call("DELETE", f"environments/{_quoted(kind)}", types.Done)
+        await self._call("DELETE", f"environments/{_quote_segment(kind)}", types.EmptyResponse)
 
 
 class Subscription:
@@ -924,41 +972,41 @@ class Subscription:
         self._name = name
         self._topics = tuple(topics)
         self._past = past
-        self._given = 0
-        self._told = 0
-        self._untold = 0
+        self._delivered_cursor = 0
+        self._acked_cursor = 0
+        self._unacked_count = 0
 
     async def __aenter__(self) -> Subscription:
         """Register the subscriber if it is new, so that it receives every event published from now on."""
-        report = await self._client.events(
+        report = await self._client.list_events(
             subscriber=self._name, topics=self._topics, past=self._past, limit=1
         )
         if not report.events:
-            await self._client.taken(self._name, report.place)
+            await self._client.ack_events(self._name, report.cursor)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if kind is None:
-            await self._tell(self._given)
+            await self._ack(self._delivered_cursor)
 
-    async def __aiter__(self) -> AsyncIterator[types.EventReport]:
+    async def __aiter__(self) -> AsyncIterator[types.GroupEventInfo]:
         lines = self._client.follow_events(subscriber=self._name, topics=self._topics, past=self._past)
         async for event in lines:
-            if self._untold >= TAKEN_EVERY:
-                await self._tell(self._given)
-            self._given = event.place
-            self._untold += 1
+            if self._unacked_count >= ACK_EVERY_EVENTS:
+                await self._ack(self._delivered_cursor)
+            self._delivered_cursor = event.cursor
+            self._unacked_count += 1
             yield event
 
-    async def _tell(self, place: int) -> None:
-        if place > self._told:
-            await self._client.taken(self._name, place)
-            self._told, self._untold = place, 0
+    async def _ack(self, cursor: int) -> None:
+        if cursor > self._acked_cursor:
+            await self._client.ack_events(self._name, cursor)
+            self._acked_cursor, self._unacked_count = cursor, 0
 
 
-async def _body(reader: asyncio.StreamReader, head: HttpResponseHead) -> AsyncIterator[bytes]:
+async def _read_body(reader: asyncio.StreamReader, head: HttpResponseHead) -> AsyncIterator[bytes]:
     """Yield a response body that has a length or is chunked. Raises `EOFError` if it ends early."""
     length = next((value for name, value in head.headers if name.lower() == "content-length"), None)
     if length is not None:
@@ -968,12 +1016,12 @@ async def _body(reader: asyncio.StreamReader, head: HttpResponseHead) -> AsyncIt
         yield (await reader.readexactly(size + 2))[:-2]
 
 
-def _quoted(name: str) -> str:
+def _quote_segment(name: str) -> str:
     """Percent-encode `name` for use as one segment of a URL path."""
     return quote(name, safe="")
 
 
-def _query(**values: Any) -> dict[str, str]:
+def _build_query(**values: Any) -> dict[str, str]:
     """Return query parameters for the values that are not empty, zero or false. True becomes `true`."""
     return {
         name: str(value).lower() if isinstance(value, bool) else str(value)
@@ -982,20 +1030,20 @@ def _query(**values: Any) -> dict[str, str]:
     }
 
 
-def _absolute(path: Path) -> str:
+def _absolute_path(path: Path) -> str:
     # The node has another working directory. Symlinks are not resolved, because the caller may mean the link
     # itself.
     return str(path.absolute())
 
 
-def _not_running() -> CollaError:
+def _not_running_error() -> CollaError:
     return CollaError(
         "not_running", "colla is not running for this group on this machine.", "Start it with `colla up`."
     )
 
 
 @contextlib.contextmanager
-def _short_path(path: Path) -> Iterator[str]:
+def _short_socket_path(path: Path) -> Iterator[str]:
     """Yield a path to the socket that fits the length limit, using a temporary symlink if necessary."""
     if len(os.fsencode(path)) < SOCKET_PATH_BYTES_MAX:
         yield str(path)

@@ -18,7 +18,7 @@ from typing import Final
 from colla.client.images import unpack_image
 from colla.model.errors import CollaError
 
-Say = Callable[[str], None]
+ProgressReporter = Callable[[str], None]
 LAST_LINES_MAX: Final = 12
 LINE_CHARACTERS_MAX: Final = 2000
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:/@+-]{0,511}")
@@ -28,7 +28,10 @@ _FROM: Final = re.compile(
 _COPY_FROM: Final = re.compile(r"^(\s*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
 _STAGE: Final = re.compile(r"^\s*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
 _HINTS: Final = (
-    ("toomanyrequests|rate limit", "The registry's rate limit was reached. Try again later, or log in with `{engine} login`."),
+    (
+        "toomanyrequests|rate limit",
+        "The registry's rate limit was reached. Try again later, or log in with `{engine} login`.",
+    ),
     (
         "no image found in|no matching manifest",
         "The image is not available for this CPU architecture. Choose another tag.",
@@ -41,7 +44,7 @@ _HINTS: Final = (
 )
 
 
-def full_name(name: str) -> str:
+def qualify_image_name(name: str) -> str:
     """Return an image name with the registry that Docker would assume.
 
     Podman on Debian rejects short names.
@@ -52,7 +55,7 @@ def full_name(name: str) -> str:
     return name if first == "localhost" or "." in first or ":" in first else f"docker.io/{name}"
 
 
-def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
+def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> None:
     """Pull an image and unpack it into the new `directory`. This blocks.
 
     As in Compose, an image that the engine already has is not pulled again, unless its tag is `latest` or
@@ -64,39 +67,43 @@ def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
         CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
     """
     if not _NAME.fullmatch(name):
-        raise CollaError("bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16.")
-    engine, full = _engine(), full_name(name)
-    asked = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
-    missing, said = _run([engine, "image", "inspect", "--format", asked, name])
-    here = "" if missing or not _is_for(said[-1].split()[1], platform) else said[-1].split()[0]
-    own = bool(here) and f"localhost/{name.removeprefix('localhost/')}" in said[-1]
-    moving = name.endswith(":latest") or ":" not in name.rpartition("/")[2]
-    if not here or ((moving or platform) and not own):
-        say(f"Fetching {full}")
-        failed, said = _run([engine, "pull", *_option("platform", platform), full], say)
-        if failed and not here:
-            hint = next(hint for signs, hint in _HINTS if re.search(signs, said[-1], re.IGNORECASE))
-            text = f"The image {name} cannot be fetched: {said[-1].removeprefix('Error: ')}"
+        raise CollaError(
+            "bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16."
+        )
+    engine, full = _engine(), qualify_image_name(name)
+    inspect_format = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
+    missing, output = _run([engine, "image", "inspect", "--format", inspect_format, name])
+    local_image = (
+        "" if missing or not _matches_platform(output[-1].split()[1], platform) else output[-1].split()[0]
+    )
+    built_locally = bool(local_image) and f"localhost/{name.removeprefix('localhost/')}" in output[-1]
+    is_floating_tag = name.endswith(":latest") or ":" not in name.rpartition("/")[2]
+    if not local_image or ((is_floating_tag or platform) and not built_locally):
+        report(f"Fetching {full}")
+        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        if failed and not local_image:
+            hint = next(hint for signs, hint in _HINTS if re.search(signs, output[-1], re.IGNORECASE))
+            text = f"The image {name} cannot be fetched: {output[-1].removeprefix('Error: ')}"
             raise CollaError("image_not_pulled", text, hint.format(engine=engine, name=full))
         if failed:
-            say(f"Could not pull a newer {name}, so the local image is used.")
+            report(f"Could not pull a newer {name}, so the local image is used.")
         else:
-            here = full
-    _save(engine, here, folder)
+            local_image = full
+    _export_image(engine, local_image, directory)
 
 
-def _is_for(made_for: str, platform: str) -> bool:
+def _matches_platform(image_platform: str, platform: str) -> bool:
     """Return whether an image for, say, `linux/arm64` satisfies `linux/arm64/v8`, `aarch64` or no
     platform.
     """
     parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
-    return platform in ("", "linux") or made_for.partition("/")[2] in parts
+    return platform in ("", "linux") or image_platform.partition("/")[2] in parts
 
 
 def build_image(
     context: Path,
-    folder: Path,
-    say: Say,
+    directory: Path,
+    report: ProgressReporter,
     dockerfile: Path | None = None,
     args: Mapping[str, str] | None = None,
     target: str = "",
@@ -122,29 +129,29 @@ def build_image(
             "image_not_built", f"{recipe} cannot be read: {error.strerror}.", "Check its path."
         ) from None
     with tempfile.TemporaryDirectory(prefix="colla-build-") as scratch:
-        number = Path(scratch) / "id"
-        words = [
+        id_file = Path(scratch) / "id"
+        command = [
             engine,
             "build",
-            f"--iidfile={number}",
-            *_option("target", target),
-            *_option("platform", platform),
+            f"--iidfile={id_file}",
+            *_format_option("target", target),
+            *_format_option("platform", platform),
         ]
-        words += [f"--build-arg={name}={value}" for name, value in (args or {}).items()]
+        command += [f"--build-arg={name}={value}" for name, value in (args or {}).items()]
         used = recipe.absolute()
         if engine == "podman":
             used = Path(scratch) / "Dockerfile"
-            used.write_text(with_full_names(text, args or {}), errors="surrogateescape")
+            used.write_text(qualify_dockerfile_images(text, args or {}), errors="surrogateescape")
             # Podman's default OCI format would drop HEALTHCHECK and SHELL.
-            words.append("--format=docker")
-        failed, said = _run([*words, f"--file={used}", str(context.absolute())], say)
+            command.append("--format=docker")
+        failed, output = _run([*command, f"--file={used}", str(context.absolute())], report)
         if failed:
-            text = "\n  ".join([f"The build of {recipe} failed:", *said])
+            text = "\n  ".join([f"The build of {recipe} failed:", *output])
             raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")
-        _save(engine, number.read_text().strip(), folder)
+        _export_image(engine, id_file.read_text().strip(), directory)
 
 
-def with_full_names(dockerfile: str, args: Mapping[str, str]) -> str:
+def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
     """Return the Dockerfile's text with fully qualified image names in `FROM` and `COPY --from`."""
     stages = {"scratch", *map(str.lower, _STAGE.findall(dockerfile))}
     defaults = re.findall(r"""^\s*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
@@ -155,20 +162,20 @@ def with_full_names(dockerfile: str, args: Mapping[str, str]) -> str:
             r"\$(?:\{(\w+)\}|(\w+))", lambda used: values.get(used[1] or used[2], used[0]), found[2]
         )
         no_image = name.lower() in stages or name.isdigit() or "$" in name.partition(":")[0]
-        return found[0] if no_image else found[1] + full_name(name)
+        return found[0] if no_image else found[1] + qualify_image_name(name)
 
     return _COPY_FROM.sub(full, _FROM.sub(full, dockerfile))
 
 
-def remove_with_volumes(folder: Path) -> None:
+def remove_with_volumes(directory: Path) -> None:
     """Delete a node's directory, using Podman for files that belong to container user IDs.
 
     Raises `OSError`.
     """
     try:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     except PermissionError:
-        if not shutil.which("podman") or _run(["podman", "unshare", "rm", "-rf", "--", str(folder)])[0]:
+        if not shutil.which("podman") or _run(["podman", "unshare", "rm", "-rf", "--", str(directory)])[0]:
             raise
 
 
@@ -177,34 +184,38 @@ def _engine() -> str:
         if shutil.which(engine):
             return engine
     text = "Pulling and building images requires a container engine, and none is installed on this machine."
-    raise CollaError("no_engine", text, "Install Podman (`sudo apt install podman`), or deploy from a machine that has Podman or Docker.")
+    raise CollaError(
+        "no_engine",
+        text,
+        "Install Podman (`sudo apt install podman`), or deploy from a machine that has Podman or Docker.",
+    )
 
 
-def _option(name: str, value: str) -> list[str]:
+def _format_option(name: str, value: str) -> list[str]:
     return [f"--{name}={value}"] if value else []
 
 
-def _save(engine: str, image: str, folder: Path) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder) as scratch:
+def _export_image(engine: str, image: str, directory: Path) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
         archive = Path(scratch) / "image.tar"
-        failed, said = _run([engine, "save", f"--output={archive}", image])
+        failed, output = _run([engine, "save", f"--output={archive}", image])
         if failed:
-            text = f"{engine} could not export the image: {said[-1]}"
-            raise CollaError("bad_image", text, f"Check that there is free space in {folder.parent}.")
-        unpack_image(archive, folder)
+            text = f"{engine} could not export the image: {output[-1]}"
+            raise CollaError("bad_image", text, f"Check that there is free space in {directory.parent}.")
+        unpack_image(archive, directory)
 
 
-def _run(words: list[str], say: Say | None = None) -> tuple[int, list[str]]:
+def _run(command: list[str], report: ProgressReporter | None = None) -> tuple[int, list[str]]:
     """Run a command, and return its exit code and its last output lines (at least one)."""
     last: deque[str] = deque(maxlen=LAST_LINES_MAX)
     with subprocess.Popen(
-        words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
     ) as process:
         assert process.stdout is not None, "it was given a pipe"
         while line := process.stdout.readline(LINE_CHARACTERS_MAX):
             if line := line.strip():
                 last.append(line)
-                if say is not None:
-                    say(line)
+                if report is not None:
+                    report(line)
     return process.returncode, list(last) or ["no error message was printed"]

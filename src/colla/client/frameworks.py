@@ -25,7 +25,7 @@ SOURCES_MAX: Final = 200
 """The most source files that are read from a directory. Each is read up to `SOURCE_BYTES_MAX`."""
 
 
-class Build(msgspec.Struct, frozen=True):
+class BuildSteps(msgspec.Struct, frozen=True):
     """The commands that build a project before it is deployed.
 
     Attributes:
@@ -36,7 +36,7 @@ class Build(msgspec.Struct, frozen=True):
     output: str = ""
 
 
-class Way(msgspec.Struct, frozen=True):
+class RunRecipe(msgspec.Struct, frozen=True):
     """One detected way to build and run a project.
 
     Attributes:
@@ -45,22 +45,22 @@ class Way(msgspec.Struct, frozen=True):
         is_definitive: Whether the evidence is strong enough to rule out other recipes.
     """
 
-    line: str
+    command_line: str
     source: str
-    settled: bool = False
-    build: Build | None = None
+    is_definitive: bool = False
+    build: BuildSteps | None = None
     framework: str = ""
     """The Python framework package that the program requires."""
     server: str = ""
     """The Python server package that the start command needs, even if the project does not list it."""
-    added: dict[str, str] = {}
+    extra_files: dict[str, str] = {}
     """The files that colla adds for the start command, as name -> content."""
     memory_bytes: int = 128 * MIB
-    local_only: bool = False
+    localhost_only: bool = False
     """Whether the program accepts only `localhost` host names, so that gateways must rewrite all others."""
 
 
-def ways_of(folder: Path, top: frozenset[str]) -> list[Way]:
+def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe]:
     """Return the ways to run the project in `directory`. If there are several, the user must choose.
 
     Args:
@@ -68,16 +68,25 @@ def ways_of(folder: Path, top: frozenset[str]) -> list[Way]:
     Raises:
         CollaError: `unreadable` or `not_recognized`.
     """
-    if "Procfile" in top:
-        return [Way(_procfile_line(folder / "Procfile"), "Procfile", True)]
-    found = [*_node_ways(folder, top), *_python_ways(folder, top), *_php_ways(folder, top)]
-    programs = [way for way in found if way.line]
-    return [way for way in programs if way.settled] or [*_site_ways(top)][:1] or programs or found
+    if "Procfile" in top_level:
+        return [RunRecipe(_read_procfile_command(directory / "Procfile"), "Procfile", True)]
+    found = [
+        *_detect_node(directory, top_level),
+        *_detect_python(directory, top_level),
+        *_detect_php(directory, top_level),
+    ]
+    programs = [recipe for recipe in found if recipe.command_line]
+    return (
+        [recipe for recipe in programs if recipe.is_definitive]
+        or [*_detect_site_generators(top_level)][:1]
+        or programs
+        or found
+    )
 
 
-def _procfile_line(path: Path) -> str:
+def _read_procfile_command(path: Path) -> str:
     kinds = []
-    for line in _text(path).splitlines():
+    for line in _read_prefix(path).splitlines():
         kind, separator, command = line.partition(":")
         if separator and kind.strip() == "web" and command.strip():
             return command
@@ -89,7 +98,7 @@ def _procfile_line(path: Path) -> str:
     )
 
 
-def _text(path: Path) -> str:
+def _read_prefix(path: Path) -> str:
     """Return the first `SOURCE_BYTES_MAX` characters of a file, or "" if it does not exist."""
     if not path.is_file():
         return ""
@@ -99,8 +108,8 @@ def _text(path: Path) -> str:
 
 # -- Python
 
-PYTHON_STARTS: Final = ("app.py", "main.py", "server.py", "__main__.py")
-USUAL_MODULES: Final = (
+PYTHON_ENTRY_FILES: Final = ("app.py", "main.py", "server.py", "__main__.py")
+COMMON_APP_MODULES: Final = (
     "asgi",
     "wsgi",
     "streamlit_app",
@@ -111,7 +120,7 @@ USUAL_MODULES: Final = (
     "api",
     "__init__",
 )
-NO_SOURCES: Final = ("tests", "test", "docs", "examples", "node_modules", "pages", "migrations")
+SKIPPED_DIRECTORIES: Final = ("tests", "test", "docs", "examples", "node_modules", "pages", "migrations")
 ASGI: Final = ("fastapi", "starlette", "quart", "litestar", "blacksheep", "shiny")
 WSGI: Final = ("flask", "bottle", "falcon", "pyramid")
 SELF_SERVING: Final = (
@@ -124,8 +133,10 @@ SELF_SERVING: Final = (
     "sanic",
     "flask_socketio",
 )
-SERVES: Final = re.compile(r"\b(run|run_app|run_server|serve|serve_forever|launch|listen|quickstart|start)\(")
-ONLY_SERVES: Final = re.compile(
+SERVER_CALL: Final = re.compile(
+    r"\b(run|run_app|run_server|serve|serve_forever|launch|listen|quickstart|start)\("
+)
+SERVER_BOILERPLATE: Final = re.compile(
     r"(import|from) |(port|host|debug) = |print\(|((app|application|uvicorn)\.)?run\("
 )
 # Use one process with threads, because several processes would not share in-memory state.
@@ -157,42 +168,62 @@ if apps.is_installed("django.contrib.staticfiles"):
 '''
 
 
-def _python_ways(folder: Path, top: frozenset[str]) -> list[Way]:
-    named = re.search(r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""", _text(folder / "manage.py"))
+def _detect_python(directory: Path, top_level: frozenset[str]) -> list[RunRecipe]:
+    named = re.search(
+        r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""", _read_prefix(directory / "manage.py")
+    )
     if named:
-        added = {"colla_django.py": DJANGO_START.format(settings=named[1])}
+        extra_files = {"colla_django.py": DJANGO_START.format(settings=named[1])}
         line = f"{GUNICORN} colla_django:application"
-        local_only = "ALLOWED_HOSTS = []" in _text(folder / f"{named[1].replace('.', '/')}.py")
+        localhost_only = "ALLOWED_HOSTS = []" in _read_prefix(directory / f"{named[1].replace('.', '/')}.py")
         return [
-            Way(line, "Django, manage.py", True, None, "django", "gunicorn", added, 256 * MIB, local_only)
+            RunRecipe(
+                line,
+                "Django, manage.py",
+                True,
+                None,
+                "django",
+                "gunicorn",
+                extra_files,
+                256 * MIB,
+                localhost_only,
+            )
         ]
-    paths = _sources(folder, "py")
-    imported = {name for path in paths for name in _imports(_text(folder / path))}
-    found = {path: way for path in paths if (way := _application(path, _text(folder / path), imported))}
-    scripts: list[str] = [name for name in PYTHON_STARTS if name in top]
+    paths = _list_sources(directory, "py")
+    imported = {name for path in paths for name in _imports(_read_prefix(directory / path))}
+    found = {
+        path: recipe
+        for path in paths
+        if (recipe := _detect_python_app(path, _read_prefix(directory / path), imported))
+    }
+    scripts: list[str] = [name for name in PYTHON_ENTRY_FILES if name in top_level]
     best = [path for path in found if _rank(path) == min(map(_rank, found))]
     # Prefer a conventionally named script that starts a server, because it may do setup work first.
-    leads = [name for name in scripts if Path(name) not in found and SERVES.search(_text(folder / name))]
-    if best and not leads:
+    server_scripts = [
+        name
+        for name in scripts
+        if Path(name) not in found and SERVER_CALL.search(_read_prefix(directory / name))
+    ]
+    if best and not server_scripts:
         return [found[path] for path in best]
-    if not scripts and len(paths) == 1 and paths[0].name in top and "index.html" not in top:
+    if not scripts and len(paths) == 1 and paths[0].name in top_level and "index.html" not in top_level:
         scripts = [paths[0].name]
     return [
-        Way(shlex.join(("python3", "." if name == "__main__.py" else name)), name)
-        for name in leads or scripts
+        RunRecipe(shlex.join(("python3", "." if name == "__main__.py" else name)), name)
+        for name in server_scripts or scripts
     ]
 
 
-def _sources(folder: Path, suffix: str) -> list[Path]:
-    found = (path for place in ("", "*/", "src/*/") for path in sorted(folder.glob(f"{place}*.{suffix}")))
-    paths = (path.relative_to(folder) for path in found if not path.name.startswith(("test_", "conftest")))
-    return [path for path in paths if path.parts[0] not in NO_SOURCES and path.parts[0][0] != "."][
+def _list_sources(directory: Path, suffix: str) -> list[Path]:
+    found = (path for place in ("", "*/", "src/*/") for path in sorted(directory.glob(f"{place}*.{suffix}")))
+    paths = (path.relative_to(directory) for path in found if not path.name.startswith(("test_", "conftest")))
+    return [path for path in paths if path.parts[0] not in SKIPPED_DIRECTORIES and path.parts[0][0] != "."][
         :SOURCES_MAX
     ]
 
 
 def _rank(path: Path) -> tuple[int, int]:
-    return len(path.parts), (*USUAL_MODULES, path.stem).index(path.stem)
+    return len(path.parts), (*COMMON_APP_MODULES, path.stem).index(path.stem)
 
 
 def _imports(text: str) -> set[str]:
@@ -200,14 +231,14 @@ def _imports(text: str) -> set[str]:
     return {name for line in lines for name in re.findall(r"(?:^|,) *(\w+)", "".join(line))}
 
 
-def _application(path: Path, text: str, project_imports: set[str]) -> Way | None:
+def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunRecipe | None:
     """Return the recipe that serves the application in this Python file, or None if it has none."""
     imports, file = _imports(text), shlex.quote(str(path))
     if "streamlit" in imports:
         line = f"python3 -m streamlit run {file} {STREAMLIT}"
-        return Way(line, f"Streamlit, {path}", True, framework="streamlit", memory_bytes=512 * MIB)
-    script = Way(f"python3 {file}", str(path), True, memory_bytes=256 * MIB)
-    if imports.intersection(SELF_SERVING) and len(path.parts) == 1 and SERVES.search(text):
+        return RunRecipe(line, f"Streamlit, {path}", True, framework="streamlit", memory_bytes=512 * MIB)
+    script = RunRecipe(f"python3 {file}", str(path), True, memory_bytes=256 * MIB)
+    if imports.intersection(SELF_SERVING) and len(path.parts) == 1 and SERVER_CALL.search(text):
         return script
     framework = next(
         (name for among in (imports, project_imports) for name in (*ASGI, *WSGI) if name in among), ""
@@ -216,11 +247,11 @@ def _application(path: Path, text: str, project_imports: set[str]) -> Way | None
         body = ast.parse(text).body
     except (SyntaxError, ValueError, RecursionError):
         return script if framework in imports else None  # Python's own error will explain the problem best.
-    name, asynchronous = _object_in(body, framework)
+    name, asynchronous = _find_app_object(body, framework)
     if not name:
         return None
-    if len(path.parts) == 1 and _starts_itself(body):
-        return Way(script.line, script.source, True)
+    if len(path.parts) == 1 and _must_run_as_script(body):
+        return RunRecipe(script.command_line, script.source, True)
     parts = path.with_suffix("").parts
     below_src = parts[0] == "src" and len(parts) > 1
     module = ".".join(parts[below_src:]).removesuffix(".__init__")
@@ -230,10 +261,10 @@ def _application(path: Path, text: str, project_imports: set[str]) -> Way | None
     else:
         server, line = "gunicorn", GUNICORN + " --pythonpath src" * below_src
     line += " " + shlex.quote(f"{module}:{name}")
-    return Way(line, f"{name} of {path}, by {server}", True, None, framework, server, {}, 256 * MIB)
+    return RunRecipe(line, f"{name} of {path}, by {server}", True, None, framework, server, {}, 256 * MIB)
 
 
-def _object_in(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
+def _find_app_object(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
     """Return the name of the application object (with `()` for a factory), and whether it uses ASGI."""
     found: dict[str, bool] = {}
     for statement in body:
@@ -253,13 +284,13 @@ def _object_in(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
     return name, found.get(name, False)
 
 
-def _starts_itself(body: list[ast.stmt]) -> bool:
+def _must_run_as_script(body: list[ast.stmt]) -> bool:
     """Return whether importing the module would block forever, or would skip work that it does as a
     script.
     """
     for statement in body:
         if isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test):
-            if not all(ONLY_SERVES.match(ast.unparse(one)) for one in statement.body):
+            if not all(SERVER_BOILERPLATE.match(ast.unparse(one)) for one in statement.body):
                 return True
         elif isinstance(statement, ast.Expr | ast.With | ast.Try) and re.search(
             r"(^|\b(app|application|uvicorn)\.)run\(|\bserve(_forever)?\(", ast.unparse(statement)
@@ -270,55 +301,60 @@ def _starts_itself(body: list[ast.stmt]) -> bool:
 
 # -- Node.js
 
-NODE_STARTS: Final = ("server", "app", "index", "main")
-LOCKS: Final = {"pnpm-lock.yaml": "pnpm", "yarn.lock": "yarn", "bun.lock": "bun", "bun.lockb": "bun"}
-FOR_DEVELOPERS: Final = re.compile(
+NODE_ENTRY_NAMES: Final = ("server", "app", "index", "main")
+TOOLS_BY_LOCK_FILE: Final = {
+    "pnpm-lock.yaml": "pnpm",
+    "yarn.lock": "yarn",
+    "bun.lock": "bun",
+    "bun.lockb": "bun",
+}
+SITE_BUILD_TOOL: Final = re.compile(
     r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|parcel|webpack|gatsby|docusaurus|eleventy|hexo)(?![\w./])"
 )
 """Matches static site build tools. A start script that uses one runs a development server."""
 
 
-def _node_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
-    package = _package(folder)
+def _detect_node(directory: Path, top_level: frozenset[str]) -> Iterator[RunRecipe]:
+    package = _read_package_json(directory)
     scripts = package["scripts"] if isinstance(package.get("scripts"), dict) else {}
     start, builds = (str(scripts.get(name) or "") for name in ("start", "build"))
-    tool = next((tool for lock, tool in LOCKS.items() if lock in top), "npm")
+    tool = next((tool for lock, tool in TOOLS_BY_LOCK_FILE.items() if lock in top_level), "npm")
     needs = package.get("dependencies") or (builds and package.get("devDependencies"))
     commands: tuple[tuple[str, ...], ...] = (
-        ((tool, "install"),) if needs and "node_modules" not in top else ()
+        ((tool, "install"),) if needs and "node_modules" not in top_level else ()
     )
     commands += ((tool, "run", "build"),) if builds else ()
-    build = Build(commands) if commands else None
+    build = BuildSteps(commands) if commands else None
     names = [
         str(package.get("main")),
-        *(f"{name}.{end}" for name in NODE_STARTS for end in ("js", "mjs", "cjs")),
+        *(f"{name}.{end}" for name in NODE_ENTRY_NAMES for end in ("js", "mjs", "cjs")),
     ]
-    if start and not (builds and FOR_DEVELOPERS.search(start)):
+    if start and not (builds and SITE_BUILD_TOOL.search(start)):
         memory_bytes = (512 if start.startswith(("next", "nuxt")) else 256) * MIB
-        yield Way(start, "package.json", start.startswith("node "), build, memory_bytes=memory_bytes)
-    elif name := next((name for name in names if _listens(_text(folder / name))), ""):
-        yield Way(f"node {shlex.quote(name)}", name, True, build, memory_bytes=256 * MIB)
-    elif builds and (FOR_DEVELOPERS.search(builds) or "index.html" not in top):
+        yield RunRecipe(start, "package.json", start.startswith("node "), build, memory_bytes=memory_bytes)
+    elif name := next((name for name in names if _starts_server(_read_prefix(directory / name))), ""):
+        yield RunRecipe(f"node {shlex.quote(name)}", name, True, build, memory_bytes=256 * MIB)
+    elif builds and (SITE_BUILD_TOOL.search(builds) or "index.html" not in top_level):
         output = "build" if "react-scripts" in builds or "docusaurus" in builds else "dist"
-        yield Way("", f"{tool} run build", True, Build(commands, output))
-    elif "node-red" in _needed(package):
-        yield Way("node-red", "Node-RED", True, build, memory_bytes=256 * MIB)
+        yield RunRecipe("", f"{tool} run build", True, BuildSteps(commands, output))
+    elif "node-red" in _list_dependencies(package):
+        yield RunRecipe("node-red", "Node-RED", True, build, memory_bytes=256 * MIB)
 
 
-def _listens(text: str) -> bool:
+def _starts_server(text: str) -> bool:
     return bool(re.search(r"\.listen\(|\bserve\(", text) and re.search(r"\brequire\(|\bimport\b", text))
 
 
-def _package(folder: Path) -> dict[str, Any]:
-    path = folder / "package.json"
+def _read_package_json(directory: Path) -> dict[str, Any]:
+    path = directory / "package.json"
     try:
-        package: Any = json.loads(_text(path) or "{}")
+        package: Any = json.loads(_read_prefix(path) or "{}")
     except ValueError as error:
         raise CollaError("unreadable", f"{path} cannot be read: {error}.", "Correct it.") from None
     return package if isinstance(package, dict) else {}
 
 
-def _needed(package: dict[str, Any]) -> list[str]:
+def _list_dependencies(package: dict[str, Any]) -> list[str]:
     return list(package["dependencies"]) if isinstance(package.get("dependencies"), dict) else []
 
 
@@ -337,20 +373,24 @@ if (preg_match('~/\.(?!well-known/)|\.(db3?|sqlite3?)(-\w+)?$|^/colla\.toml$~i',
 """
 
 
-def _php_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
-    pages = sorted(name for name in top if re.fullmatch(r"[\w.-]+\.php", name))
+def _detect_php(directory: Path, top_level: frozenset[str]) -> Iterator[RunRecipe]:
+    pages = sorted(name for name in top_level if re.fullmatch(r"[\w.-]+\.php", name))
     root = next(
-        (name for name in ("public", ".", "web", "htdocs") if (folder / name / "index.php").is_file()), ""
+        (name for name in ("public", ".", "web", "htdocs") if (directory / name / "index.php").is_file()), ""
     )
     if root or pages:
-        build = Build((("composer", "install"),)) if "composer.json" in top and "vendor" not in top else None
+        build = (
+            BuildSteps((("composer", "install"),))
+            if "composer.json" in top_level and "vendor" not in top_level
+            else None
+        )
         router = {".colla-router.php": PHP_ROUTER.replace("FIRST", "" if root else pages[0])}
-        yield Way(f"{PHP} -t {root or '.'} .colla-router.php", "PHP", True, build, added=router)
+        yield RunRecipe(f"{PHP} -t {root or '.'} .colla-router.php", "PHP", True, build, extra_files=router)
 
 
 # -- static site generators
 
-GENERATORS: Final = (
+SITE_GENERATORS: Final = (
     *(({name}, "mkdocs build", "site") for name in ("mkdocs.yml", "mkdocs.yaml")),
     *(({f"hugo.{end}"}, "hugo --baseURL /", "public") for end in ("toml", "yaml", "json")),
     ({"archetypes", "content"}, "hugo --baseURL /", "public"),
@@ -364,15 +404,15 @@ GENERATORS: Final = (
 """For each generator: the file names that identify it, its build command, and its output directory."""
 
 
-def _site_ways(top: frozenset[str]) -> Iterator[Way]:
-    for names, line, output in GENERATORS:
-        if names <= top:
-            yield Way("", line, True, Build((tuple(line.split()),), output))
+def _detect_site_generators(top_level: frozenset[str]) -> Iterator[RunRecipe]:
+    for names, line, output in SITE_GENERATORS:
+        if names <= top_level:
+            yield RunRecipe("", line, True, BuildSteps((tuple(line.split()),), output))
 
 
 # -- programs that write data
 
-WRITERS: Final = (
+WRITE_SIGNATURES: Final = (
     (r"\bnode-red\b", "Node-RED saves its flows", "~"),
     (r"\bn8n\b", "n8n saves its workflows", "~"),
     (r"\btiddlywiki\b", "TiddlyWiki saves its pages", "."),
@@ -395,16 +435,21 @@ persist.
 """
 
 
-def sign_of_writing(folder: Path, command: tuple[str, ...]) -> tuple[str, str] | None:
+def detect_persistent_writes(directory: Path, command: tuple[str, ...]) -> tuple[str, str] | None:
     """Return why the program seems to write persistent data and which directory needs a volume, or None."""
-    sources = [path for suffix in ("py", "js", "mjs", "php") for path in _sources(folder, suffix)]
+    sources = [path for suffix in ("py", "js", "mjs", "php") for path in _list_sources(directory, suffix)]
     texts = [
         " ".join(command),
-        json.dumps(_needed(_package(folder))),
-        *(_text(folder / path) for path in sources),
+        json.dumps(_list_dependencies(_read_package_json(directory))),
+        *(_read_prefix(directory / path) for path in sources),
     ]
     if any("COLLA_DATA" in text for text in texts):
         return "It reads $COLLA_DATA", "/data"
     return next(
-        ((why, kept) for sign, why, kept in WRITERS if any(re.search(sign, text) for text in texts)), None
+        (
+            (why, path_to_persist)
+            for pattern, why, path_to_persist in WRITE_SIGNATURES
+            if any(re.search(pattern, text) for text in texts)
+        ),
+        None,
     )

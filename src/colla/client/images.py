@@ -25,7 +25,9 @@ LAYERS_MAX: Final = 128
 META_BYTES_MAX: Final = 4 << 20
 BLOCK_BYTES: Final = 1 << 20
 LINKS_MAX: Final = 8
-HOW: Final = "Create an image archive with `podman save -o image.tar NAME` or `docker save -o image.tar NAME`."
+SAVE_HINT: Final = (
+    "Create an image archive with `podman save -o image.tar NAME` or `docker save -o image.tar NAME`."
+)
 _INDEXES: Final = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -35,30 +37,30 @@ _INDEXES: Final = (
 T = TypeVar("T")
 
 
-class _Saved(msgspec.Struct, rename="pascal"):
+class _DockerManifestEntry(msgspec.Struct, rename="pascal"):
     """An entry of `manifest.json`, as `docker save` writes it."""
 
     config: str
     layers: list[str]
 
 
-class _Descriptor(msgspec.Struct, rename="camel"):
+class _OciDescriptor(msgspec.Struct, rename="camel"):
     """A content descriptor of the OCI image layout."""
 
     digest: str
     media_type: str = ""
 
 
-class _Index(msgspec.Struct):
-    manifests: list[_Descriptor]
+class _OciIndex(msgspec.Struct):
+    manifests: list[_OciDescriptor]
 
 
-class _Manifest(msgspec.Struct):
-    config: _Descriptor
-    layers: list[_Descriptor]
+class _OciManifest(msgspec.Struct):
+    config: _OciDescriptor
+    layers: list[_OciDescriptor]
 
 
-def unpack_image(archive: Path, folder: Path) -> None:
+def unpack_image(archive: Path, directory: Path) -> None:
     """Unpack the only image in `archive` into the empty `directory`.
 
     Raises:
@@ -70,97 +72,103 @@ def unpack_image(archive: Path, folder: Path) -> None:
             for member in opened:
                 members[posixpath.normpath(member.name)] = member
                 if len(members) > MEMBERS_MAX:
-                    raise _bad(archive, f"it has more than {MEMBERS_MAX} files")
-            _Unpacking(archive, opened, members, folder).run()
+                    raise _bad_image_error(archive, f"it has more than {MEMBERS_MAX} files")
+            _ImageUnpacker(archive, opened, members, directory).run()
     except tarfile.TarError as error:
-        raise _bad(archive, f"it cannot be read ({error})") from None
+        raise _bad_image_error(archive, f"it cannot be read ({error})") from None
     except OSError as error:
-        raise CollaError("bad_image", f"{archive} cannot be unpacked: {error}.", HOW) from None
+        raise CollaError("bad_image", f"{archive} cannot be unpacked: {error}.", SAVE_HINT) from None
 
 
-def volumes(folder: Path) -> tuple[str, ...]:
+def read_image_volumes(directory: Path) -> tuple[str, ...]:
     """Return the `VOLUME` paths of the image unpacked in `directory`. Raises `CollaError` (`bad_image`)."""
-    return tuple(sorted(_declared(folder, "Volumes")))
+    return tuple(sorted(_read_config_keys(directory, "Volumes")))
 
 
-def exposed(folder: Path) -> tuple[int, ...]:
+def read_exposed_ports(directory: Path) -> tuple[int, ...]:
     """Return the TCP ports that the image unpacked in `directory` exposes.
 
     Raises `CollaError` (`bad_image`).
     """
-    numbers = [one.removesuffix("/tcp") for one in _declared(folder, "ExposedPorts")]
+    numbers = [one.removesuffix("/tcp") for one in _read_config_keys(directory, "ExposedPorts")]
     return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
 
 
-def _declared(folder: Path, key: str) -> list[str]:
+def _read_config_keys(directory: Path, key: str) -> list[str]:
     """Return the keys of the mapping `key` in the image's configuration."""
-    (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
-    path = folder / entry.config
+    (entry,) = msgspec.json.decode(
+        (directory / "manifest.json").read_bytes(), type=list[_DockerManifestEntry]
+    )
+    path = directory / entry.config
     if path.stat().st_size > META_BYTES_MAX:
-        raise _bad(folder, "its configuration is too long")
+        raise _bad_image_error(directory, "its configuration is too long")
     try:
         config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]).get("config")
     except msgspec.DecodeError as error:
-        raise _bad(folder, f"its configuration is invalid ({error})") from None
+        raise _bad_image_error(directory, f"its configuration is invalid ({error})") from None
     names = config.get(key) if isinstance(config, dict) else None
     return list(names) if isinstance(names, dict) else []
 
 
-class _Unpacking:
+class _ImageUnpacker:
     def __init__(
-        self, archive: Path, opened: tarfile.TarFile, members: dict[str, tarfile.TarInfo], folder: Path
+        self, archive: Path, opened: tarfile.TarFile, members: dict[str, tarfile.TarInfo], directory: Path
     ) -> None:
         self._archive = archive
-        self._opened = opened
+        self._tar = opened
         self._members = members
-        self._folder = folder
+        self._directory = directory
         self._written: dict[str, str] = {}
 
     def run(self) -> None:
         if "manifest.json" in self._members:
-            saved = self._decoded("manifest.json", list[_Saved])
+            saved = self._decode_member("manifest.json", list[_DockerManifestEntry])
             if len(saved) != 1:
-                raise _bad(self._archive, f"it holds {len(saved)} images instead of exactly one")
+                raise _bad_image_error(self._archive, f"it holds {len(saved)} images instead of exactly one")
             config, layers = saved[0].config, saved[0].layers
         elif "index.json" in self._members:
-            config, layers = self._of_layout(self._decoded("index.json", _Index))
+            config, layers = self._read_oci_layout(self._decode_member("index.json", _OciIndex))
         else:
-            raise _bad(self._archive, "it is not an image, because it has neither manifest.json nor index.json")
+            raise _bad_image_error(
+                self._archive, "it is not an image, because it has neither manifest.json nor index.json"
+            )
         if not 0 < len(layers) <= LAYERS_MAX:
-            raise _bad(self._archive, f"it has {len(layers)} layers, but must have 1 to {LAYERS_MAX}")
-        (self._folder / "blobs" / "sha256").mkdir(parents=True)
+            raise _bad_image_error(
+                self._archive, f"it has {len(layers)} layers, but must have 1 to {LAYERS_MAX}"
+            )
+        (self._directory / "blobs" / "sha256").mkdir(parents=True)
         entry = {
             "Config": self._write(config),
             "RepoTags": None,
             "Layers": [self._write(name) for name in layers],
         }
-        (self._folder / "manifest.json").write_bytes(msgspec.json.encode([entry]))
+        (self._directory / "manifest.json").write_bytes(msgspec.json.encode([entry]))
 
-    def _of_layout(self, index: _Index) -> tuple[str, list[str]]:
+    def _read_oci_layout(self, index: _OciIndex) -> tuple[str, list[str]]:
         """Return the paths of the configuration and layers of the only image.
 
         One nested index is followed.
         """
         found = index.manifests
         if len(found) == 1 and found[0].media_type in _INDEXES:
-            found = self._decoded(_blob(found[0].digest), _Index).manifests
+            found = self._decode_member(_blob_path(found[0].digest), _OciIndex).manifests
         if len(found) != 1:
-            raise _bad(
+            raise _bad_image_error(
                 self._archive,
                 f"it holds {len(found)} images (possibly for several architectures) instead of exactly one",
             )
-        manifest = self._decoded(_blob(found[0].digest), _Manifest)
-        return _blob(manifest.config.digest), [_blob(layer.digest) for layer in manifest.layers]
+        manifest = self._decode_member(_blob_path(found[0].digest), _OciManifest)
+        return _blob_path(manifest.config.digest), [_blob_path(layer.digest) for layer in manifest.layers]
 
-    def _decoded(self, name: str, kind: type[T]) -> T:
+    def _decode_member(self, name: str, kind: type[T]) -> T:
         with self._open(name) as file:
             data = file.read(META_BYTES_MAX + 1)
         if len(data) > META_BYTES_MAX:
-            raise _bad(self._archive, f"{name} is too long")
+            raise _bad_image_error(self._archive, f"{name} is too long")
         try:
             return msgspec.json.decode(data, type=kind)
         except msgspec.DecodeError as error:
-            raise _bad(self._archive, f"{name} is invalid ({error})") from None
+            raise _bad_image_error(self._archive, f"{name} is invalid ({error})") from None
 
     def _open(self, name: str) -> IO[bytes]:
         """Open an archive member, following symlinks.
@@ -173,31 +181,31 @@ class _Unpacking:
             if member is None or not (member.isfile() or member.issym()):
                 break
             if member.isfile():
-                opened = self._opened.extractfile(member)
+                opened = self._tar.extractfile(member)
                 assert opened is not None, "a file of an archive has a content"
                 return opened
             path = posixpath.normpath(posixpath.join(posixpath.dirname(path), member.linkname))
-        raise _bad(self._archive, f"{name} is missing from the archive")
+        raise _bad_image_error(self._archive, f"{name} is missing from the archive")
 
     def _write(self, name: str) -> str:
         """Write an archive member under the hash of its content, and return that relative path."""
         if name in self._written:
             return self._written[name]
-        fresh = self._folder / "blobs" / "new"
+        fresh = self._directory / "blobs" / "new"
         hasher = hashlib.sha256()
         with self._open(name) as source, fresh.open("wb") as target:
             while block := source.read(BLOCK_BYTES):
                 hasher.update(block)
                 target.write(block)
         self._written[name] = f"blobs/sha256/{hasher.hexdigest()}"
-        fresh.replace(self._folder / self._written[name])
+        fresh.replace(self._directory / self._written[name])
         return self._written[name]
 
 
-def _blob(digest: str) -> str:
+def _blob_path(digest: str) -> str:
     kind, _, value = digest.partition(":")
     return f"blobs/{kind}/{value}"
 
 
-def _bad(archive: Path, why: str) -> CollaError:
-    return CollaError("bad_image", f"{archive} cannot be deployed: {why}.", HOW)
+def _bad_image_error(archive: Path, why: str) -> CollaError:
+    return CollaError("bad_image", f"{archive} cannot be deployed: {why}.", SAVE_HINT)

@@ -17,16 +17,16 @@ from typing import Final
 
 import msgspec
 
-from colla.client.frameworks import Build
+from colla.client.frameworks import BuildSteps
 from colla.model.errors import CollaError
 from colla.model.manifest import LINKS_NAME
 
 LINES_SHOWN: Final = 15
-NOT_TAKEN: Final = frozenset({".venv", "__pycache__", ".git"})
+EXCLUDED_DIRECTORIES: Final = frozenset({".venv", "__pycache__", ".git"})
 """The directories that executors do not need. Virtual environments with other names are excluded too."""
 
 
-def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) -> Path:
+def run_build(directory: Path, build: BuildSteps, name: str, report: Callable[[str], None]) -> Path:
     """Run a project's build commands, and return the directory to deploy.
 
     Args:
@@ -35,83 +35,92 @@ def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) ->
     Raises:
         CollaError: `tool_missing` or `build_failed`.
     """
-    own = [str(path.parent.resolve() / "bin") for path in sorted(folder.glob("*/pyvenv.cfg"))]
-    search = os.pathsep.join([*own, os.environ.get("PATH", os.defpath)])
+    venv_bins = [str(path.parent.resolve() / "bin") for path in sorted(directory.glob("*/pyvenv.cfg"))]
+    search_path = os.pathsep.join([*venv_bins, os.environ.get("PATH", os.defpath)])
     lines = " && ".join(map(shlex.join, build.commands))
-    then = f"colla deploy {shlex.quote(str(folder / build.output))} --name {name}"
-    before = _first_pages(folder)
+    deploy_command = f"colla deploy {shlex.quote(str(directory / build.output))} --name {name}"
+    before = _find_index_pages(directory)
     for command in build.commands:
-        if shutil.which(command[0], path=search) is None:
-            hint = f"Install it, or run `{lines}` on a machine that has it, then: {then}"
-            raise CollaError("tool_missing", f"{name} must be built, but {command[0]} is not installed.", hint)
-        _run(command, folder, search, tell)
+        if shutil.which(command[0], path=search_path) is None:
+            hint = f"Install it, or run `{lines}` on a machine that has it, then: {deploy_command}"
+            raise CollaError(
+                "tool_missing", f"{name} must be built, but {command[0]} is not installed.", hint
+            )
+        _run(command, directory, search_path, report)
     if not build.output:
-        return folder
-    pages, usual = _first_pages(folder), folder / build.output
+        return directory
+    pages, usual = _find_index_pages(directory), directory / build.output
     written = [path for path, at in pages.items() if before.get(path) != at]
     if usual in written or (usual in pages and not written):
         return usual
     if not written:
         hint = (
-            "Deploy the build's output directory. If the build produces a program, pass its start command: --command '…'"
+            "Deploy the build's output directory. If the build produces a program, pass its start command: "
+            "--command '…'"
         )
         raise CollaError("build_failed", f"`{lines}` produced no index.html.", hint)
     return written[0]
 
 
-def _first_pages(folder: Path) -> dict[Path, int]:
+def _find_index_pages(directory: Path) -> dict[Path, int]:
     """Return the subdirectories that have an index.html, shallowest first, with that file's ctime in ns."""
-    tops = [path for path in sorted(folder.iterdir()) if path.is_dir() and path.name != "node_modules"]
+    tops = [path for path in sorted(directory.iterdir()) if path.is_dir() and path.name != "node_modules"]
     pages = (page for depth in range(3) for top in tops for page in top.glob("*/" * depth + "index.html"))
     return {page.parent: page.lstat().st_ctime_ns for page in pages}
 
 
-def _run(command: tuple[str, ...], folder: Path, search: str, tell: Callable[[str], None]) -> None:
+def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Callable[[str], None]) -> None:
     line, last = shlex.join(command), deque[str](maxlen=LINES_SHOWN)
-    tell(f"running `{line}`")
+    report(f"running `{line}`")
     with subprocess.Popen(
         command,
-        cwd=folder,
-        env=os.environ | {"PATH": search, "NO_COLOR": "1"},
+        cwd=directory,
+        env=os.environ | {"PATH": search_path, "NO_COLOR": "1"},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         errors="replace",
     ) as process:
-        said = (text.rstrip()[:300] for text in process.stdout or ())
-        last.extend(f"\n  | {text}" for text in said if text and not text.lstrip().startswith("at "))
+        output = (text.rstrip()[:300] for text in process.stdout or ())
+        last.extend(f"\n  | {text}" for text in output if text and not text.lstrip().startswith("at "))
     if process.returncode:
         message = f"`{line}` exited with code {process.returncode}.{''.join(last)}"
         raise CollaError(
-            "build_failed", message, f"Make that command work in {folder.resolve()}, and deploy again."
+            "build_failed", message, f"Make that command work in {directory.resolve()}, and deploy again."
         )
 
 
-def gather(folder: Path, into: Path) -> None:
+def copy_project_files(project_directory: Path, destination: Path) -> None:
     """Copy a program's files into the empty directory `destination`.
 
     Symlinks that point inside the project are listed in a file instead, and are recreated on the executor.
     """
-    root, links = folder.resolve(), {}
+    root, links = project_directory.resolve(), {}
 
-    def leave_out(directory: str, names: list[str]) -> list[str]:
-        left = []
+    def ignore_names(directory: str, names: list[str]) -> list[str]:
+        ignored = []
         for path in (Path(directory, name) for name in names):
-            if path.name in (*NOT_TAKEN, LINKS_NAME) or path == into.parent or (path / "pyvenv.cfg").exists():
-                left.append(path.name)
+            if (
+                path.name in (*EXCLUDED_DIRECTORIES, LINKS_NAME)
+                or path == destination.parent
+                or (path / "pyvenv.cfg").exists()
+            ):
+                ignored.append(path.name)
             elif path.is_symlink() and (target := Path(os.path.realpath(path))).is_relative_to(root):
                 links[path.relative_to(root).as_posix()] = target.relative_to(root).as_posix()
-                left.append(path.name)
-        return left
+                ignored.append(path.name)
+        return ignored
 
-    def share(source: str, target: str) -> None:
+    def link_or_copy(source: str, target: str) -> None:
         try:
             os.link(source, target, follow_symlinks=False)
         except OSError:  # Hard links do not work across file systems.
             shutil.copy2(source, target, follow_symlinks=False)
 
-    shutil.copytree(root, into, symlinks=True, ignore=leave_out, copy_function=share, dirs_exist_ok=True)
-    into.chmod(0o700)
+    shutil.copytree(
+        root, destination, symlinks=True, ignore=ignore_names, copy_function=link_or_copy, dirs_exist_ok=True
+    )
+    destination.chmod(0o700)
     if links:
-        (into / LINKS_NAME).write_bytes(msgspec.json.encode(links, order="sorted"))
+        (destination / LINKS_NAME).write_bytes(msgspec.json.encode(links, order="sorted"))

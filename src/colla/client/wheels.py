@@ -29,17 +29,17 @@ from typing import Final
 
 import msgspec
 
-from colla.client.project_build import gather
+from colla.client.project_build import copy_project_files
 from colla.model.errors import CollaError
-from colla.model.wheelhouse import FOLDER, WHEELS_MAX, LockedWheel, Target, write_lock
+from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, write_lock
 from colla.uv_program import UV_HINT, find_uv
 
-SOURCES: Final = ("uv.lock", "requirements.lock", "requirements.txt", "pyproject.toml")
+REQUIREMENT_FILES: Final = ("uv.lock", "requirements.lock", "requirements.txt", "pyproject.toml")
 """The files that list a project's packages, the most precise first."""
 WHEELHOUSE_BYTES_MAX: Final = 2 << 30
 BLOCK_BYTES: Final = 1 << 20
-RESOLVE_S_MAX: Final = 300.0
-ANSWER_S_MAX: Final = 60.0
+RESOLVE_TIMEOUT_S: Final = 300.0
+DOWNLOAD_TIMEOUT_S: Final = 60.0
 """How long a package index may stay silent during a download."""
 TARGETS_MAX: Final = 24
 UV_PLATFORMS: Final = {
@@ -58,7 +58,7 @@ BUILD_HINT: Final = (
 _VERSION: Final = re.compile(r"3\.\d{1,2}")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
-Tell = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -72,7 +72,7 @@ class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     platforms: tuple[str, ...] = ()
 
 
-class PackagesWanted(msgspec.Struct, frozen=True):
+class PackageRequirements(msgspec.Struct, frozen=True):
     """The Python packages to bundle with a service.
 
     Attributes:
@@ -83,12 +83,12 @@ class PackagesWanted(msgspec.Struct, frozen=True):
     """
 
     source: str
-    targets: tuple[Target, ...]
-    more: tuple[str, ...] = ()
+    targets: tuple[WheelTarget, ...]
+    extra_packages: tuple[str, ...] = ()
     may_build: bool = False
 
 
-class _File(msgspec.Struct, frozen=True):
+class _LockedFile(msgspec.Struct, frozen=True):
     hashes: dict[str, str] = {}
     url: str = ""
     path: str = ""
@@ -96,25 +96,29 @@ class _File(msgspec.Struct, frozen=True):
     commit: str = msgspec.field(default="", name="commit-id")
 
 
-class _Package(msgspec.Struct, frozen=True):
+class _LockedPackage(msgspec.Struct, frozen=True):
     name: str
     version: str = ""
-    wheels: tuple[_File, ...] = ()
-    sdist: _File | None = None
-    archive: _File | None = None
-    directory: _File | None = None
-    vcs: _File | None = None
+    wheels: tuple[_LockedFile, ...] = ()
+    sdist: _LockedFile | None = None
+    archive: _LockedFile | None = None
+    directory: _LockedFile | None = None
+    vcs: _LockedFile | None = None
 
 
-class _Resolved(msgspec.Struct, frozen=True):
+class _PyLock(msgspec.Struct, frozen=True):
     """The part of a `pylock.toml` (PEP 751) that colla uses."""
 
-    packages: tuple[_Package, ...] = ()
+    packages: tuple[_LockedPackage, ...] = ()
 
 
-def packages_wanted(
-    folder: Path, top: frozenset[str], settings: PythonSettings, framework: str = "", server: str = ""
-) -> PackagesWanted | None:
+def find_package_requirements(
+    directory: Path,
+    top_level: frozenset[str],
+    settings: PythonSettings,
+    framework: str = "",
+    server: str = "",
+) -> PackageRequirements | None:
     """Return the Python packages that a project needs, or None if it needs none or has its own wheelhouse.
 
     Args:
@@ -124,10 +128,12 @@ def packages_wanted(
     Raises:
         CollaError: `bad_colla_toml` for an unknown target, `unreadable` or `packages_missing`.
     """
-    if FOLDER in top:
+    if DIRECTORY in top_level:
         return None
-    named = (source for source in SOURCES if source in top and _names_packages(folder / source))
-    source = next(named, "") or _environment_of(folder, framework)
+    named = (
+        source for source in REQUIREMENT_FILES if source in top_level and _lists_packages(directory / source)
+    )
+    source = next(named, "") or _find_virtualenv(directory, framework)
     if framework and not source:
         raise CollaError(
             "packages_missing",
@@ -136,20 +142,20 @@ def packages_wanted(
         )
     if not source and not server:
         return None
-    return PackagesWanted(source, tuple(_targets(settings)), (server,) if server else ())
+    return PackageRequirements(source, tuple(_list_targets(settings)), (server,) if server else ())
 
 
-def _environment_of(folder: Path, framework: str) -> str:
+def _find_virtualenv(directory: Path, framework: str) -> str:
     """Return the project's virtual environment, or else an active or adjacent one that has the framework."""
-    for mark in sorted(folder.glob("*/pyvenv.cfg")):
-        if _installed(mark.parent, folder).keys() - {"setuptools"}:
-            return mark.parent.name
+    for config in sorted(directory.glob("*/pyvenv.cfg")):
+        if _list_installed(config.parent, directory).keys() - {"setuptools"}:
+            return config.parent.name
     outside = (os.environ.get("VIRTUAL_ENV", sys.prefix), "../.venv", "../venv", "../env")
     others = (name for name in outside if framework and name != sys.prefix)
-    return next((name for name in others if framework in _installed(folder / name, folder)), "")
+    return next((name for name in others if framework in _list_installed(directory / name, directory)), "")
 
 
-def _installed(environment: Path, folder: Path) -> dict[str, str]:
+def _list_installed(environment: Path, directory: Path) -> dict[str, str]:
     """Return a virtual environment's packages as name -> requirements.txt line, without running its code."""
     found = {}
     for path in sorted(environment.glob("lib/*/site-packages/*.dist-info")):
@@ -161,12 +167,12 @@ def _installed(environment: Path, folder: Path) -> dict[str, str]:
             url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
         if "subdirectory" in origin:
             url += f"#subdirectory={origin['subdirectory']}"
-        if name not in ("pip", "uv", "wheel", "pkg_resources") and url != folder.resolve().as_uri():
+        if name not in ("pip", "uv", "wheel", "pkg_resources") and url != directory.resolve().as_uri():
             found[name] = f"{name} @ {url}" if url else f"{name}=={version}"
     return found
 
 
-def _names_packages(path: Path) -> bool:
+def _lists_packages(path: Path) -> bool:
     try:
         text = path.read_text("utf-8", "replace")
         if path.name == "uv.lock":
@@ -180,24 +186,26 @@ def _names_packages(path: Path) -> bool:
     return any(line.partition("#")[0].strip() for line in text.splitlines())
 
 
-def _here() -> Target:
-    return Target.of(sys.version_info[:2], sys.platform, platform.machine())
+def _local_target() -> WheelTarget:
+    return WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
 
 
-def _targets(settings: PythonSettings) -> Iterator[Target]:
-    here = _here()
-    for version in dict.fromkeys(settings.versions or (here.python,)):
-        for name in dict.fromkeys(settings.platforms or (here.platform,)):
+def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
+    local = _local_target()
+    for version in dict.fromkeys(settings.versions or (local.python,)):
+        for name in dict.fromkeys(settings.platforms or (local.platform,)):
             if not _VERSION.fullmatch(version) or name not in UV_PLATFORMS:
                 raise CollaError(
                     "bad_colla_toml",
                     f"No packages can be bundled for Python {version} on {name}.",
                     f"Write versions like 3.12. The supported platforms are {', '.join(UV_PLATFORMS)}.",
                 )
-            yield Target(version, *name.split("-", 1))
+            yield WheelTarget(version, *name.split("-", 1))
 
 
-def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
+def bundle_wheels(
+    directory: Path, requirements: PackageRequirements, destination: Path, report: ProgressCallback
+) -> str:
     """Copy a project to `destination`, and add a wheelhouse with its Python packages.
 
     Returns:
@@ -209,46 +217,48 @@ def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
     uv = find_uv()
     if uv is None:
         raise CollaError("uv_missing", "The project needs Python packages, but uv is not installed.", UV_HINT)
-    if len(wanted.targets) > TARGETS_MAX:
+    if len(requirements.targets) > TARGETS_MAX:
         raise CollaError(
-            "bad_colla_toml", f"At most {TARGETS_MAX} combinations of Python version and platform are allowed."
+            "bad_colla_toml",
+            f"At most {TARGETS_MAX} combinations of Python version and platform are allowed.",
         )
-    folder = folder.resolve()  # uv runs in this directory, so the path must be absolute.
-    gather(folder, into)
-    house = into / FOLDER
-    house.mkdir()
+    directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
+    copy_project_files(directory, destination)
+    wheelhouse = destination / DIRECTORY
+    wheelhouse.mkdir()
     fetched: dict[str, int] = {}
     with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
-        source, hashes = _source(uv, folder, wanted.source, Path(temporary))
-        for target in wanted.targets:
-            tell(f"resolving {wanted.source} for {target}")
+        source, hashes = _source(uv, directory, requirements.source, Path(temporary))
+        for target in requirements.targets:
+            report(f"resolving {requirements.source} for {target}")
             wheels = []
-            for package in _resolve(uv, folder, source, wanted, target, Path(temporary)).packages:
+            for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
                 # The packages that colla adds for the start command have no hash in the project's file.
                 named = re.sub(r"[-_.]+", "[-_.]+", package.name)
                 own = hashes and (
-                    not wanted.more or re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace"))
+                    not requirements.extra_packages
+                    or re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace"))
                 )
                 allowed = hashes if own else frozenset()
-                if not package.wheels and wanted.may_build:
-                    tell(f"building {package.name}")
+                if not package.wheels and requirements.may_build:
+                    report(f"building {package.name}")
                     package, allowed = (
-                        _build(uv, package, allowed, target, folder, Path(temporary)),
+                        _build(uv, package, allowed, target, directory, Path(temporary)),
                         frozenset(),
                     )
-                wheels.append(_fetch(package, allowed, house, fetched, tell))
-            (house / target.lock).write_text(write_lock(wheels))
-    where = ", ".join(str(target) for target in wanted.targets)
-    origin = f" from {wanted.source}" if wanted.source else ""
+                wheels.append(_fetch(package, allowed, wheelhouse, fetched, report))
+            (wheelhouse / target.lock).write_text(write_lock(wheels))
+    where = ", ".join(str(target) for target in requirements.targets)
+    origin = f" from {requirements.source}" if requirements.source else ""
     megabytes = sum(fetched.values()) / 1e6
     return f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
 
 
-def _source(uv: str, folder: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:
+def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:
     """Return the requirements file for uv and the hashes that it pins. An empty set allows any hash."""
-    path = folder / name
+    path = directory / name
     if path.is_dir():
-        lines = _installed(path, folder).values() if name else ()
+        lines = _list_installed(path, directory).values() if name else ()
         path = temporary / "installed.txt"
         path.write_text("\n".join(lines))
     if name == "uv.lock":
@@ -256,7 +266,7 @@ def _source(uv: str, folder: Path, name: str, temporary: Path) -> tuple[Path, fr
         arguments = ["export", "--frozen", "--no-dev", "--no-emit-project", "--format", "requirements-txt"]
         _run(
             [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)],
-            folder,
+            directory,
             f"resolve {name}",
         )
     if path.suffix == ".toml":
@@ -265,8 +275,13 @@ def _source(uv: str, folder: Path, name: str, temporary: Path) -> tuple[Path, fr
 
 
 def _resolve(
-    uv: str, folder: Path, source: Path, wanted: PackagesWanted, target: Target, temporary: Path
-) -> _Resolved:
+    uv: str,
+    directory: Path,
+    source: Path,
+    requirements: PackageRequirements,
+    target: WheelTarget,
+    temporary: Path,
+) -> _PyLock:
     lock = temporary / "pylock.toml"
     lock.unlink(missing_ok=True)
     command = [
@@ -282,26 +297,28 @@ def _resolve(
     # Any interpreter works here. If none is named, uv starts every interpreter on the machine.
     command += ["--python", sys.executable, "--python-version", target.python]
     command += ["--python-platform", UV_PLATFORMS[target.platform]]
-    (temporary / "more.txt").write_text("\n".join(wanted.more))
+    (temporary / "more.txt").write_text("\n".join(requirements.extra_packages))
     command += [str(source), str(temporary / "more.txt")]
-    what = f"resolve {wanted.source or 'packages'} for {target}"
+    what = f"resolve {requirements.source or 'packages'} for {target}"
     try:
-        _run([*command, "--no-build"], folder, what)
+        _run([*command, "--no-build"], directory, what)
     except CollaError:
-        if not wanted.may_build:
+        if not requirements.may_build:
             raise
-        _run(command, folder, what)
+        _run(command, directory, what)
     try:
-        return msgspec.toml.decode(lock.read_bytes(), type=_Resolved)
+        return msgspec.toml.decode(lock.read_bytes(), type=_PyLock)
     except (OSError, msgspec.DecodeError) as error:
-        raise CollaError("packages_missing", f"The lock file that uv wrote cannot be read: {error}.", UV_HINT) from None
+        raise CollaError(
+            "packages_missing", f"The lock file that uv wrote cannot be read: {error}.", UV_HINT
+        ) from None
 
 
-def _run(command: list[str], folder: Path, what: str, hint: str = RESOLVE_HINT) -> None:
+def _run(command: list[str], directory: Path, what: str, hint: str = RESOLVE_HINT) -> None:
     cannot = f"{Path(command[0]).name} cannot {what}"
     try:
         done = subprocess.run(
-            command, cwd=folder, capture_output=True, text=True, timeout=RESOLVE_S_MAX, check=False
+            command, cwd=directory, capture_output=True, text=True, timeout=RESOLVE_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None
@@ -312,15 +329,20 @@ def _run(command: list[str], folder: Path, what: str, hint: str = RESOLVE_HINT) 
 
 
 def _build(
-    uv: str, package: _Package, hashes: frozenset[str], target: Target, folder: Path, temporary: Path
-) -> _Package:
+    uv: str,
+    package: _LockedPackage,
+    hashes: frozenset[str],
+    target: WheelTarget,
+    directory: Path,
+    temporary: Path,
+) -> _LockedPackage:
     """Build a wheel from the package's source, once for all targets, and return the package with that
     wheel.
     """
-    place = temporary / f"{package.name}-{package.version}"
-    if not place.exists():
-        place.mkdir()
-        source = _source_of(package, hashes, folder, place)
+    work_directory = temporary / f"{package.name}-{package.version}"
+    if not work_directory.exists():
+        work_directory.mkdir()
+        source = _fetch_source(package, hashes, directory, work_directory)
         if source.suffix != ".whl":
             command = [
                 uv,
@@ -329,43 +351,66 @@ def _build(
                 "--python",
                 sys.executable,
                 "--out-dir",
-                str(place),
+                str(work_directory),
                 str(source),
             ]
-            _run(command, folder, f"build {package.name}", BUILD_HINT)
-    wheel = next(place.glob("*.whl"))
-    if not wheel.name.endswith("-none-any.whl") and target != _here():
-        message = f"{package.name} has no wheel for {target}, and this machine can only compile it for {_here()}."
-        raise CollaError(
-            "packages_missing", message, "Deploy from a machine of that platform, or change `[python]` in colla.toml."
+            _run(command, directory, f"build {package.name}", BUILD_HINT)
+    wheel = next(work_directory.glob("*.whl"))
+    if not wheel.name.endswith("-none-any.whl") and target != _local_target():
+        message = (
+            f"{package.name} has no wheel for {target}, and this machine can only compile it for "
+            f"{_local_target()}."
         )
-    made = _File({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
-    return _Package(package.name, wheel.name.split("-")[1], (made,))
+        raise CollaError(
+            "packages_missing",
+            message,
+            "Deploy from a machine of that platform, or change `[python]` in colla.toml.",
+        )
+    made = _LockedFile({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
+    return _LockedPackage(package.name, wheel.name.split("-")[1], (made,))
 
 
-def _source_of(package: _Package, hashes: frozenset[str], folder: Path, place: Path) -> Path:
+def _fetch_source(
+    package: _LockedPackage, hashes: frozenset[str], directory: Path, work_directory: Path
+) -> Path:
     """Fetch the package's source if necessary, and return the local archive or directory."""
     if package.vcs is not None:
-        _run(["git", "clone", "--quiet", "--", package.vcs.url, "source"], place, f"fetch {package.name}")
-        _run(["git", "checkout", "--quiet", package.vcs.commit], place / "source", f"fetch {package.name}")
-        return place / "source" / package.vcs.subdirectory
-    one = package.sdist or package.archive or package.directory or _File()
+        _run(
+            ["git", "clone", "--quiet", "--", package.vcs.url, "source"],
+            work_directory,
+            f"fetch {package.name}",
+        )
+        _run(
+            ["git", "checkout", "--quiet", package.vcs.commit],
+            work_directory / "source",
+            f"fetch {package.name}",
+        )
+        return work_directory / "source" / package.vcs.subdirectory
+    one = package.sdist or package.archive or package.directory or _LockedFile()
     # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
-    path = next((base / one.path for base in (folder, place.parent) if (base / one.path).exists()), folder)
+    path = next(
+        (base / one.path for base in (directory, work_directory.parent) if (base / one.path).exists()),
+        directory,
+    )
     if package.directory is not None:
         return path
     url, expected = one.url or path.resolve().as_uri(), one.hashes.get("sha256", "")
     if hashes and expected not in hashes:
         raise CollaError(
-            "packages_missing", f"The source of {package.name} does not match the hashes that the project pins."
+            "packages_missing",
+            f"The source of {package.name} does not match the hashes that the project pins.",
         )
-    archive = place / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
+    archive = work_directory / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     _download(url, archive, expected, WHEELHOUSE_BYTES_MAX)
     return archive
 
 
 def _fetch(
-    package: _Package, hashes: frozenset[str], house: Path, fetched: dict[str, int], tell: Tell
+    package: _LockedPackage,
+    hashes: frozenset[str],
+    wheelhouse: Path,
+    fetched: dict[str, int],
+    report: ProgressCallback,
 ) -> LockedWheel:
     """Download a package's wheel into the wheelhouse, unless `fetched` (file name -> bytes) already
     has it.
@@ -384,14 +429,16 @@ def _fetch(
             "packages_missing",
             f"The wheel of {what} does not match the hashes that the project pins.",
         )
-    url = one.url or (house.parent / one.path).resolve().as_uri()
+    url = one.url or (wheelhouse.parent / one.path).resolve().as_uri()
     name = urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     locked = LockedWheel(package.name, package.version, expected, name)
     if name not in fetched:
         if len(fetched) >= WHEELS_MAX:
             raise CollaError("packages_too_large", f"A service can bundle at most {WHEELS_MAX} packages.")
-        tell(f"fetching {what}")
-        fetched[name] = _download(url, house / name, expected, WHEELHOUSE_BYTES_MAX - sum(fetched.values()))
+        report(f"fetching {what}")
+        fetched[name] = _download(
+            url, wheelhouse / name, expected, WHEELHOUSE_BYTES_MAX - sum(fetched.values())
+        )
     return locked
 
 
@@ -401,8 +448,8 @@ def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
     hasher, size = hashlib.sha256(), 0
     try:
         # The URL comes from the user's own package index, and may be http(s) or a local file.
-        with urllib.request.urlopen(url, timeout=ANSWER_S_MAX) as answer, path.open("wb") as file:
-            while block := answer.read(BLOCK_BYTES):
+        with urllib.request.urlopen(url, timeout=DOWNLOAD_TIMEOUT_S) as response, path.open("wb") as file:
+            while block := response.read(BLOCK_BYTES):
                 size += len(block)
                 if size > bytes_max:
                     raise CollaError(

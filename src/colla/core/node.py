@@ -23,77 +23,85 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple, replace
 
-from colla.core.contract.bounds import Config
-from colla.core.contract.codec import NO_PROOF, Codec, Message, Proof, Timer
-from colla.core.contract.effects import Answer, Durable, Effect, Notify, Refusal, Send, StoreCell
+from colla.core.contract.codec import NO_PROOF, LivenessProof, MessageCodec, PeerMessage, Timer
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.context import Context, LocalNodeState
+from colla.core.contract.dispatch import SINGLE_HANDLER_TYPES, build_dispatch_table, handles
+from colla.core.contract.effects import (
+    DurableState,
+    Effect,
+    Notify,
+    RequestRefusal,
+    Respond,
+    SendToPeer,
+    StoreLocalEntry,
+)
 from colla.core.contract.events import (
-    BookOpened,
-    CarriedHere,
-    Change,
-    Conclusion,
     ContributionChanged,
+    CoreEvent,
+    CoreRequest,
+    EffectOutcome,
     EnvironmentsChanged,
-    Event,
+    InternalEvent,
     MembershipChanged,
     MessageReceived,
-    Outcome,
+    MulticastReceived,
     RecordsChanged,
+    RecordSetWritable,
     RecordsMerged,
-    Request,
-    Requested,
+    RequestReceived,
     SessionEnded,
     StopRequested,
     TimerDue,
+    WriteRequest,
 )
-from colla.core.contract.hearing import ONE_HEARS, hears, table
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.setting import Own, Setting
-from colla.core.contract.time import Instant, Rhythm
-from colla.core.contract.views import Identity
-from colla.core.members.admission import ADMISSION_MESSAGES, Admission
-from colla.core.members.facts import check_record
-from colla.core.members.membership import Administering, Membership, Newcomers
-from colla.core.members.passes import Passes, register_passes
+from colla.core.contract.time import Instant, IterationSchedule
+from colla.core.contract.views import NodeIdentity
+from colla.core.members.access_tokens import AccessTokens, register_access_tokens
+from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
+from colla.core.members.facts import validate_membership_record
+from colla.core.members.join_tokens import list_contacts
+from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
 from colla.core.members.requests import MemberRequests
-from colla.core.members.tickets import contacts
-from colla.core.objects.copies import CopyCounting, CopyPlacing, Holdings, Upkeep
-from colla.core.objects.names import Names, register_names
-from colla.core.objects.programs import Programs
-from colla.core.objects.repository import DiskShares, References, RepositoryAgent
+from colla.core.messaging.group_events import GroupEvents, register_events
+from colla.core.messaging.mailbox import Mailbox, register_messages
+from colla.core.objects.copies import CopyCounter, CopyPlacer, LocalObjects, ObjectGarbageCollector
+from colla.core.objects.names import ObjectNames, register_names
+from colla.core.objects.repository import DiskShares, ObjectReferences, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
+from colla.core.objects.service_objects import ServiceObjects
+from colla.core.presence.anomalies import ClockSkewDetector
+from colla.core.presence.failure_detector import HolePunchCoordinator
 from colla.core.presence.last_seen import GroupAgent
-from colla.core.presence.messages import News
-from colla.core.presence.neighbours import Introductions
-from colla.core.presence.oddities import Clocks
+from colla.core.presence.messages import PresenceUpdate
 from colla.core.presence.presence import Presence
-from colla.core.records.book import RecordBook
-from colla.core.records.sessions import Meetings, Sessions
-from colla.core.records.spreading import Multicast, RecordsNews, Writes
-from colla.core.records.topic import Quota, subjects_quota
-from colla.core.services.ballots import Reactivation
-from colla.core.services.catalogue import Catalogue, register_catalogue
+from colla.core.records.anti_entropy import AntiEntropyScheduler, AntiEntropySessions
+from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import RecordQuota, subjects_quota
+from colla.core.services.ballots import ServiceReactivator
+from colla.core.services.catalog import ServiceCatalog, register_catalog
+from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
-from colla.core.services.keeping.inquiry import Inquiry
-from colla.core.services.keeping.keeper import Keeping
-from colla.core.services.locating import UserAgent
-from colla.core.services.messages import SAID_BY
+from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.requests import ServiceRequests
-from colla.core.services.secrets import Confidant, Keyring
-from colla.core.talk.happenings import Happenings, register_events
-from colla.core.talk.letters import Mailbox, register_messages
+from colla.core.services.secrets import KeyDistributor, SecretKeyring
+from colla.core.volumes.controller import VolumeSubsystem
+from colla.core.volumes.status import VolumeStatusCollector
 from colla.model.contribution import AgentKind, Contribution
-from colla.model.errors import CollaError, InvariantViolation, full_disk
+from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import MemberId, NodeId, ObjectId
-from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP
+from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP
 from colla.model.service import Service
 
-START_CELL = "start"
-LOOPS_MAX = 10_000
+START_ENTRY = "start"
+SELF_MESSAGES_MAX = 10_000
 """The most messages that a node may send to itself in one step. Exceeding it indicates a bug."""
 
 
-class Contribute(Request, frozen=True):
+class SetContribution(CoreRequest, frozen=True):
     """A request to change this node's contribution.
 
     It needs no other node. Response: `ContributionApplied`.
@@ -102,7 +110,7 @@ class Contribute(Request, frozen=True):
     contribution: Contribution
 
 
-class Contributed(msgspec.Struct, frozen=True):
+class ContributionApplied(msgspec.Struct, frozen=True):
     """The response to `SetContribution`: the new contribution, and how many replicas are still on
     this node.
     """
@@ -111,7 +119,7 @@ class Contributed(msgspec.Struct, frozen=True):
     replicas_left: int
 
 
-class WaitingDue(Timer, frozen=True):
+class WriteWaitExpired(Timer, frozen=True):
     """A timer that fires when a request has waited too long for permission to write."""
 
     request: int
@@ -122,18 +130,18 @@ class Core:
 
     def __init__(
         self,
-        identity: Identity,
-        config: Config,
+        identity: NodeIdentity,
+        config: CoreConfig,
         rng: Random,
-        durable: Durable,
+        durable: DurableState,
         held: Sequence[tuple[ObjectId, int]],
         contribution: Contribution,
         environments: tuple[str, ...] = (),
         version: str = "",
-        remnants: Sequence[ObjectId] = (),
+        partial_objects: Sequence[ObjectId] = (),
         *,
         disk_full: bool = False,
-        start_before: int = 0,
+        previous_start_number: int = 0,
     ) -> None:
         """Build the subsystems and restore their state from `durable`.
 
@@ -144,14 +152,16 @@ class Core:
         """
         self.identity = identity
         self.config = config
-        self.own = Own(contribution, environments, disk_full)
-        self.story = Story(config.story_entries_max)
-        self._waiting: dict[int, Request] = {}
-        start_number = max(int.from_bytes(durable.cells.get(START_CELL, b"")), start_before) + 1
+        self.own = LocalNodeState(contribution, environments, disk_full)
+        self.trace = StepTrace(config.trace_entries_max)
+        self._waiting: dict[int, CoreRequest] = {}
+        start_number = (
+            max(int.from_bytes(durable.local_entries.get(START_ENTRY, b"")), previous_start_number) + 1
+        )
         self.outbox = Outbox(start_number, disk_full=disk_full)
-        self.outbox.persist(StoreCell(START_CELL, start_number.to_bytes(4)))
-        self._know(rng, durable, version)
-        self.setting = Setting(
+        self.outbox.persist(StoreLocalEntry(START_ENTRY, start_number.to_bytes(4)))
+        self._build_replicated_state(rng, durable, version)
+        self.context = Context(
             identity,
             config,
             rng,
@@ -159,54 +169,63 @@ class Core:
             durable,
             self.membership,
             self.presence,
-            self.book,
-            self.catalogue,
+            self.record_set,
+            self.catalog,
             self.own,
             self.presence,
         )
-        self._work(Holdings(held, remnants))
-        self._hear = table(self.rooms)
-        messages = [kind for kind in self._hear if issubclass(kind, Message)]
-        self.codec = Codec(messages, config.frame_bytes_max)
+        self._build_agents(LocalObjects(held, partial_objects))
+        self._handlers = build_dispatch_table(self.subsystems)
+        messages = [kind for kind in self._handlers if issubclass(kind, PeerMessage)]
+        self.codec = MessageCodec(messages, config.frame_bytes_max)
 
-    def _know(self, rng: Random, durable: Durable, version: str) -> None:
+    def _build_replicated_state(self, rng: Random, durable: DurableState, version: str) -> None:
         """Build the subsystems for the state that all nodes share: records, membership, catalog and
         presence.
         """
         identity, config, outbox = self.identity, self.config, self.outbox
-        self.book = book = with_topics(RecordBook(identity, config.records, rng, outbox, durable), config)
-        self.membership = Membership(identity.group, book, book.quarantine)
-        per_member_max = config.membership.computers_per_member_max
-        book.judge_authors(lambda author: self.membership.has_room(author, per_member_max))
-        book.bound_members(self.membership.nodes_beside, config.quotas.member_bytes)
-        self.catalogue = Catalogue(
-            book, self.membership, book.quarantine, lambda service: self.names.reached(service)
+        self.record_set = record_set = register_topics(
+            RecordSet(identity, config.records, rng, outbox, durable), config
         )
-        self.names: Names = Names(book, self.membership, self.catalogue, book.quarantine)
-        self.sessions = Sessions(identity, config.records, rng, outbox, book)
+        self.membership = Membership(identity.group, record_set, record_set.quarantine)
+        per_member_max = config.membership.nodes_per_member_max
+        record_set.limit_unknown_authors(
+            lambda author: self.membership.is_within_node_limit(author, per_member_max)
+        )
+        record_set.limit_members(self.membership.nodes_sharing_quota, config.quotas.member_bytes)
+        self.catalog = ServiceCatalog(
+            record_set,
+            self.membership,
+            record_set.quarantine,
+            lambda service: self.names.current_frontiers(service),
+        )
+        self.names: ObjectNames = ObjectNames(
+            record_set, self.membership, self.catalog, record_set.quarantine
+        )
+        self.sessions = AntiEntropySessions(identity, config.records, rng, outbox, record_set)
         # A forwarding node can forge the origin, so multicast may carry only self-authenticating messages.
-        carried = Codec((RecordsNews, News), config.frame_bytes_max)
+        carried = MessageCodec((RecordsPush, PresenceUpdate), config.frame_bytes_max)
         self.multicast = Multicast(identity, config.records, rng, outbox, carried)
-        self.writes = Writes(
+        self.writes = RecordWriter(
             identity,
             config.records,
             outbox,
-            book,
+            record_set,
             self.multicast,
-            lambda: self.setting.others(),
-            lambda node: self.setting.disk_full(node),
+            lambda: self.context.online_peers(),
+            lambda node: self.context.disk_full(node),
         )
-        self.administering = Administering(identity.node, self.membership, book.highest_of)
-        self.admission = Admission(
+        self.administering = MembershipAdmin(identity.node, self.membership, record_set.log_positions)
+        self.admission = AdmissionController(
             identity,
             config.membership,
             outbox,
             self.membership,
             self.administering,
-            book,
+            record_set,
             self.writes,
-            lambda: self.own.contribution.carries(AgentKind.GROUP) and not self.own.disk_full,
-            lambda: contacts(identity.node, self.membership, self.presence),
+            lambda: self.own.contribution.has_agent(AgentKind.GROUP) and not self.own.disk_full,
+            lambda: list_contacts(identity.node, self.membership, self.presence),
         )
         self.presence = Presence(
             identity,
@@ -214,45 +233,51 @@ class Core:
             rng,
             outbox,
             self.membership,
-            partial(self.multicast.spread, unbarriered=True),
+            partial(self.multicast.send, unbarriered=True),
             self.own,
-            durable.cells,
+            durable.local_entries,
             version,
-            Rhythm(config.iterations, config.iterations.presence_at_s, rng),
+            IterationSchedule(config.iterations, config.iterations.presence_at_s, rng),
         )
-        self.introductions = Introductions(
+        self.introductions = HolePunchCoordinator(
             identity.node, config.presence, outbox, self.membership, self.presence, self.admission
         )
 
-    def _work(self, holdings: Holdings) -> None:
+    def _build_agents(self, holdings: LocalObjects) -> None:
         """Build the subsystems that do work for the group and for this node's member."""
-        setting, config, outbox, writes = self.setting, self.config, self.outbox, self.writes
-        references = References(self.book, self.membership, self.catalogue, self.names)
+        context, config, outbox, writes = self.context, self.config, self.outbox, self.writes
+        references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names)
         self.holdings = holdings
-        shares = DiskShares(setting, references, holdings)
-        self.newcomers = Newcomers(setting, self.membership, self.book)
-        placing = CopyPlacing(config.copies, outbox, self.presence.is_present, setting.name)
-        counting = CopyCounting(setting.me, config.copies, outbox, holdings, setting.repositories_for)
-        upkeep = Upkeep(config.copies, outbox, holdings)
-        meetings = Meetings(setting, self.book, self.sessions, writes)
+        shares = DiskShares(context, references, holdings)
+        self.newcomers = NewMemberTracker(context, self.membership, self.record_set)
+        placing = CopyPlacer(config.copies, outbox, self.presence.is_present, context.node_name)
+        counting = CopyCounter(context.me, config.copies, outbox, holdings, context.repositories_for)
+        upkeep = ObjectGarbageCollector(config.copies, outbox, holdings)
+        meetings = AntiEntropyScheduler(context, self.record_set, self.sessions, writes)
         self.meetings = meetings
-        serving = self._serve(holdings, shares)
-        self.repository = RepositoryAgent(setting, references, holdings, placing, counting, upkeep, shares)
-        self.programs = Programs(setting, self.book, self.names, writes)
+        serving = self._build_service_subsystems(holdings, shares)
+        self.repository = RepositoryAgent(context, references, holdings, placing, counting, upkeep, shares)
+        self.programs = ServiceObjects(context, self.record_set, self.names, writes)
         self.objects = ObjectRequests(
-            setting, holdings, self.names, placing, counting, writes, shares, self.programs
+            context, holdings, self.names, placing, counting, writes, shares, self.programs
         )
-        self.group = GroupAgent(setting)
-        self.clocks = Clocks(setting)
+        self.group = GroupAgent(context)
+        self.clocks = ClockSkewDetector(context)
         self.administration = MemberRequests(
-            setting, self.membership, self.admission, self.administering, self.book, writes, self.presence
+            context,
+            self.membership,
+            self.admission,
+            self.administering,
+            self.record_set,
+            writes,
+            self.presence,
         )
-        self.passes = Passes(setting, self.membership, writes)
-        self.mailbox = Mailbox(setting, self.book, writes)
-        self.happenings = Happenings(setting, self.book, writes)
+        self.access_tokens = AccessTokens(context, self.membership, writes)
+        self.mailbox = Mailbox(context, self.record_set, writes)
+        self.group_events = GroupEvents(context, self.record_set, writes)
         # This is the dispatch order. The core itself comes last: it announces a shutdown and runs deferred
         # requests.
-        self.rooms = (
+        self.subsystems = (
             holdings,
             self.membership,
             self.newcomers,
@@ -263,9 +288,9 @@ class Core:
             self.sessions,
             meetings,
             writes,
-            self.catalogue,
+            self.catalog,
             self.administration,
-            self.passes,
+            self.access_tokens,
             self.names,
             self.programs,
             placing,
@@ -273,38 +298,41 @@ class Core:
             *serving,
             shares,
             self.repository,
-            self.repository.keeping,
+            self.repository.receiver,
             self.group,
             self.clocks,
             self.objects,
             self.mailbox,
-            self.happenings,
+            self.group_events,
             self,
         )
 
-    def _serve(self, holdings: Holdings, shares: DiskShares) -> tuple[object, ...]:
+    def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
         """Build the subsystems that manage services, and return them in dispatch order."""
-        setting = self.setting
-        self.keyring = Keyring(setting)
-        self.user = UserAgent(setting)
-        self.executor = Executor(setting, shares, self.keyring, lambda: self.keeping)
-        self.inquiry = Inquiry(setting)
-        self.dispatcher = Dispatcher(setting, self.inquiry)
+        context = self.context
+        self.keyring = SecretKeyring(context)
+        self.user = UserAgent(context)
+        self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
+        self.volume_status = VolumeStatusCollector(context)
+        self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
-        confidant = Confidant(setting, self.keyring, masters, self.user.look_for_master)
-        self.keeping: Keeping = Keeping(
-            setting, self.executor, lambda: sum(holdings.given().values()), confidant.give_seat
+        key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)
+        self.volumes: VolumeSubsystem = VolumeSubsystem(
+            context,
+            self.executor,
+            lambda: sum(holdings.contributed_objects().values()),
+            key_distributor.send_to_standby,
         )
-        holdings.beside_bytes = self.keeping.disk_bytes
+        holdings.volume_bytes = self.volumes.disk_bytes
         return (
-            ServiceRequests(setting, self.catalogue, self.writes),
-            Reactivation(setting, self.catalogue, self.writes),
+            ServiceRequests(context, self.catalog, self.writes),
+            ServiceReactivator(context, self.catalog, self.writes),
             self.user,
             self.executor,
-            self.keeping,
-            self.inquiry,
+            self.volumes,
+            self.volume_status,
             self.dispatcher,
-            confidant,
+            key_distributor,
         )
 
     # State that the runtime and the API read.
@@ -324,11 +352,13 @@ class Core:
 
     def node_name(self, node: NodeId) -> str:
         """Return the node's name, or a prefix of its id if the node is unknown."""
-        return self.setting.name(node)
+        return self.context.node_name(node)
 
-    def shown_name(self, service: Service) -> str:
+    def display_name(self, service: Service) -> str:
         """Return the name under which the service resolves: its short name, or `name--member`."""
-        return service.name if service.short else f"{service.name}--{self.member_name(service.owner)}"
+        return (
+            service.name if service.has_short_name else f"{service.name}--{self.member_name(service.owner)}"
+        )
 
     def member_name(self, member: MemberId) -> str:
         """Return the name of a current or former member, or a prefix of the id if the member is unknown."""
@@ -340,206 +370,217 @@ class Core:
     def start(self, now: Instant) -> list[Effect]:
         """Start all subsystems and return the initial effects. Call this once, before any `step`."""
         self.own.role = self.membership.role_of(self.identity.node)
-        self.newcomers.look(now)
+        self.newcomers.refresh(now)
         self.meetings.start(now)
-        self.own.steady = self.group.hours.begin(now)
-        self._conclude(self.presence.start(now), now)
+        self.own.stable = self.group.uptime.begin(now)
+        self._dispatch_internal(self.presence.start(now), now)
         self.executor.start(now)
-        self.keeping.start(now)
+        self.volumes.start(now)
         self.dispatcher.start(now)
-        self.repository.look_soon(now)
+        self.repository.schedule_check(now)
         self.group.start(now)
         self.mailbox.start(now)
-        self.happenings.start(now)
+        self.group_events.start(now)
         return self._finish(now)
 
-    def step(self, event: Event, now: Instant) -> list[Effect]:
+    def step(self, event: CoreEvent, now: Instant) -> list[Effect]:
         """Handle one event and return the effects that the runtime must perform, in order.
 
         Raises:
             InvariantViolationError: The core has a bug. The error includes a trace of the latest steps.
         """
         try:
-            self._take(event, now)
+            self._handle_event(event, now)
             effects = self._finish(now)
-        except InvariantViolation as error:
-            raise InvariantViolation(str(error), self.story.tell()) from error
-        self.story.add(now, event, effects)
+        except InvariantViolationError as error:
+            raise InvariantViolationError(str(error), self.trace.format()) from error
+        self.trace.add(now, event, effects)
         return effects
 
-    def _take(self, event: Event, now: Instant) -> None:
+    def _handle_event(self, event: CoreEvent, now: Instant) -> None:
         match event:
             case MessageReceived(peer=peer, message=message, proof=proof):
                 self._message(peer, message, proof, now)
             case TimerDue(timer=timer, late_s=late_s):
-                self._tell(type(timer), timer, late_s, now)
-            case Requested(id=request_id, request=request):
+                self._dispatch(type(timer), timer, late_s, now)
+            case RequestReceived(id=request_id, request=request):
                 self._request(request_id, request, now)
             case _:
-                self._tell(type(event), *astuple(event), now)
-                if isinstance(event, Outcome) and (asker := self.outbox.asker(event)) is not None:
-                    asker(event, now)
+                self._dispatch(type(event), *astuple(event), now)
+                if (
+                    isinstance(event, EffectOutcome)
+                    and (callback := self.outbox.take_callback(event)) is not None
+                ):
+                    callback(event, now)
 
     def _finish(self, now: Instant) -> list[Effect]:
         """Deliver this node's messages to itself until none remain, and return all other effects."""
         effects: list[Effect] = []
         loops = 0
         while True:
-            self._tell_changes(now)
+            self._dispatch_record_changes(now)
             drained = self.outbox.drain()
             if not drained:
                 return effects
             for effect in drained:
-                if self.own.disk_full and isinstance(effect, Send) and type(effect.message) in SAID_BY:
+                if (
+                    self.own.disk_full
+                    and isinstance(effect, SendToPeer)
+                    and type(effect.message) in REQUIRED_SENDER_AGENT
+                ):
                     continue  # A read-only node advertises neither dispatcher nor executor.
-                if isinstance(effect, Send) and effect.to == self.identity.node:
+                if isinstance(effect, SendToPeer) and effect.to == self.identity.node:
                     loops += 1
-                    if loops > LOOPS_MAX:
-                        raise InvariantViolation("the rooms of one node talk to each other without end")
+                    if loops > SELF_MESSAGES_MAX:
+                        raise InvariantViolationError("the rooms of one node talk to each other without end")
                     self._message(effect.to, effect.message, NO_PROOF, now)
                     continue
-                if isinstance(effect, Send):
-                    proof = self.presence.echoes.proof(effect.to, now)
+                if isinstance(effect, SendToPeer):
+                    proof = self.presence.echo_tracker.make_proof(effect.to, now)
                     effect = replace(effect, proof=proof)
                 effects.append(effect)
                 # Node events and API responses may also have to be published as group events.
                 if isinstance(effect, Notify):
-                    self.happenings.noticed(effect.notice, now)
-                elif isinstance(effect, Answer):
-                    self.happenings.answered(effect.id, effect.result, now)
+                    self.group_events.on_node_event(effect.notice, now)
+                elif isinstance(effect, Respond):
+                    self.group_events.on_response(effect.id, effect.result, now)
 
     # Dispatch.
 
-    def _tell(self, kind: type, *about: Any) -> None:
+    def _dispatch(self, kind: type, *arguments: Any) -> None:
         """Call each handler of `kind`, dispatching the internal events that it returns before the
         next runs.
         """
-        if kind not in self._hear and issubclass(kind, ONE_HEARS):
-            raise InvariantViolation(f"nobody hears {kind.__name__}: {about!r}")
-        for method in self._hear.get(kind, ()):
-            self._conclude(method(*about), about[-1])
+        if kind not in self._handlers and issubclass(kind, SINGLE_HANDLER_TYPES):
+            raise InvariantViolationError(f"nobody hears {kind.__name__}: {arguments!r}")
+        for method in self._handlers.get(kind, ()):
+            self._dispatch_internal(method(*arguments), arguments[-1])
 
-    def _conclude(self, conclusions: Sequence[Conclusion] | None, now: Instant) -> None:
-        for one in conclusions or ():
-            self._tell(type(one), *astuple(one), now)
+    def _dispatch_internal(self, internal_events: Sequence[InternalEvent] | None, now: Instant) -> None:
+        for one in internal_events or ():
+            self._dispatch(type(one), *astuple(one), now)
 
-    def _message(self, peer: NodeId, message: Message, proof: Proof, now: Instant) -> None:
+    def _message(self, peer: NodeId, message: PeerMessage, proof: LivenessProof, now: Instant) -> None:
         if not isinstance(message, ADMISSION_MESSAGES):
-            if not self.admission.accepted(peer):
+            if not self.admission.is_accepted(peer):
                 return
             if peer != self.identity.node:
                 # Any message from a peer shows that the peer is alive.
-                self.presence.heard(peer, proof, now)
-                agent, role = SAID_BY.get(type(message)), self.membership.role_of(peer)
-                if agent is not None and role is not None and not role.lets_carry(agent):
+                self.presence.on_frame(peer, proof, now)
+                agent, role = REQUIRED_SENDER_AGENT.get(type(message)), self.membership.role_of(peer)
+                if agent is not None and role is not None and not role.allows_agent(agent):
                     return
-        self._tell(type(message), peer, message, now)
+        self._dispatch(type(message), peer, message, now)
 
-    @hears(CarriedHere)
-    def _carried(self, origin: NodeId, message: Message, now: Instant) -> None:
-        self._tell(type(message), origin, message, now)
+    @handles(MulticastReceived)
+    def _carried(self, origin: NodeId, message: PeerMessage, now: Instant) -> None:
+        self._dispatch(type(message), origin, message, now)
 
-    @hears(RecordsMerged)
-    def _merged(self, changes: object, now: Instant) -> None:
-        self._tell_changes(now)
+    @handles(RecordsMerged)
+    def _on_records_merged(self, changes: object, now: Instant) -> None:
+        self._dispatch_record_changes(now)
 
-    def _tell_changes(self, now: Instant) -> None:
-        while changes := self.book.take_changes():
-            self._tell(RecordsChanged, changes, now)
+    def _dispatch_record_changes(self, now: Instant) -> None:
+        while changes := self.record_set.take_changes():
+            self._dispatch(RecordsChanged, changes, now)
 
-    @hears(StopRequested)
-    def _stop(self, now: Instant) -> Sequence[Conclusion]:
+    @handles(StopRequested)
+    def _on_stop_requested(self, now: Instant) -> Sequence[InternalEvent]:
         """Announce the shutdown to peers, after all other subsystems have handled it."""
-        return self.presence.stopping(now)
+        return self.presence.announce_shutdown(now)
 
     # Requests.
 
-    def _request(self, request_id: int, request: Request, now: Instant) -> None:
+    def _request(self, request_id: int, request: CoreRequest, now: Instant) -> None:
         if self.own.disk_full and request.needs_disk():
-            full = full_disk()
-            self.outbox.put(Answer(request_id, Refusal(full.code, full.message, full.hint)))
+            full = disk_full_error()
+            self.outbox.put(Respond(request_id, RequestRefusal(full.code, full.message, full.hint)))
             return
-        if isinstance(request, Change) and not self.book.writable(request.writes):
-            self._wait(request_id, request, now)
+        if isinstance(request, WriteRequest) and not self.record_set.is_writable(request.record_topic):
+            self._defer_request(request_id, request, now)
             return
-        self.happenings.requested(request_id, request, now)
+        self.group_events.on_request(request_id, request, now)
         try:
-            self._tell(type(request), request_id, request, now)
+            self._dispatch(type(request), request_id, request, now)
         except CollaError as error:
-            self.outbox.put(Answer(request_id, Refusal(error.code, error.message, error.hint)))
+            self.outbox.put(Respond(request_id, RequestRefusal(error.code, error.message, error.hint)))
 
-    def _wait(self, request_id: int, request: Request, now: Instant) -> None:
+    def _defer_request(self, request_id: int, request: CoreRequest, now: Instant) -> None:
         """Queue the request until this node is allowed to write."""
         if len(self._waiting) >= self.config.requests_pending_max:
-            refusal = Refusal("busy", "Too many requests wait for this node to start.", "Try again soon.")
-            self.outbox.put(Answer(request_id, refusal))
+            refusal = RequestRefusal(
+                "busy", "Too many requests wait for this node to start.", "Try again soon."
+            )
+            self.outbox.put(Respond(request_id, refusal))
             return
         self._waiting[request_id] = request
-        self.outbox.wake_in(self.config.request_timeout_s, WaitingDue(request_id), now)
+        self.outbox.wake_in(self.config.request_timeout_s, WriteWaitExpired(request_id), now)
 
-    @hears(WaitingDue)
-    def _waited(self, timer: WaitingDue, late_s: float, now: Instant) -> None:
+    @handles(WriteWaitExpired)
+    def _on_write_wait_expired(self, timer: WriteWaitExpired, late_s: float, now: Instant) -> None:
         if self._waiting.pop(timer.request, None) is not None:
             why = "This computer has met nobody since it started."
-            self.outbox.put(Answer(timer.request, Refusal("not_ready", why, "Try again in a few seconds.")))
+            self.outbox.put(
+                Respond(timer.request, RequestRefusal("not_ready", why, "Try again in a few seconds."))
+            )
 
-    @hears(SessionEnded)
-    def _met(
+    @handles(SessionEnded)
+    def _on_session_ended(
         self, peer: NodeId, topics: object, equal: bool, complete: bool, now: Instant
-    ) -> list[Conclusion]:
-        return [BookOpened()] if complete else []
+    ) -> list[InternalEvent]:
+        return [RecordSetWritable()] if complete else []
 
-    @hears(BookOpened)
-    def _opened(self, now: Instant) -> None:
+    @handles(RecordSetWritable)
+    def _on_record_set_writable(self, now: Instant) -> None:
         """Run the requests that were waiting for permission to write."""
-        if self.book.writable(TOPIC_CATALOGUE):
+        if self.record_set.is_writable(TOPIC_CATALOG):
             released, self._waiting = self._waiting, {}
             for request_id, request in released.items():
                 self._request(request_id, request, now)
 
     # This node's contribution.
 
-    @hears(Contribute)
-    def _contribute(self, request_id: int, request: Contribute, now: Instant) -> None:
+    @handles(SetContribution)
+    def _on_set_contribution(self, request_id: int, request: SetContribution, now: Instant) -> None:
         """Apply the owner's new contribution, without involving any other node."""
-        self.own.given = request.contribution
-        self._tell(ContributionChanged, now)
+        self.own.configured = request.contribution
+        self._dispatch(ContributionChanged, now)
         left = len(self.executor.replicas())
-        self.outbox.put(Answer(request_id, Contributed(request.contribution, left)))
+        self.outbox.put(Respond(request_id, ContributionApplied(request.contribution, left)))
 
-    @hears(MembershipChanged)
-    def _judge(self, now: Instant) -> list[Conclusion]:
+    @handles(MembershipChanged)
+    def _on_membership_changed(self, now: Instant) -> list[InternalEvent]:
         """Update the owner's role, which determines the agents that this node may run."""
         before = self.own.contribution
         self.own.role = self.membership.role_of(self.identity.node)
         return [] if self.own.contribution == before else [ContributionChanged()]
 
-    @hears(EnvironmentsChanged)
-    def _attach(
+    @handles(EnvironmentsChanged)
+    def _on_environments_changed(
         self,
         kinds: tuple[str, ...],
         isolation: tuple[tuple[str, str], ...],
         unbounded: tuple[str, ...],
         now: Instant,
-    ) -> list[Conclusion]:
+    ) -> list[InternalEvent]:
         self.own.attach(kinds, isolation, unbounded)
         return [ContributionChanged()]
 
 
-class Story:
+class StepTrace:
     """A ring buffer of a node's latest events and their effects, for reporting invariant violations.
 
     Source: Dask's "stories".
     """
 
     def __init__(self, entries_max: int) -> None:
-        self._entries: deque[tuple[float, Event, tuple[Effect, ...]]] = deque(maxlen=entries_max)
+        self._entries: deque[tuple[float, CoreEvent, tuple[Effect, ...]]] = deque(maxlen=entries_max)
 
-    def add(self, now: Instant, event: Event, effects: Sequence[Effect]) -> None:
+    def add(self, now: Instant, event: CoreEvent, effects: Sequence[Effect]) -> None:
         """Record one step."""
         self._entries.append((now.boot_s, event, tuple(effects)))
 
-    def tell(self) -> str:
+    def format(self) -> str:
         """Return the recorded steps as text, oldest first."""
         lines: list[str] = []
         for at_s, event, effects in self._entries:
@@ -548,19 +589,21 @@ class Story:
         return "\n".join(lines)
 
 
-def with_topics(book: RecordBook, config: Config) -> RecordBook:
+def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     """Register all topics of a group in the record set, and return it.
 
     Anti-entropy syncs topics in this order, so membership and the catalog arrive first.
     """
     quotas = config.quotas
-    membership = Quota(numbers_max=quotas.membership_records, earliest_logs=True)
-    book.register(TOPIC_MEMBERSHIP, check_record, quota=membership)
-    register_catalogue(book, subjects_quota(quotas, quotas.services))
-    register_passes(book, quotas)
+    membership = RecordQuota(numbers_max=quotas.membership_records, earliest_logs=True)
+    record_set.register(TOPIC_MEMBERSHIP, validate_membership_record, quota=membership)
+    register_catalog(record_set, subjects_quota(quotas, quotas.services))
+    register_access_tokens(record_set, quotas)
     register_names(
-        book, subjects_quota(quotas, quotas.names), subjects_quota(quotas, quotas.names + quotas.service_keys)
+        record_set,
+        subjects_quota(quotas, quotas.names),
+        subjects_quota(quotas, quotas.names + quotas.service_keys),
     )
-    register_messages(book, config.messaging, quotas)
-    register_events(book, config.happenings, quotas)
-    return book
+    register_messages(record_set, config.messaging, quotas)
+    register_events(record_set, config.group_events, quotas)
+    return record_set

@@ -16,20 +16,20 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from colla.environments import program
-from colla.environments.control_groups import enter_user_scope
+from colla.environments import server
+from colla.environments.cgroups import enter_user_scope
 from colla.environments.process import ProcessDriver
-from colla.environments.program import Driver
-from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import RuntimeFolder
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import RuntimeDirectory
+from colla.environments.server import EnvironmentDriver
 from colla.environments.static import StaticDriver
 from colla.model.errors import install_hint
 
-EXIT_TAKEN: Final = 75
+EXIT_ALREADY_RUNNING: Final = 75
 """The exit code when another server already uses the runtime directory (EX_TEMPFAIL)."""
 
 
-def make_driver(kind: str, instance: str, folder: RuntimeFolder, isolation: str) -> Driver:
+def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation: str) -> EnvironmentDriver:
     """Create the driver for an environment kind: `static`, `process`, `wasm` or `container`.
 
     Raises:
@@ -38,30 +38,30 @@ def make_driver(kind: str, instance: str, folder: RuntimeFolder, isolation: str)
     if kind == "static":
         return StaticDriver(instance)
     if kind == "process":
-        return ProcessDriver(instance, folder, isolation)
+        return ProcessDriver(instance, directory, isolation)
     # These drivers need optional dependencies, so they are imported only on demand.
     try:
         if kind == "wasm":
             from colla.environments.wasm import WasmDriver
 
-            return WasmDriver(instance, folder)
-        from colla.environments.container import ContainerDriver
+            return WasmDriver(instance, directory)
+        from colla.environments.container.driver import ContainerDriver
 
-        return ContainerDriver(instance, folder)
+        return ContainerDriver(instance, directory)
     except ModuleNotFoundError as error:
-        raise EnvironmentFault(
+        raise EnvironmentCallError(
             "not_installed", f"{error.name} is not installed.", install_hint(kind)
         ) from None
 
 
 async def run(kind: str, runtime: Path, isolation: str) -> int:
     """Run the environment server until it is terminated, and return the process's exit code."""
-    folder = RuntimeFolder(runtime)
-    if program.take_lock(folder) is None:
+    directory = RuntimeDirectory(runtime)
+    if server.take_lock(directory) is None:
         print(f"Another environment server is already running in {runtime}.", file=sys.stderr)
-        return EXIT_TAKEN
+        return EXIT_ALREADY_RUNNING
     instance = secrets.token_hex(8)
-    await program.serve(make_driver(kind, instance, folder, isolation), folder)
+    await server.serve(make_driver(kind, instance, directory, isolation), directory)
     return 0
 
 
@@ -71,7 +71,9 @@ def main(arguments: list[str] | None = None) -> int:
         prog="python -m colla.environments", description="Run an execution environment server."
     )
     parser.add_argument("kind", choices=["static", "process", "wasm", "container", "openapi"])
-    parser.add_argument("--runtime", type=Path, help="directory for the server's socket and the state of its replicas")
+    parser.add_argument(
+        "--runtime", type=Path, help="directory for the server's socket and the state of its replicas"
+    )
     parser.add_argument("--isolation", choices=["auto", "bubblewrap", "landlock", "none"], default="auto")
     options = parser.parse_args(arguments)
     if options.kind == "openapi":
@@ -83,7 +85,7 @@ def main(arguments: list[str] | None = None) -> int:
         enter_user_scope()
     try:
         return asyncio.run(run(options.kind, options.runtime, options.isolation))
-    except (EnvironmentFault, OSError) as error:
+    except (EnvironmentCallError, OSError) as error:
         print(error, file=sys.stderr)
         return 1
 

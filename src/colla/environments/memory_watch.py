@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from colla.environments.runtime import Identity, tree
+from colla.environments.runtime import ProcessIdentity, list_process_tree
 
-LOOK_EVERY_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 PROC: Final = Path("/proc")
 BLOCK_BYTES: Final = 512
 
@@ -26,26 +26,32 @@ def can_watch() -> bool:
     return _sum_bytes(PROC / "self/status", ("RssAnon",)) > 0
 
 
-async def until_above(bridge: Identity, bytes_max: int) -> None:
+async def wait_until_memory_exceeds(shim: ProcessIdentity, bytes_max: int) -> None:
     """Wait until the shim and its descendants together use more than `bytes_max` of memory."""
-    while not await asyncio.to_thread(_is_above, bridge, bytes_max):  # noqa: ASYNC110 - nothing tells of it
-        await asyncio.sleep(LOOK_EVERY_S)
+    while not await asyncio.to_thread(_is_above, shim, bytes_max):  # noqa: ASYNC110 - nothing tells of it
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _is_above(bridge: Identity, bytes_max: int) -> bool:
-    processes, files_bytes = _inside(bridge) or ([PROC / str(one.pid) for one in tree(bridge)], 0)
-    held = dict(map(_resident, processes))
-    left_bytes = bytes_max - files_bytes - _open_in_memory(list(held))
-    if sum(held.values()) <= left_bytes:
+def _is_above(shim: ProcessIdentity, bytes_max: int) -> bool:
+    processes, files_bytes = _inspect_sandbox(shim) or (
+        [PROC / str(one.pid) for one in list_process_tree(shim)],
+        0,
+    )
+    resident_bytes = dict(map(_read_resident_bytes, processes))
+    left_bytes = bytes_max - files_bytes - _count_memfd_bytes(list(resident_bytes))
+    if sum(resident_bytes.values()) <= left_bytes:
         return False
     # Forked processes share most of their memory. Proportional sizes are costly and may be unreadable.
     shares = ("Pss_Anon", "Pss_Shmem", "SwapPss")
-    return sum(_sum_bytes(one / "smaps_rollup", shares) or whole for one, whole in held.items()) > left_bytes
+    return (
+        sum(_sum_bytes(one / "smaps_rollup", shares) or whole for one, whole in resident_bytes.items())
+        > left_bytes
+    )
 
 
-def _inside(bridge: Identity) -> tuple[list[Path], int] | None:
+def _inspect_sandbox(shim: ProcessIdentity) -> tuple[list[Path], int] | None:
     """Return the processes of a sandbox and the bytes in its /dev/shm, or None if it has no own /proc yet."""
-    root = PROC / str(bridge.pid) / "root"
+    root = PROC / str(shim.pid) / "root"
     try:
         if (root / "proc").stat().st_dev == PROC.stat().st_dev:
             return None
@@ -56,7 +62,7 @@ def _inside(bridge: Identity) -> tuple[list[Path], int] | None:
     return processes, (shared.f_blocks - shared.f_bfree) * shared.f_frsize
 
 
-def _resident(process: Path) -> tuple[Path, int]:
+def _read_resident_bytes(process: Path) -> tuple[Path, int]:
     """Return a live thread's /proc path and the process's memory in bytes. An exited main thread shows 0."""
     with suppress(OSError):  # The process exited meanwhile.
         for thread in (process / "task").iterdir():
@@ -65,7 +71,7 @@ def _resident(process: Path) -> tuple[Path, int]:
     return process, 0
 
 
-def _open_in_memory(processes: list[Path]) -> int:
+def _count_memfd_bytes(processes: list[Path]) -> int:
     files: dict[int, int] = {}
     for process in processes:
         with suppress(OSError):  # Processes can exit and files can be closed during the scan.

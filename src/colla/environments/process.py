@@ -30,27 +30,25 @@ from typing import IO, Any, Final
 import msgspec
 import psutil
 
+from colla.capture.protocol import APP, HOME
+from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments import memory_watch, sandbox
-from colla.environments.bridge.changes import APP, HOME
-from colla.environments.bridge.escort import LAST_BATCH_S_MAX
-from colla.environments.control_groups import MEMORY_BYTES_MIN, ControlGroups, Group
-from colla.environments.kept_folders import KeptFolders, limits_of
-from colla.environments.packages import Bundle, PythonPackages
-from colla.environments.program import make_builtin_info
+from colla.environments.cgroups import MEMORY_BYTES_MIN, CgroupManager, ReplicaCgroup
+from colla.environments.packages import VirtualenvCache, WheelBundle
 from colla.environments.protocol import (
     DATA_VARIABLE,
     SOCKET_VARIABLE,
     TOKEN_VARIABLE,
     URL_VARIABLE,
     USES_VARIABLE,
-    EnvironmentFault,
-    ExecOutput,
-    ExecRequest,
-    Exit,
+    EnvironmentCallError,
     FreezeRequest,
-    Frozen,
-    LogLine,
+    FreezeStatus,
     PrepareProgress,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaExit,
+    ReplicaLogLine,
     ReplicaSignal,
     ReplicaSpec,
     ReplicaStats,
@@ -58,21 +56,23 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import (
     LOG_SEGMENT_BYTES_MAX,
-    Identity,
-    Place,
-    RuntimeFolder,
+    ProcessIdentity,
+    ReplicaPaths,
+    RuntimeDirectory,
     check_artifact,
     count_artifact,
-    fault,
     find_by_argument,
     kill,
     kill_tree,
+    list_process_tree,
     listen_on,
-    tree,
-    until_ended,
+    make_error,
+    wait_for_process_exit,
 )
-from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, not_contained
-from colla.model.service import OUTGOING_USE, HealthCheck, LimitName, Limits, Specification
+from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, list_uncontained_threats
+from colla.environments.server import make_builtin_info
+from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
+from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
 
 # -- files written by the shim --
 #
@@ -80,11 +80,11 @@ from colla.model.service import OUTGOING_USE, HealthCheck, LimitName, Limits, Sp
 # opened without following links, and reads are bounded by what a shim would write.
 
 
-NOTES_BYTES_MAX: Final = 64 << 10
+STATUS_BYTES_MAX: Final = 64 << 10
 SEGMENT_SLACK_BYTES: Final = 16 << 10
 
 
-class Notes(msgspec.Struct, frozen=True, kw_only=True):
+class ShimStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The merged entries of a shim's status file. See `shim.main` for the format."""
 
     program: int | None = None
@@ -105,24 +105,24 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     signal: int | None = None
 
 
-def read_notes(path: Path) -> Notes:
+def read_shim_status(path: Path) -> ShimStatus:
     """Read a shim's status file, ignoring incomplete or invalid entries."""
     facts: dict[str, object] = {}
-    for line in _read(path, NOTES_BYTES_MAX).split(b"\n")[:-1]:
+    for line in _read(path, STATUS_BYTES_MAX).split(b"\n")[:-1]:
         try:
             facts |= msgspec.json.decode(line, type=dict[str, object])
         except msgspec.DecodeError:
             continue
     facts["ended"] = "exited" in facts
     try:
-        return msgspec.convert(facts, Notes)
+        return msgspec.convert(facts, ShimStatus)
     except msgspec.ValidationError:
-        return Notes()
+        return ShimStatus()
 
 
-def read_lines(segments: tuple[Path, Path], after: int) -> list[LogLine]:
+def read_log_lines(segments: tuple[Path, Path], after: int) -> list[ReplicaLogLine]:
     """Return the retained log lines numbered above `after` from both log segments, in order."""
-    lines: dict[int, LogLine] = {}
+    lines: dict[int, ReplicaLogLine] = {}
     for segment in segments:
         for raw in _read(segment, LOG_SEGMENT_BYTES_MAX + SEGMENT_SLACK_BYTES).split(b"\n")[:-1]:
             line = _parse(raw)
@@ -131,13 +131,13 @@ def read_lines(segments: tuple[Path, Path], after: int) -> list[LogLine]:
     return [lines[number] for number in sorted(lines)]
 
 
-def _parse(raw: bytes) -> LogLine | None:
+def _parse(raw: bytes) -> ReplicaLogLine | None:
     number, _, rest = raw.partition(b" ")
     at, _, rest = rest.partition(b" ")
-    letter, _, text = rest.partition(b" ")
+    stream_code, _, text = rest.partition(b" ")
     try:
-        stream = {b"o": "stdout", b"e": "stderr"}[letter]
-        return LogLine(
+        stream = {b"o": "stdout", b"e": "stderr"}[stream_code]
+        return ReplicaLogLine(
             number=int(number),
             at=float(at),
             stream="stdout" if stream == "stdout" else "stderr",
@@ -167,8 +167,10 @@ OPEN_FILES: Final = 4096
 SCRATCH_BYTES_MAX: Final = 1 << 30
 """The quota of a sandboxed replica's scratch directory."""
 
-HERE: Final = "http://127.0.0.1:{}"
-PROXY: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"), HERE) | {
+LOOPBACK_URL: Final = "http://127.0.0.1:{}"
+PROXY_VARIABLES: Final = dict.fromkeys(
+    ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"), LOOPBACK_URL
+) | {
     "NO_PROXY": "127.0.0.1,localhost,::1",
     "no_proxy": "127.0.0.1,localhost,::1",
     "NODE_USE_ENV_PROXY": "1",
@@ -176,7 +178,7 @@ PROXY: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_
 """The variables that announce the egress proxy. Node.js uses them only with NODE_USE_ENV_PROXY."""
 
 
-class Inherited(msgspec.Struct, frozen=True):
+class ShimDescriptors(msgspec.Struct, frozen=True):
     """The file descriptors that the shim inherits."""
 
     listener: int
@@ -185,14 +187,14 @@ class Inherited(msgspec.Struct, frozen=True):
     control: int
     group: dict[str, Any] | None
     """The cgroup freezer's descriptors and values, from `ReplicaCgroup.open_freezer`."""
-    kept: tuple[int, ...] = ()
+    volume_fds: tuple[int, ...] = ()
     """The capture sidecar's listening socket and the lock on the volume directory."""
 
 
-def bridge_config(
+def build_shim_config(
     spec: ReplicaSpec,
-    place: Place,
-    inherited: Inherited,
+    paths: ReplicaPaths,
+    inherited: ShimDescriptors,
     packages: Path | None,
     containment: Bubblewrap | Landlock | None,
 ) -> dict[str, Any]:
@@ -201,18 +203,18 @@ def bridge_config(
     Args:
         packages: The host path of the service's virtual environment, if it has one.
     """
-    artifact, health = check_artifact(spec.artifact), spec.specification.health
-    inside = isinstance(containment, Bubblewrap)
-    env = _variables(spec, place, packages, containment)
+    artifact, health = check_artifact(spec.artifact), spec.specification.healthcheck
+    in_bubblewrap = isinstance(containment, Bubblewrap)
+    env = _variables(spec, paths, packages, containment)
     config: dict[str, Any] = {
         "command": spec.specification.command,
         "env": env,
-        "cwd": sandbox.APP if inside else str(artifact),
+        "cwd": sandbox.APP if in_bubblewrap else str(artifact),
         "listen": spec.listen,
         "listener": inherited.listener,
-        "socket": env.get("COLLA_SOCKET", str(place.app_socket)),
-        "port": _own_port(spec) if inside else 0,
-        "raw": spec.specification.raw,
+        "socket": env.get("COLLA_SOCKET", str(paths.app_socket)),
+        "port": _own_port(spec) if in_bubblewrap else 0,
+        "raw": spec.specification.raw_tcp,
         "checked": bool(health.path or health.tcp or health.command),
         "control": inherited.control,
         "group": inherited.group,
@@ -220,105 +222,116 @@ def bridge_config(
         "logs": list(inherited.logs),
         "log_bytes_max": LOG_SEGMENT_BYTES_MAX,
         "start_period_s": health.start_period_s,
-        "contained": inside,
+        "contained": in_bubblewrap,
         "check": list(health.command),
         "check_interval_s": health.interval_s,
         "check_timeout_s": health.timeout_s,
         "rlimits": {"RLIMIT_CORE": 0, "RLIMIT_NOFILE": OPEN_FILES},
-        "ways": _ways(spec, containment),
+        "ways": _build_outbound_ports(spec, containment),
     }
     if containment is not None:
-        config["scratch"] = [sandbox.SCRATCH if inside else str(place.scratch)]
+        config["scratch"] = [sandbox.SCRATCH if in_bubblewrap else str(paths.scratch)]
         config["scratch_bytes_max"] = SCRATCH_BYTES_MAX
         config["rlimits"]["RLIMIT_FSIZE"] = SCRATCH_BYTES_MAX
     if isinstance(containment, Bubblewrap) and containment.counts_processes:
-        config["rlimits"]["RLIMIT_NPROC"] = limits_of(spec).processes
+        config["rlimits"]["RLIMIT_NPROC"] = limits_with_sidecar(spec).processes
     if isinstance(containment, Landlock):
-        config["fence"] = containment.fence(artifact, [place.scratch], packages, bool(health.command))
-    if spec.kept:
-        _tell_of_kept(config, KeptFolders(spec, inside), inherited)
+        config["fence"] = containment.build_policy(artifact, [paths.scratch], packages, bool(health.command))
+    if spec.volume_dir:
+        _add_volume_config(config, VolumeMounts(spec, in_bubblewrap), inherited)
     return config
 
 
-def _tell_of_kept(config: dict[str, Any], folders: KeptFolders, inherited: Inherited) -> None:
+def _add_volume_config(config: dict[str, Any], directories: VolumeMounts, inherited: ShimDescriptors) -> None:
     """Add the settings for a stateful replica, which the shim's `ShimVolumeWorkload` reads."""
-    config |= {"kept": folders.told, "kept_files": inherited.kept}
-    config["env"][DATA_VARIABLE] = folders.seen(folders.places[0])
-    if APP in folders.tops:
-        config["cwd"] = folders.seen(APP)
-    if HOME in folders.tops:
-        config["env"]["HOME"] = config["kept_home"] = folders.seen(HOME)
+    config |= {"kept": directories.sidecar_config, "kept_files": inherited.volume_fds}
+    config["env"][DATA_VARIABLE] = directories.to_program_path(directories.volume_paths[0])
+    if APP in directories.mount_roots:
+        config["cwd"] = directories.to_program_path(APP)
+    if HOME in directories.mount_roots:
+        config["env"]["HOME"] = config["kept_home"] = directories.to_program_path(HOME)
     if "RLIMIT_FSIZE" in config["rlimits"]:
-        config["rlimits"]["RLIMIT_FSIZE"] += folders.keeps.bytes_max
+        config["rlimits"]["RLIMIT_FSIZE"] += directories.volume.max_size_bytes
     if "fence" in config:
-        config["fence"]["write"] += map(folders.seen, folders.tops)
-        config["kept"]["fence"] = Landlock.of_follower(config["fence"], config["kept"]["root"])
+        config["fence"]["write"] += map(directories.to_program_path, directories.mount_roots)
+        config["kept"]["fence"] = Landlock.build_sidecar_policy(config["fence"], config["kept"]["root"])
 
 
 def _own_port(spec: ReplicaSpec) -> int:
     """Return the port for a sandboxed program, which may choose its `PORT` in its private network."""
-    said = spec.specification.env.get("PORT", "")
-    return int(said) if re.fullmatch("[0-9]{4,5}", said) and 1024 <= int(said) < 65536 else sandbox.PORT
+    requested = spec.specification.env.get("PORT", "")
+    return (
+        int(requested)
+        if re.fullmatch("[0-9]{4,5}", requested) and 1024 <= int(requested) < 65536
+        else sandbox.PORT
+    )
 
 
 def _variables(
-    spec: ReplicaSpec, place: Place, packages: Path | None, containment: Bubblewrap | Landlock | None
+    spec: ReplicaSpec, paths: ReplicaPaths, packages: Path | None, containment: Bubblewrap | Landlock | None
 ) -> dict[str, str]:
-    inside = isinstance(containment, Bubblewrap)
+    in_bubblewrap = isinstance(containment, Bubblewrap)
     search, home, tmp = sandbox.search_path(), f"{sandbox.SCRATCH}/home", "/tmp"
-    if not inside:
-        home, tmp = str(place.scratch / "home"), str(place.scratch / "tmp")
+    if not in_bubblewrap:
+        home, tmp = str(paths.scratch / "home"), str(paths.scratch / "tmp")
     if containment is None:
         search = f"{search}:{os.environ.get('PATH', '')}"
     env = {"HOME": home, "TMPDIR": tmp, "LANG": "C.UTF-8", "HOST": "127.0.0.1", "USER": "app"}
     env |= {"PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
     if packages is not None:
-        env["VIRTUAL_ENV"] = sandbox.PACKAGES if inside else str(packages)
+        env["VIRTUAL_ENV"] = sandbox.PACKAGES if in_bubblewrap else str(packages)
         search = f"{env['VIRTUAL_ENV']}/bin:{search}"
     if (Path(spec.artifact) / "node_modules").is_dir():
-        search = f"{sandbox.APP if inside else spec.artifact}/node_modules/.bin:{search}"
+        search = f"{sandbox.APP if in_bubblewrap else spec.artifact}/node_modules/.bin:{search}"
     env |= {"PATH": search} | spec.variables
-    if spec.group is not None:
-        env[TOKEN_VARIABLE] = spec.group.token
+    if spec.workload_api is not None:
+        env[TOKEN_VARIABLE] = spec.workload_api.token
     if not isinstance(containment, Landlock):
-        env["COLLA_SOCKET"] = sandbox.APP_SOCKET if inside else str(place.app_socket)
-        if spec.group is not None:
-            env[SOCKET_VARIABLE] = _door(spec.group.socket, inside)
+        env["COLLA_SOCKET"] = sandbox.APP_SOCKET if in_bubblewrap else str(paths.app_socket)
+        if spec.workload_api is not None:
+            env[SOCKET_VARIABLE] = _sandbox_socket_path(spec.workload_api.socket, in_bubblewrap)
     return env | {"COLLA_SERVICE": spec.specification.name, "COLLA_REPLICA": spec.replica}
 
 
-def _ways(spec: ReplicaSpec, containment: Bubblewrap | Landlock | None) -> list[dict[str, Any]]:
+def _build_outbound_ports(
+    spec: ReplicaSpec, containment: Bubblewrap | Landlock | None
+) -> list[dict[str, Any]]:
     """Return the configuration of each of the shim's `OutboundPort`s."""
-    access, ways = spec.group, []
+    access, outbound_ports = spec.workload_api, []
     if access is None:
         return []
     if isinstance(containment, Landlock):
-        ways.append(_way(access.socket, "", {URL_VARIABLE: HERE}))
-    if access.ways:
-        door = _door(access.ways, isinstance(containment, Bubblewrap))
+        outbound_ports.append(_make_outbound_port(access.socket, "", {URL_VARIABLE: LOOPBACK_URL}))
+    if access.egress_socket:
+        socket_path = _sandbox_socket_path(access.egress_socket, isinstance(containment, Bubblewrap))
         for name in spec.specification.services_used:
             variable = USES_VARIABLE + name.upper().replace("-", "_")
-            ways.append(_way(door, f"{access.token} {name}\n", {variable: HERE}))
-        if spec.specification.outgoing:
-            ways.append(_way(door, f"{access.token} {OUTGOING_USE}\n", PROXY))
-    return ways
+            outbound_ports.append(
+                _make_outbound_port(socket_path, f"{access.token} {name}\n", {variable: LOOPBACK_URL})
+            )
+        if spec.specification.needs_egress:
+            outbound_ports.append(
+                _make_outbound_port(socket_path, f"{access.token} {EGRESS_USE}\n", PROXY_VARIABLES)
+            )
+    return outbound_ports
 
 
-def _way(door: str, first: str, variables: dict[str, str]) -> dict[str, Any]:
-    return {"socket": door, "first": first, "variables": variables}
+def _make_outbound_port(socket_path: str, preamble: str, variables: dict[str, str]) -> dict[str, Any]:
+    return {"socket": socket_path, "first": preamble, "variables": variables}
 
 
-def _door(socket: str, inside: bool) -> str:
-    return f"{sandbox.GROUP}/{Path(socket).name}" if inside else socket
+def _sandbox_socket_path(socket: str, in_bubblewrap: bool) -> str:
+    return f"{sandbox.WORKLOAD_API_DIR}/{Path(socket).name}" if in_bubblewrap else socket
 
 
-# -- one replica ----------------------------------------------------------------------------------------------
+# -- one replica
+# ----------------------------------------------------------------------------------------------
 
 
-NOTES_POLL_S: Final = 0.005
+STATUS_POLL_S: Final = 0.005
 """The interval at which a starting replica's status file is read."""
-UNKEPT_POLL_S: Final = 10.0
-LAID_POLL_S: Final = 0.05
+UNPERSISTED_POLL_S: Final = 10.0
+MATERIALIZE_POLL_S: Final = 0.05
 EXEC_PIECE_BYTES: Final = 16 << 10
 TRAILER_BYTES_MAX: Final = 8
 """The size of the trailer (zero byte, exit code, newline), which is held back until the stream ends."""
@@ -326,36 +339,38 @@ CODE: Final = re.compile(rb"-?\d{1,3}")
 LAUNCH_ERRORS: Final = "launch.err"
 
 
-UNKEPT_SHOWN, UNKEPT_LOOKED_AT_MAX = 3, 2000
-PASSING: Final = re.compile(r"(?i)cache|/\.npm|\.(log|lock|pid|pyc)$|machine_id")
-LASTING: Final = re.compile(r"~/.*|.*\.(db3?|sqlite3?)")
+UNPERSISTED_SHOWN_MAX, UNPERSISTED_SCAN_MAX = 3, 2000
+TRANSIENT_FILE: Final = re.compile(r"(?i)cache|/\.npm|\.(log|lock|pid|pyc)$|machine_id")
+PERSISTENT_FILE: Final = re.compile(r"~/.*|.*\.(db3?|sqlite3?)")
 
 
-def _unkept(scratch: Path) -> tuple[str, ...]:
+def _find_unpersisted_files(scratch: Path) -> tuple[str, ...]:
     """List a few scratch files that look persistent: databases, and home files other than caches."""
-    found, left = [], UNKEPT_LOOKED_AT_MAX
+    found, left = [], UNPERSISTED_SCAN_MAX
     with suppress(OSError, RecursionError):  # The replica has exited meanwhile, or made its files unreadable.
-        for folder, folders, names, fd in os.fwalk(scratch):
-            shown = re.sub("^/home", "~", folder.removeprefix(str(scratch)))
-            folders[:] = [name for name in sorted(folders) if not PASSING.search(f"/{name}")]
+        for directory, directories, names, fd in os.fwalk(scratch):
+            display_path = re.sub("^/home", "~", directory.removeprefix(str(scratch)))
+            directories[:] = [name for name in sorted(directories) if not TRANSIENT_FILE.search(f"/{name}")]
             for name in sorted(names)[:left]:
-                path = f"{shown}/{name}"[:200]
-                lasts = path.isprintable() and LASTING.fullmatch(path) and not PASSING.search(path)
-                if lasts and os.lstat(name, dir_fd=fd).st_size:
+                path = f"{display_path}/{name}"[:200]
+                looks_persistent = (
+                    path.isprintable() and PERSISTENT_FILE.fullmatch(path) and not TRANSIENT_FILE.search(path)
+                )
+                if looks_persistent and os.lstat(name, dir_fd=fd).st_size:
                     found.append(path)
             left -= 1 + len(names)
             if left <= 0:
                 break
-    return tuple(found[:UNKEPT_SHOWN])
+    return tuple(found[:UNPERSISTED_SHOWN_MAX])
 
 
-class Handle(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessReplicaHandle(msgspec.Struct, frozen=True, kw_only=True):
     """Identifies a replica's processes: the outermost one and the shim, which are equal without
     bubblewrap.
     """
 
-    outer: Identity
-    bridge: Identity
+    outer: ProcessIdentity
+    shim: ProcessIdentity
 
 
 class ProcessReplica:
@@ -364,9 +379,9 @@ class ProcessReplica:
     def __init__(
         self,
         spec: ReplicaSpec,
-        place: Place,
-        handle: Handle,
-        group: Group,
+        paths: ReplicaPaths,
+        handle: ProcessReplicaHandle,
+        group: ReplicaCgroup,
         limits: tuple[LimitName, ...],
         child: subprocess.Popen[bytes] | None,
         release: Callable[[], None],
@@ -374,7 +389,7 @@ class ProcessReplica:
         self.handle = msgspec.json.encode(handle).decode()
         self.limits_enforced = limits
         self._spec = spec
-        self._place = place
+        self._paths = paths
         self._processes = handle
         self._group = group
         self._child = child
@@ -382,32 +397,34 @@ class ProcessReplica:
         self._release = release
         """Releases the resources shared with other replicas, after this one has exited."""
         self._stop_requested = False
-        self._watched = "memory_bytes" in limits and not group.bounds_memory()
-        self._took_too_much = False
+        self._polls_memory = "memory_bytes" in limits and not group.has_memory_limit()
+        self._exceeded_memory = False
 
-    async def until_listening(self) -> None:
+    async def wait_until_listening(self) -> None:
         """Wait until the shim reports that the program listens or, with socket activation, that it
         started.
         """
         inherits = self._spec.listen == "fds"
-        await self._until_note(lambda notes: (notes.program if inherits else notes.listening) is not None)
+        await self._wait_for_status(
+            lambda shim_status: (shim_status.program if inherits else shim_status.listening) is not None
+        )
 
     async def until_laid(self) -> None:
-        while read_notes(self._place.status).program is None:  # noqa: ASYNC110 - another process writes them
-            await asyncio.sleep(LAID_POLL_S)
+        while read_shim_status(self._paths.status).program is None:  # noqa: ASYNC110 - another process writes them
+            await asyncio.sleep(MATERIALIZE_POLL_S)
 
     async def until_unkept(self) -> str:
-        while not (folder := read_notes(self._place.status).unkept):  # noqa: ASYNC110 - as above
-            await asyncio.sleep(UNKEPT_POLL_S)
-        return folder if re.fullmatch(r"/tmp|~/[\w.@+-]{1,40}", folder) else "~"
+        while not (directory := read_shim_status(self._paths.status).unkept):  # noqa: ASYNC110 - as above
+            await asyncio.sleep(UNPERSISTED_POLL_S)
+        return directory if re.fullmatch(r"/tmp|~/[\w.@+-]{1,40}", directory) else "~"
 
-    async def _until_note(self, wanted: Callable[[Notes], bool]) -> None:
-        while not wanted(read_notes(self._place.status)):  # noqa: ASYNC110 - another process writes them
-            await asyncio.sleep(NOTES_POLL_S)
+    async def _wait_for_status(self, wanted: Callable[[ShimStatus], bool]) -> None:
+        while not wanted(read_shim_status(self._paths.status)):  # noqa: ASYNC110 - another process writes them
+            await asyncio.sleep(STATUS_POLL_S)
 
-    async def until_exit(self) -> Exit:
-        ends = [asyncio.ensure_future(until_ended(self._processes.bridge))]
-        if self._watched:
+    async def wait_for_exit(self) -> ReplicaExit:
+        ends = [asyncio.ensure_future(wait_for_process_exit(self._processes.shim))]
+        if self._polls_memory:
             ends.append(asyncio.ensure_future(self._watch_memory()))
         try:
             await next(asyncio.as_completed(ends))
@@ -423,42 +440,51 @@ class ProcessReplica:
         return exit
 
     async def _watch_memory(self) -> None:
-        bytes_max = max(limits_of(self._spec).memory_bytes, MEMORY_BYTES_MIN)
-        await memory_watch.until_above(self._processes.bridge, bytes_max)
-        self._took_too_much = True
+        bytes_max = max(limits_with_sidecar(self._spec).memory_bytes, MEMORY_BYTES_MIN)
+        await memory_watch.wait_until_memory_exceeds(self._processes.shim, bytes_max)
+        self._exceeded_memory = True
 
-    def _describe_exit(self) -> Exit:
-        notes = read_notes(self._place.status)
-        if self._took_too_much or self._group.ran_out_of_memory():
-            return Exit(
+    def _describe_exit(self) -> ReplicaExit:
+        shim_status = read_shim_status(self._paths.status)
+        if self._exceeded_memory or self._group.ran_out_of_memory():
+            return ReplicaExit(
                 reason="out_of_memory",
-                code=notes.exited,
-                signal=notes.signal,
+                code=shim_status.exited,
+                signal=shim_status.signal,
                 message="It needed more memory than its limit allows.",
             )
-        if notes.overfull is not None:
-            message = f"It was killed because {notes.overfull}."
-            return Exit(reason="killed", code=notes.exited, signal=notes.signal, message=message)
-        if notes.failed is not None:
-            return Exit(reason="not_started", message=f"It could not be started: {notes.failed}")
+        if shim_status.overfull is not None:
+            message = f"It was killed because {shim_status.overfull}."
+            return ReplicaExit(
+                reason="killed", code=shim_status.exited, signal=shim_status.signal, message=message
+            )
+        if shim_status.failed is not None:
+            return ReplicaExit(reason="not_started", message=f"It could not be started: {shim_status.failed}")
         if self._stop_requested:
-            return Exit(reason="stopped", code=notes.exited, signal=notes.signal)
-        if notes.program is None:
-            return Exit(
+            return ReplicaExit(reason="stopped", code=shim_status.exited, signal=shim_status.signal)
+        if shim_status.program is None:
+            return ReplicaExit(
                 reason="not_started", message=f"The sandbox could not be started: {self._launch_error()}"
             )
-        if not notes.ended and self._child is None:
-            return Exit(reason="lost", message="It exited without recording a status, possibly because the node went down.")
-        if not notes.ended:
-            return Exit(reason="killed", message="Its shim process was killed from outside colla.")
-        if notes.signal is not None:
-            name = signals.Signals(notes.signal).name
-            return Exit(reason="killed", signal=notes.signal, message=f"It was killed by {name}.")
-        return Exit(reason="exited", code=notes.exited, message=f"It exited with code {notes.exited}.")
+        if not shim_status.ended and self._child is None:
+            return ReplicaExit(
+                reason="lost",
+                message="It exited without recording a status, possibly because the node went down.",
+            )
+        if not shim_status.ended:
+            return ReplicaExit(reason="killed", message="Its shim process was killed from outside colla.")
+        if shim_status.signal is not None:
+            name = signals.Signals(shim_status.signal).name
+            return ReplicaExit(
+                reason="killed", signal=shim_status.signal, message=f"It was killed by {name}."
+            )
+        return ReplicaExit(
+            reason="exited", code=shim_status.exited, message=f"It exited with code {shim_status.exited}."
+        )
 
     def _launch_error(self) -> str:
         try:
-            return (self._place.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[
+            return (self._paths.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[
                 -500:
             ] or "no reason given"
         except OSError:
@@ -466,29 +492,31 @@ class ProcessReplica:
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
         self._stop_requested = True
-        bridge_process = self._processes.bridge
-        if self._spec.kept and read_notes(self._place.status).program is None:
+        shim_process = self._processes.shim
+        if self._spec.volume_dir and read_shim_status(self._paths.status).program is None:
             await self._kill()  # The volume is still being materialized.
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 # The shim forwards signals only after it has recorded the program's start.
-                ready = asyncio.ensure_future(self._until_note(lambda notes: notes.program is not None))
-                ended = asyncio.ensure_future(until_ended(bridge_process))
+                ready = asyncio.ensure_future(
+                    self._wait_for_status(lambda shim_status: shim_status.program is not None)
+                )
+                ended = asyncio.ensure_future(wait_for_process_exit(shim_process))
                 try:
                     await asyncio.wait([ready, ended], return_when=asyncio.FIRST_COMPLETED)
-                    if bridge_process.lives():
+                    if shim_process.is_alive():
                         with suppress(ProcessLookupError):
-                            os.kill(bridge_process.pid, signals.Signals[signal])
+                            os.kill(shim_process.pid, signals.Signals[signal])
                     await ended
                 finally:
                     ready.cancel()
                     ended.cancel()
-        if self._spec.kept and bridge_process.lives():
+        if self._spec.volume_dir and shim_process.is_alive():
             # The grace period applied to the program. The final batch is still sent.
             with suppress(TimeoutError, ProcessLookupError):
-                os.kill(bridge_process.pid, signals.SIGALRM)
-                await asyncio.wait_for(until_ended(bridge_process), LAST_BATCH_S_MAX)
+                os.kill(shim_process.pid, signals.SIGALRM)
+                await asyncio.wait_for(wait_for_process_exit(shim_process), LAST_BATCH_S_MAX)
         await self._kill()
 
     async def _kill(self) -> None:
@@ -496,82 +524,90 @@ class ProcessReplica:
         await asyncio.to_thread(self._kill_now)
 
     def _kill_now(self) -> None:
-        contained = self._processes.outer != self._processes.bridge
+        contained = self._processes.outer != self._processes.shim
         if contained:
-            kill(self._processes.bridge)
+            kill(self._processes.shim)
         else:
-            kill_tree(self._processes.bridge)
+            kill_tree(self._processes.shim)
         self._group.kill()
         if contained:
             kill_tree(self._processes.outer)
 
     async def signal(self, signal: ReplicaSignal) -> None:
         """Send a signal to the shim, which forwards it to the program."""
-        if self._processes.bridge.lives():
+        if self._processes.shim.is_alive():
             with suppress(ProcessLookupError):
-                os.kill(self._processes.bridge.pid, signals.Signals[signal])
+                os.kill(self._processes.shim.pid, signals.Signals[signal])
 
-    async def _ask_bridge(self, request: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _send_shim_request(self, request: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
-            reader, writer = await asyncio.open_unix_connection(self._place.control)
+            reader, writer = await asyncio.open_unix_connection(self._paths.control)
         except OSError as error:
-            raise fault("exec_failed", f"The replica does not accept commands: {error.strerror}.") from None
+            raise make_error(
+                "exec_failed", f"The replica does not accept commands: {error.strerror}."
+            ) from None
         writer.write(msgspec.json.encode(request) + b"\n")
         return reader, writer
 
-    async def freeze(self, request: FreezeRequest) -> AsyncIterator[Frozen]:
+    async def freeze(self, request: FreezeRequest) -> AsyncIterator[FreezeStatus]:
         """Freeze the program through the shim, which thaws it even if this server dies."""
-        reader, writer = await self._ask_bridge({"freeze_s": request.for_s})
+        reader, writer = await self._send_shim_request({"freeze_s": request.duration_s})
         try:
             if not await reader.readline():
-                raise fault(
+                raise make_error(
                     "freeze_failed",
                     "The program could not be frozen in time, or another caller has already frozen it.",
                     retryable=True,
                 )
-            yield Frozen(still=True)
+            yield FreezeStatus(frozen=True)
             await reader.read()
-            yield Frozen(still=False)
+            yield FreezeStatus(frozen=False)
         finally:
             writer.close()
 
-    async def exec(self, request: ExecRequest) -> AsyncIterator[ExecOutput]:
+    async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command through the shim, and yield its output and finally its exit code."""
-        reader, writer = await self._ask_bridge({"command": request.command, "timeout_s": request.timeout_s})
+        reader, writer = await self._send_shim_request(
+            {"command": request.command, "timeout_s": request.timeout_s}
+        )
         try:
             decoder = codecs.getincrementaldecoder("utf-8")("replace")
-            held = b""
+            pending = b""
             while data := await reader.read(EXEC_PIECE_BYTES):
-                held += data
-                zero = held.rfind(b"\0", max(0, len(held) - TRAILER_BYTES_MAX))
-                piece, held = (held, b"") if zero < 0 else (held[:zero], held[zero:])
+                pending += data
+                zero = pending.rfind(b"\0", max(0, len(pending) - TRAILER_BYTES_MAX))
+                piece, pending = (pending, b"") if zero < 0 else (pending[:zero], pending[zero:])
                 if text := decoder.decode(piece):
-                    yield ExecOutput(text=text)
-            code = held.removeprefix(b"\0").strip()
+                    yield ReplicaExecOutput(text=text)
+            code = pending.removeprefix(b"\0").strip()
             if not CODE.fullmatch(code):
-                raise fault(
-                    "exec_failed", "The command was interrupted: too many commands are running, or the replica exited."
+                raise make_error(
+                    "exec_failed",
+                    "The command was interrupted: too many commands are running, or the replica exited.",
                 )
-            yield ExecOutput(text=decoder.decode(b"", final=True), code=int(code))
+            yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=int(code))
         finally:
             writer.close()
 
-    async def check_problem(self) -> str:
+    async def get_health_error(self) -> str:
         """Return the last result of the health check command that the shim runs, or "" if it passed."""
-        found = read_notes(self._place.status).check
+        found = read_shim_status(self._paths.status).check
         return "the health check command has not finished yet" if found is None else found
 
-    def why_not_listening(self) -> str:
-        notes = read_notes(self._place.status)
-        if notes.program is None:
+    def explain_not_listening(self) -> str:
+        shim_status = read_shim_status(self._paths.status)
+        if shim_status.program is None:
             return "the program did not start"
-        if notes.silent:
-            return f"it listens on port {', '.join(map(str, notes.silent[:8]))} but does not answer in HTTP"
-        return f"nothing listens on $PORT ({notes.port}) or on any other port"
+        if shim_status.silent:
+            return (
+                f"it listens on port {', '.join(map(str, shim_status.silent[:8]))} but does not "
+                "answer in HTTP"
+            )
+        return f"nothing listens on $PORT ({shim_status.port}) or on any other port"
 
     def stats(self) -> ReplicaStats:
         cpu, memory = self._group.usage()
-        below = tree(self._processes.outer)
+        below = list_process_tree(self._processes.outer)
         if cpu is None or memory is None:
             seconds, resident = 0.0, 0
             for process in below:
@@ -585,11 +621,12 @@ class ProcessReplica:
             cpu_seconds=cpu,
             memory_bytes=memory,
             processes=len(below),
-            unkept=_unkept(self._place.scratch),
+            unpersisted_files=_find_unpersisted_files(self._paths.scratch),
         )
 
 
-# -- the environment ------------------------------------------------------------------------------------------
+# -- the environment
+# ------------------------------------------------------------------------------------------
 
 
 INFO_TIMEOUT_S: Final = 10.0
@@ -598,7 +635,7 @@ INFO_BYTES_MAX: Final = 4096
 COMMAND_BYTES_MAX: Final = 64 << 10
 OOM_SCORE: Final = 400
 """Makes the OOM killer prefer a service to the owner's own programs."""
-ENTER: Final = (
+ENTER_CGROUPS_SCRIPT: Final = (
     'for file in $COLLA_GROUPS; do echo 0 > "$file" || exit 126; done; unset COLLA_GROUPS; '
     f'if [ -w /proc/self/oom_score_adj ]; then echo {OOM_SCORE} > /proc/self/oom_score_adj; fi; exec "$@"'
 )
@@ -609,7 +646,11 @@ class ProcessDriver:
     """The `EnvironmentDriver` that runs native programs."""
 
     def __init__(
-        self, instance: str, folder: RuntimeFolder, isolation: str = "auto", open_files: int = OPEN_FILES
+        self,
+        instance: str,
+        directory: RuntimeDirectory,
+        isolation: str = "auto",
+        open_files: int = OPEN_FILES,
     ) -> None:
         """Probe this node's sandbox and cgroups.
 
@@ -618,13 +659,13 @@ class ProcessDriver:
         Raises:
             EnvironmentCallError: The required sandbox is unavailable.
         """
-        found, why_not = find_containment(folder.path, isolation)
+        found, why_not = find_containment(directory.path, isolation)
         self._bubblewrap = found if isinstance(found, Bubblewrap) else None
         self._landlock = found if isinstance(found, Landlock) else None
-        self._groups = ControlGroups.find()
+        self._groups = CgroupManager.find()
         self._open_files = open_files
-        self._packages = PythonPackages(folder, self._bubblewrap)
-        limits = _limits_that_hold(found, self._groups)
+        self._packages = VirtualenvCache(directory, self._bubblewrap)
+        limits = _enforceable_limits(found, self._groups)
         self.info = make_builtin_info(
             kind="process",
             instance=instance,
@@ -652,7 +693,7 @@ class ProcessDriver:
                 *(("freeze", "capture") if sys.platform == "linux" else ()),
             ),
             needs_consent="" if found else f"programs would run without a sandbox because {why_not}",
-            not_contained=not_contained(found, limits),
+            not_contained=list_uncontained_threats(found, limits),
         )
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
@@ -660,18 +701,20 @@ class ProcessDriver:
         command = spec.specification.command
         if not command:
             what = spec.specification.name
-            raise fault("command_missing", f"The service {what} has no command.", "Specify the command to run.")
-        check_words(command, spec.variables)
-        if spec.kept:
-            KeptFolders(spec, self._bubblewrap is not None).check()
+            raise make_error(
+                "command_missing", f"The service {what} has no command.", "Specify the command to run."
+            )
+        validate_command(command, spec.variables)
+        if spec.volume_dir:
+            VolumeMounts(spec, self._bubblewrap is not None).check()
         if self._landlock is not None and spec.listen == "unix":
-            raise fault(
+            raise make_error(
                 "not_supported",
                 "A program cannot listen on a Unix socket without bubblewrap.",
                 "Listen on $PORT.",
             )
         if self.info.needs_consent and not allow_unsandboxed:
-            raise fault(
+            raise make_error(
                 "consent_needed",
                 f"The owner of this node has not consented to run the service: {self.info.needs_consent}.",
                 "Install bubblewrap, or allow programs without a sandbox.",
@@ -682,132 +725,143 @@ class ProcessDriver:
         async for last in count_artifact(artifact):
             if not last.done:
                 yield last
-        bundle = self._packages.bundle(check_artifact(artifact))
+        bundle = self._packages.find_bundle(check_artifact(artifact))
         if bundle is not None:
-            if not self._packages.made(bundle):
-                yield PrepareProgress(doing=f"installing {len(bundle.wheels)} Python packages")
-            await self._packages.make(bundle)
+            if not self._packages.is_installed(bundle):
+                yield PrepareProgress(activity=f"installing {len(bundle.wheels)} Python packages")
+            await self._packages.install(bundle)
             # Evict now, because no replica may be started afterward.
-            await asyncio.to_thread(self._packages.tidy)
+            await asyncio.to_thread(self._packages.evict_unused)
         yield last
 
     async def close(self) -> None:
         """Do nothing, because this driver has no helper processes."""
 
-    def logs(self, place: Place, after: int) -> list[LogLine]:
-        return read_lines(place.logs, after)
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        return read_log_lines(paths.logs, after)
 
-    async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> ProcessReplica | None:
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> ProcessReplica | None:
         """Recover a replica from its handle, even if it has exited.
 
         Return None if its launch was interrupted.
         """
         try:
-            found = msgspec.json.decode(handle, type=Handle)
+            found = msgspec.json.decode(handle, type=ProcessReplicaHandle)
         except msgspec.DecodeError:
             return None
-        with suppress(EnvironmentFault):  # A missing artifact is no reason to lose a running replica.
-            self._hold(spec)
-        group, release = self._groups.group(_group_name(spec.replica)), self._releaser(spec)
-        return ProcessReplica(spec, place, found, group, self._limits(spec), None, release)
+        with suppress(EnvironmentCallError):  # A missing artifact is no reason to lose a running replica.
+            self._pin_packages(spec)
+        group, release = self._groups.get_cgroup(_group_name(spec.replica)), self._releaser(spec)
+        return ProcessReplica(spec, paths, found, group, self._limits(spec), None, release)
 
-    def _hold(self, spec: ReplicaSpec) -> Bundle | None:
+    def _pin_packages(self, spec: ReplicaSpec) -> WheelBundle | None:
         """Pin and return the Python packages that the replica needs. Raises `EnvironmentCallError`."""
-        bundle = self._packages.bundle(check_artifact(spec.artifact))
+        bundle = self._packages.find_bundle(check_artifact(spec.artifact))
         if bundle is not None:
-            self._packages.hold(spec.replica, bundle)
+            self._packages.pin(spec.replica, bundle)
         return bundle
 
     def _releaser(self, spec: ReplicaSpec) -> Callable[[], None]:
         return partial(self._packages.release, spec.replica)
 
-    async def abandon(self, place: Place) -> None:
+    async def abandon(self, paths: ReplicaPaths) -> None:
         """Kill a replica's leftover processes, which are found by the replica ID in the shim's
         command line.
         """
-        await asyncio.to_thread(self._abandon_now, place.path.name)
+        await asyncio.to_thread(self._abandon_now, paths.path.name)
 
     def _abandon_now(self, replica: str) -> None:
         for pid in find_by_argument(replica):
-            if identity := Identity.of(pid):
+            if identity := ProcessIdentity.of(pid):
                 kill_tree(identity)
-        group = self._groups.group(_group_name(replica))
+        group = self._groups.get_cgroup(_group_name(replica))
         group.kill()
         group.remove()
 
     def _limits(self, spec: ReplicaSpec) -> tuple[LimitName, ...]:
         return tuple(name for name in self.info.limits_enforced if name in spec.specification.limits.bounds)
 
-    async def launch(self, spec: ReplicaSpec, place: Place) -> ProcessReplica:
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ProcessReplica:
         release = self._releaser(spec)
         try:
-            return await self._launch(spec, place, release)
+            return await self._launch(spec, paths, release)
         except BaseException:
             release()
             raise
 
-    async def _launch(self, spec: ReplicaSpec, place: Place, release: Callable[[], None]) -> ProcessReplica:
-        bundle = self._hold(spec)
-        packages = await self._packages.make(bundle) if bundle is not None else None
+    async def _launch(
+        self, spec: ReplicaSpec, paths: ReplicaPaths, release: Callable[[], None]
+    ) -> ProcessReplica:
+        bundle = self._pin_packages(spec)
+        packages = await self._packages.install(bundle) if bundle is not None else None
         try:
-            group = self._groups.create(_group_name(spec.replica), limits_of(spec), spec.cpus_given)
+            group = self._groups.create(
+                _group_name(spec.replica), limits_with_sidecar(spec), spec.contributed_cpus
+            )
         except OSError as error:
             message = f"The limits of {spec.specification.name} could not be set: {error}."
-            raise fault("limits_failed", message, retryable=True) from error
+            raise make_error("limits_failed", message, retryable=True) from error
         try:
-            child, bridge_pid = await asyncio.to_thread(self._spawn, spec, place, group, packages)
+            child, shim_pid = await asyncio.to_thread(self._spawn, spec, paths, group, packages)
         except OSError as error:
             await asyncio.to_thread(group.remove)
-            raise fault(
+            raise make_error(
                 "launch_failed", f"{spec.specification.name} could not be launched: {error}.", retryable=True
             ) from error
-        handle = Handle(outer=_identity(child.pid), bridge=_identity(bridge_pid))
-        return ProcessReplica(spec, place, handle, group, self._limits(spec), child, release)
+        handle = ProcessReplicaHandle(outer=_identity(child.pid), shim=_identity(shim_pid))
+        return ProcessReplica(spec, paths, handle, group, self._limits(spec), child, release)
 
     def _spawn(
-        self, spec: ReplicaSpec, place: Place, group: Group, packages: Path | None
+        self, spec: ReplicaSpec, paths: ReplicaPaths, group: ReplicaCgroup, packages: Path | None
     ) -> tuple[subprocess.Popen[bytes], int]:
         """Start the launch chain, and return its outer process and the shim's pid. Raises `OSError`."""
-        with ExitStack() as held:
-            listener = held.enter_context(place.listen())
-            control = held.enter_context(listen_on(place.control))
-            status, *logs = (_open_fresh(held, path) for path in (place.status, *place.logs))
-            config = held.enter_context(_config_file(place))
-            freezing = group.freezing(held)
-            folders = KeptFolders(spec, self._bubblewrap is not None) if spec.kept else None
-            kept = (
-                (held.enter_context(listen_on(place.follower)).fileno(), folders.take(held))
-                if folders
+        with ExitStack() as stack:
+            listener = stack.enter_context(paths.listen())
+            control = stack.enter_context(listen_on(paths.control))
+            status, *logs = (_open_fresh(stack, path) for path in (paths.status, *paths.logs))
+            config = stack.enter_context(_config_file(paths))
+            freezing = group.open_freezer(stack)
+            directories = VolumeMounts(spec, self._bubblewrap is not None) if spec.volume_dir else None
+            volume_fds = (
+                (
+                    stack.enter_context(listen_on(paths.capture_socket)).fileno(),
+                    directories.create_and_lock(stack),
+                )
+                if directories
                 else ()
             )
-            passed = Inherited(listener.fileno(), status, tuple(logs), control.fileno(), freezing, kept)
-            told = bridge_config(spec, place, passed, packages, self._bubblewrap or self._landlock)
-            told["rlimits"]["RLIMIT_NOFILE"] = self._open_files
-            config.write(msgspec.json.encode(told))
+            passed = ShimDescriptors(
+                listener.fileno(), status, tuple(logs), control.fileno(), freezing, volume_fds
+            )
+            shim_config = build_shim_config(spec, paths, passed, packages, self._bubblewrap or self._landlock)
+            shim_config["rlimits"]["RLIMIT_NOFILE"] = self._open_files
+            config.write(msgspec.json.encode(shim_config))
             config.seek(0)
-            inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *kept]
+            inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *volume_fds]
             inherited += [file for file in (freezing or {}).values() if isinstance(file, int)]
             read, write = (
-                held.enter_context(os.fdopen(fd, mode))
+                stack.enter_context(os.fdopen(fd, mode))
                 for fd, mode in zip(os.pipe(), ("rb", "wb"), strict=True)
             )
             if self._bubblewrap is None:
-                command = sandbox.start_bridge(sandbox.bridge_folder())
+                command = sandbox.build_shim_command(sandbox.get_import_root())
             else:
                 system_calls = sandbox.open_filter()
                 if system_calls is not None:
-                    held.callback(os.close, system_calls)
+                    stack.callback(os.close, system_calls)
                     inherited.append(system_calls)
                 inherited.append(write.fileno())
                 artifact = check_artifact(spec.artifact)
-                door = Path(spec.group.socket).parent if spec.group is not None else None
-                mounts = folders.mounts if folders else []
-                command = self._bubblewrap.bridge_command(
-                    artifact, place.scratch, write.fileno(), system_calls, door, packages, mounts
+                api_directory = (
+                    Path(spec.workload_api.socket).parent if spec.workload_api is not None else None
                 )
-            errors = _open_fresh(held, place.path / LAUNCH_ERRORS)
+                mounts = directories.mounts if directories else []
+                command = self._bubblewrap.shim_command(
+                    artifact, paths.scratch, write.fileno(), system_calls, api_directory, packages, mounts
+                )
+            errors = _open_fresh(stack, paths.path / LAUNCH_ERRORS)
             child = subprocess.Popen(
-                ["/bin/sh", "-c", ENTER, "sh", *command, str(config.fileno()), spec.replica],
+                ["/bin/sh", "-c", ENTER_CGROUPS_SCRIPT, "sh", *command, str(config.fileno()), spec.replica],
                 env={"COLLA_GROUPS": " ".join(map(str, group.process_files)), "PATH": "/usr/bin:/bin"},
                 stdin=subprocess.DEVNULL,
                 stdout=errors,
@@ -820,16 +874,16 @@ class ProcessDriver:
                 return child, child.pid
             write.close()
             try:
-                return child, _read_bridge_pid(read.fileno())
+                return child, _read_shim_pid(read.fileno())
             except OSError:
                 kill_tree(_identity(child.pid))
                 child.wait()
-                reason = (place.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
+                reason = (paths.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
                 raise OSError(reason or "bubblewrap failed without an error message") from None
 
 
-def _limits_that_hold(
-    containment: Bubblewrap | Landlock | None, groups: ControlGroups
+def _enforceable_limits(
+    containment: Bubblewrap | Landlock | None, groups: CgroupManager
 ) -> tuple[LimitName, ...]:
     """Return the limits that cgroups enforce, plus those that the sandbox enforces without cgroups."""
     limits = set(groups.limits)
@@ -840,41 +894,45 @@ def _limits_that_hold(
     return tuple(sorted(limits))
 
 
-def check_words(command: tuple[str, ...], variables: dict[str, str]) -> None:
+def validate_command(command: tuple[str, ...], variables: dict[str, str]) -> None:
     """Raise `EnvironmentCallError` if the command or variables are too long or have invalid characters."""
     texts = [*command, *variables, *variables.values()]
     if sum(map(len, texts)) > COMMAND_BYTES_MAX:
         message = f"The command and environment variables exceed {COMMAND_BYTES_MAX} bytes."
-        raise fault("command_too_long", message, "Put large values in files.")
+        raise make_error("command_too_long", message, "Put large values in files.")
     if any("\0" in text for text in texts) or any("=" in name or not name for name in variables):
-        raise fault("command_malformed", "The command and environment variables must not contain NUL, and variable names must not be empty or contain '='.")
+        raise make_error(
+            "command_malformed",
+            "The command and environment variables must not contain NUL, and variable names must not be "
+            "empty or contain '='.",
+        )
 
 
-def _config_file(place: Place) -> IO[bytes]:
+def _config_file(paths: ReplicaPaths) -> IO[bytes]:
     """Create a file for the shim's configuration, in memory if possible because it contains secrets."""
     if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("bridge"), "w+b")
-    return tempfile.TemporaryFile(dir=place.path)
+        return os.fdopen(os.memfd_create("shim"), "w+b")
+    return tempfile.TemporaryFile(dir=paths.path)
 
 
 def _group_name(replica: str) -> str:
     return f"colla-{replica}"
 
 
-def _identity(pid: int) -> Identity:
+def _identity(pid: int) -> ProcessIdentity:
     """Return the identity of a process, or a placeholder that is never alive if it has already exited."""
-    return Identity.of(pid) or Identity(pid, "", "")
+    return ProcessIdentity.of(pid) or ProcessIdentity(pid, "", "")
 
 
-def _open_fresh(held: ExitStack, path: Path) -> int:
+def _open_fresh(stack: ExitStack, path: Path) -> int:
     """Create or truncate a file, and return a descriptor that is closed with `stack`."""
     flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(path, flags, 0o600)
-    held.callback(os.close, fd)
+    stack.callback(os.close, fd)
     return fd
 
 
-def _read_bridge_pid(fd: int) -> int:
+def _read_shim_pid(fd: int) -> int:
     """Read the shim's pid from bubblewrap's --info-fd. Raises `OSError` on failure or timeout."""
     data = b""
     while select.select([fd], [], [], INFO_TIMEOUT_S)[0]:
@@ -894,7 +952,9 @@ class BubblewrapInfo(msgspec.Struct, rename="kebab"):
     child_pid: int
 
 
-def runner_spec(spec: ReplicaSpec, module: str, env: dict[str, str], limits: Limits) -> ReplicaSpec:
+def make_runner_spec(
+    spec: ReplicaSpec, module: str, env: dict[str, str], limits: ResourceLimits
+) -> ReplicaSpec:
     """Build the spec that runs one of colla's runner modules for a replica in the process environment.
 
     The runner gets none of the author's commands, no workload API and no outbound routes.
@@ -905,12 +965,12 @@ def runner_spec(spec: ReplicaSpec, module: str, env: dict[str, str], limits: Lim
         command=(sys.executable, "-P", "-m", module),
         env=env,
         limits=limits,
-        health=HealthCheck(start_period_s=spec.specification.health.start_period_s),
+        healthcheck=HealthCheck(start_period_s=spec.specification.healthcheck.start_period_s),
     )
     return ReplicaSpec(
         replica=spec.replica,
         specification=specification,
         artifact=spec.artifact,
         listen="fds",
-        cpus_given=spec.cpus_given,
+        contributed_cpus=spec.contributed_cpus,
     )

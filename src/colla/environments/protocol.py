@@ -42,7 +42,7 @@ BODY_BYTES_MAX: Final = 1 << 20
 """The maximum size of the JSON body of a request or response."""
 LINE_BYTES_MAX: Final = 256 << 10
 """The maximum length of an NDJSON line. The longest one is an exit event with its last log lines."""
-EVENTS_KEPT_MAX: Final = 1024
+EVENTS_RETAINED_MAX: Final = 1024
 """How many events a server retains for a client that reconnects."""
 CAPABILITIES: Final[dict[str, str]] = {
     "prepare": "an artifact can be prepared before a replica starts",
@@ -53,8 +53,13 @@ CAPABILITIES: Final[dict[str, str]] = {
     "exec": "a command can be run beside a replica's program, with the same isolation",
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program and its descendants can be frozen briefly",
-    "capture": "a replica's volume is materialized before it starts, and its changes are captured while it runs",
-    "secrets": "secrets reach a replica's program without appearing in a log, a command line or a file of the environment",
+    "capture": (
+        "a replica's volume is materialized before it starts, and its changes are captured while it runs"
+    ),
+    "secrets": (
+        "secrets reach a replica's program without appearing in a log, a command line or a file of "
+        "the environment"
+    ),
 }
 """The capabilities that an environment may declare. The agent uses only declared ones.
 
@@ -62,7 +67,7 @@ Custom capabilities begin with `x-`.
 """
 EXIT_LINES_MAX: Final = 20
 """The number of last log lines that are included in an exit report."""
-BOMBS: Final[dict[str, LimitName]] = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
+EXHAUSTION_THREATS: Final[dict[str, LimitName]] = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
 """The `THREATS` that only a resource limit prevents, each with the name of that limit."""
 THREATS: Final[dict[str, str]] = {
     "files": "reads or changes the files of the owner, including keys, or of other services",
@@ -92,14 +97,14 @@ A connection begins with the wanted port as a line of JSON. Each UDP datagram ha
 prefix.
 """
 
-Phase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
+ReplicaPhase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
 Isolation = Literal["nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "none"]
 ExitReason = Literal["exited", "killed", "stopped", "out_of_memory", "not_started", "never_listened", "lost"]
 ReplicaSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2"]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
 
 
-class EnvironmentFault(CollaError):
+class EnvironmentCallError(CollaError):
     """A call to an execution environment failed. `retryable` says whether it may succeed later."""
 
     def __init__(self, code: str, message: str, hint: str = "", *, retryable: bool = False) -> None:
@@ -107,11 +112,11 @@ class EnvironmentFault(CollaError):
         self.retryable = retryable
 
 
-class Wire(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ProtocolStruct(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The base class of all messages in the environment protocol. Unknown fields are ignored."""
 
 
-class OfReplica(Wire, frozen=True, kw_only=True):
+class ReplicaScopedStruct(ProtocolStruct, frozen=True, kw_only=True):
     """The base class of messages about one replica, whose ID is given as 32 hexadecimal digits."""
 
     replica: str
@@ -122,7 +127,7 @@ class OfReplica(Wire, frozen=True, kw_only=True):
         return ReplicaId(parse_hex(self.replica, RANDOM_ID_BYTES, "replica id"))
 
 
-class Problem(Wire, frozen=True, kw_only=True):
+class ProtocolErrorResponse(ProtocolStruct, frozen=True, kw_only=True):
     """The body of an error response: a stable `code`, a `message` for users, and a `hint` on what to do."""
 
     code: str
@@ -131,7 +136,7 @@ class Problem(Wire, frozen=True, kw_only=True):
     retryable: bool = False
 
 
-class Handshake(Wire, frozen=True, kw_only=True):
+class EnvironmentHandshake(ProtocolStruct, frozen=True, kw_only=True):
     """The single line of JSON that an environment server prints on stdout at startup."""
 
     colla_environment: int
@@ -143,7 +148,7 @@ class Handshake(Wire, frozen=True, kw_only=True):
 
 
 @public_names(legacy_names.WORKLOAD_API_FIELDS)
-class GroupAccess(Wire, frozen=True, kw_only=True):
+class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     """How a replica reaches the workload API: the agent's Unix socket and the token that identifies it.
 
     Both stay valid across agent restarts, although nothing responds while the agent is down.
@@ -151,7 +156,7 @@ class GroupAccess(Wire, frozen=True, kw_only=True):
 
     socket: str
     token: str
-    ways: str = ""
+    egress_socket: str = msgspec.field(name="ways", default="")
     """The Unix socket for connections to the destinations in the specification's `uses`.
 
     Each connection begins with one line: the token, a space, and the destination.
@@ -159,7 +164,7 @@ class GroupAccess(Wire, frozen=True, kw_only=True):
 
 
 @public_names(legacy_names.REPLICA_SPEC_FIELDS)
-class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
+class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     """Everything that an environment needs to run one replica."""
 
     specification: Specification
@@ -177,15 +182,15 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     `auto` finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own. Only `fds` passes it a listening
     socket.
     """
-    cpus_given: float = 0.0
+    contributed_cpus: float = msgspec.field(name="cpus_given", default=0.0)
     """The CPU cores that the node's owner contributes, which the replica must not exceed. 0 means no cap."""
-    group: GroupAccess | None = None
+    workload_api: WorkloadApiAccess | None = msgspec.field(name="group", default=None)
     """Access to the workload API and to the destinations that the service `uses`.
 
     Each used service gets a loopback port, announced in `COLLA_USES_NAME`. The egress proxy is announced in
     `HTTPS_PROXY` and `HTTP_PROXY`.
     """
-    kept: str = ""
+    volume_dir: str = msgspec.field(name="kept", default="")
     """The absolute path of the directory that holds the service's volume, or "" (capability `follow`).
 
     All replicas of the service on this node use the same directory, and only one runs at a time. The caller
@@ -201,7 +206,7 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
         return self.specification.env | self.secrets
 
     @property
-    def remembered(self) -> ReplicaSpec:
+    def without_secrets(self) -> ReplicaSpec:
         """A copy of this spec without secrets, which is safe to write to disk."""
         return msgspec.structs.replace(self, secrets={}) if self.secrets else self
 
@@ -209,7 +214,7 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
         return f"ReplicaSpec({self.replica} of {self.specification.name})"
 
 
-class StartRequest(Wire, frozen=True, kw_only=True):
+class StartReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to start a replica.
 
     `allow_unsandboxed` is the node owner's consent to run without a sandbox.
@@ -219,66 +224,66 @@ class StartRequest(Wire, frozen=True, kw_only=True):
     allow_unsandboxed: bool = False
 
 
-class UnixEndpoint(Wire, frozen=True, kw_only=True, tag="unix"):
+class ReplicaUnixEndpoint(ProtocolStruct, frozen=True, kw_only=True, tag="unix"):
     """A Unix socket on which a replica accepts connections."""
 
     path: str
 
 
-class TcpEndpoint(Wire, frozen=True, kw_only=True, tag="tcp"):
+class ReplicaTcpEndpoint(ProtocolStruct, frozen=True, kw_only=True, tag="tcp"):
     """A TCP address on this node at which a replica accepts connections."""
 
     host: str
     port: int
 
 
-Endpoint = UnixEndpoint | TcpEndpoint
+Endpoint = ReplicaUnixEndpoint | ReplicaTcpEndpoint
 
 
-class StartedReplica(OfReplica, frozen=True, kw_only=True):
+class StartReplicaResponse(ReplicaScopedStruct, frozen=True, kw_only=True):
     """The response to a start: the replica's endpoint, and an opaque `handle` with which to recover it."""
 
     handle: str
     endpoint: Endpoint
 
 
-class RecoverRequest(OfReplica, frozen=True, kw_only=True):
+class RecoverReplicaRequest(ReplicaScopedStruct, frozen=True, kw_only=True):
     """A request to find a replica by its handle, after the environment or its caller has restarted."""
 
     handle: str
 
 
-class PrepareRequest(Wire, frozen=True, kw_only=True):
+class PrepareRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to prepare an artifact so that later starts are fast. It can be repeated at any time."""
 
     artifact: str
 
 
-class PrepareProgress(Wire, frozen=True, kw_only=True):
+class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
     """One progress update while an artifact is prepared. The last one has `done` or `error` set."""
 
     done: bool = False
     files: int = 0
     size_bytes: int = 0
-    problem: Problem | None = msgspec.field(default=None, name="error")
-    doing: str = msgspec.field(default="", name="activity")
+    error: ProtocolErrorResponse | None = None
+    activity: str = ""
     """A description of the current slow step, or "" if the counters are enough."""
 
 
-class StopRequest(Wire, frozen=True, kw_only=True):
+class StopReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to signal a replica and to kill all its remaining processes after `grace_s` seconds."""
 
     signal: StopSignal = "SIGTERM"
     grace_s: float = 10.0
 
 
-class SignalRequest(Wire, frozen=True, kw_only=True):
+class SignalReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to send a signal to a replica's program. A resulting exit is not reported as `stopped`."""
 
     signal: ReplicaSignal
 
 
-class ExecRequest(Wire, frozen=True, kw_only=True):
+class ReplicaExecRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to run a command with the isolation, variables and limits of a replica's program.
 
     The command gets no input, and is killed if the caller disconnects.
@@ -286,42 +291,42 @@ class ExecRequest(Wire, frozen=True, kw_only=True):
 
     command: tuple[str, ...]
     timeout_s: float = 60.0
-    program: str = msgspec.field(default="", name="container")
+    container: str = ""
     """The container of the pod in which to run the command. The default is the one behind the endpoint."""
 
 
-class ExecOutput(Wire, frozen=True, kw_only=True):
+class ReplicaExecOutput(ProtocolStruct, frozen=True, kw_only=True):
     """A chunk of a command's interleaved stdout and stderr.
 
     The last chunk has `exit_code` set, which is negative if a signal killed the command.
     """
 
     text: str = ""
-    code: int | None = msgspec.field(default=None, name="exit_code")
+    exit_code: int | None = None
 
 
-class FreezeRequest(Wire, frozen=True, kw_only=True):
+class FreezeRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to freeze a replica's program and its descendants for at most one second.
 
     The program is thawed early if the caller disconnects.
     """
 
-    for_s: float = msgspec.field(default=1.0, name="duration_s")
+    duration_s: float = 1.0
 
 
-class Frozen(Wire, frozen=True, kw_only=True):
+class FreezeStatus(ProtocolStruct, frozen=True, kw_only=True):
     """Reports that all of a replica's processes are frozen (True) or have resumed (False)."""
 
-    still: bool = msgspec.field(name="frozen")
+    frozen: bool
 
 
-class Following(Wire, frozen=True, kw_only=True):
+class CaptureSocketResponse(ProtocolStruct, frozen=True, kw_only=True):
     """The socket on which a replica's capture sidecar speaks `capture.protocol` while the replica runs."""
 
     socket: str
 
 
-class Exit(Wire, frozen=True, kw_only=True):
+class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
     """How a replica exited. `code` is None if a signal killed it or its exit was not observed."""
 
     reason: ExitReason
@@ -331,40 +336,40 @@ class Exit(Wire, frozen=True, kw_only=True):
     last_lines: tuple[str, ...] = ()
 
 
-class ReplicaStatus(OfReplica, frozen=True, kw_only=True):
+class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
     """The status of one replica as its environment reports it. Times are Unix timestamps in seconds."""
 
     service: str
-    phase: Phase
+    phase: ReplicaPhase
     handle: str
     endpoint: Endpoint
     started_at: float
     ready_at: float | None = None
-    unhealthy_because: str = msgspec.field(default="", name="unhealthy_reason")
+    unhealthy_reason: str = ""
     limits_enforced: tuple[LimitName, ...] = ()
     """The limits of the specification that are actually enforced for this replica."""
-    exit: Exit | None = None
+    exit: ReplicaExit | None = None
     labels: dict[str, str] = {}
     """The labels with which the replica was started."""
 
 
-class ReplicaList(Wire, frozen=True, kw_only=True):
+class ReplicaList(ProtocolStruct, frozen=True, kw_only=True):
     """All replicas that an environment server knows, including those that have exited."""
 
     replicas: tuple[ReplicaStatus, ...] = ()
 
 
-class ReplicaStats(OfReplica, frozen=True, kw_only=True):
+class ReplicaStats(ReplicaScopedStruct, frozen=True, kw_only=True):
     """A replica's current resource usage. A value is None if this node cannot measure it."""
 
     cpu_seconds: float | None = None
     memory_bytes: int | None = None
     processes: int | None = None
-    unkept: tuple[str, ...] = msgspec.field(default=(), name="unpersisted_files")
+    unpersisted_files: tuple[str, ...] = ()
     """A few files that look persistent but will be lost with the replica, as the program names them."""
 
 
-class LogLine(Wire, frozen=True, kw_only=True):
+class ReplicaLogLine(ProtocolStruct, frozen=True, kw_only=True):
     """One line that a replica's program wrote to stdout or stderr."""
 
     number: int
@@ -374,7 +379,7 @@ class LogLine(Wire, frozen=True, kw_only=True):
     text: str
 
 
-class EnvironmentInfo(Wire, frozen=True, kw_only=True):
+class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     """An environment's kind and version, and the isolation and capabilities that work on this node."""
 
     protocol_versions: tuple[int, ...]
@@ -393,16 +398,16 @@ class EnvironmentInfo(Wire, frozen=True, kw_only=True):
     """Why the node's owner must consent before anything runs, or "" if programs are sandboxed."""
     not_contained: tuple[str, ...] | None = None
     """The `THREATS` that the environment does not prevent on this node, or None if it does not say."""
-    secrets_kept: str = msgspec.field(default="", name="secrets_on_disk")
+    secrets_on_disk: str = ""
     """A sentence that says what writes a replica's secrets to disk and where, or "" if nothing does."""
 
     @property
-    def unbounded(self) -> bool:
+    def lacks_resource_limits(self) -> bool:
         """Whether the environment reports that a program could exhaust the node's memory or processes."""
-        return any(threat in BOMBS for threat in self.not_contained or ())
+        return any(threat in EXHAUSTION_THREATS for threat in self.not_contained or ())
 
 
-class Health(Wire, frozen=True, kw_only=True):
+class EnvironmentHealth(ProtocolStruct, frozen=True, kw_only=True):
     """The health of the environment server itself."""
 
     healthy: bool
@@ -410,7 +415,7 @@ class Health(Wire, frozen=True, kw_only=True):
     replicas_running: int = 0
 
 
-class Occurrence(OfReplica, frozen=True, kw_only=True):
+class ReplicaEventBase(ReplicaScopedStruct, frozen=True, kw_only=True):
     """The base class of replica events. `number` counts from 1 within one `instance` of the server."""
 
     instance: str
@@ -418,52 +423,58 @@ class Occurrence(OfReplica, frozen=True, kw_only=True):
     at: float
 
 
-class ReplicaStarted(Occurrence, frozen=True, kw_only=True, tag="started"):
+class ReplicaStartedEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="started"):
     """A replica was launched, or was found running after the server restarted (`recovered`)."""
 
     recovered: bool = False
 
 
-class ReplicaReady(Occurrence, frozen=True, kw_only=True, tag="ready"):
+class ReplicaReadyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="ready"):
     """A replica's endpoint became ready, for the first time or after being unhealthy."""
 
     start_to_ready_s: float
 
 
-class ReplicaUnhealthy(Occurrence, frozen=True, kw_only=True, tag="unhealthy"):
+class ReplicaUnhealthyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="unhealthy"):
     """A replica that was ready now fails its health checks. It keeps running."""
 
     message: str
 
 
-class ReplicaWroteUnkept(Occurrence, frozen=True, kw_only=True, tag="unpersisted_write"):
+class UnpersistedWriteEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="unpersisted_write"):
     """A program appears to store data that will be lost with its replica. This is reported at most once."""
 
-    folder: str = msgspec.field(name="directory")
+    directory: str
     """Where the data is stored: `~`, a directory in it, or `/tmp`."""
 
 
-class ReplicaExited(Occurrence, frozen=True, kw_only=True, tag="exited"):
+class ReplicaExitedEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="exited"):
     """All processes of a replica have exited."""
 
-    exit: Exit
+    exit: ReplicaExit
 
 
-EnvironmentEvent = ReplicaStarted | ReplicaReady | ReplicaUnhealthy | ReplicaWroteUnkept | ReplicaExited
+EnvironmentEvent = (
+    ReplicaStartedEvent
+    | ReplicaReadyEvent
+    | ReplicaUnhealthyEvent
+    | UnpersistedWriteEvent
+    | ReplicaExitedEvent
+)
 
 
-class Nothing(Wire, frozen=True, kw_only=True):
+class EmptyProtocolResponse(ProtocolStruct, frozen=True, kw_only=True):
     """The response of calls that return no data."""
 
 
-class Call(msgspec.Struct, frozen=True, kw_only=True):
+class ProtocolCall(msgspec.Struct, frozen=True, kw_only=True):
     """The definition of one protocol call, from which the routes, client and OpenAPI document are derived."""
 
     name: str
     method: Literal["GET", "POST", "PUT", "DELETE"]
     path: str
     summary: str
-    answer: object
+    response: object
     """The struct (or union of structs) of the response, or of each line if `streams` is set."""
     body: Any = None
     """The struct of the request body, or `msgspec.Raw` for arbitrary bytes."""
@@ -473,29 +484,29 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """The capability that this call requires. Without it, the call fails with `not_supported`."""
 
 
-def _calls() -> dict[str, Call]:
+def _calls() -> dict[str, ProtocolCall]:
     one = "/v3/replicas/{replica}"
     calls = (
-        Call(name="info", method="GET", path="/v1/info", answer=EnvironmentInfo, summary="Describe the environment and its capabilities"),
-        Call(name="health", method="GET", path="/v3/health", answer=Health, summary="Check the environment's health"),
-        Call(name="prepare", method="POST", path="/v3/prepare", body=PrepareRequest, answer=PrepareProgress, streams=True, capability="prepare", summary="Prepare an artifact; idempotent"),
-        Call(name="start", method="POST", path="/v3/replicas", body=StartRequest, answer=StartedReplica, summary="Start a replica; idempotent by its id"),
-        Call(name="recover", method="POST", path="/v3/recover", body=RecoverRequest, answer=StartedReplica, summary="Recover a replica by its handle"),
-        Call(name="list", method="GET", path="/v3/replicas", answer=ReplicaList, summary="List all replicas, including exited ones"),
-        Call(name="inspect", method="GET", path=one, answer=ReplicaStatus, summary="Get a replica's status"),
-        Call(name="stop", method="POST", path=f"{one}/stop", body=StopRequest, answer=ReplicaStatus, summary="Signal a replica, kill it after the grace period, and wait for its exit"),
-        Call(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), answer=ReplicaStatus, summary="Wait until a replica exits or the timeout expires"),
-        Call(name="delete", method="DELETE", path=one, query=("purge",), answer=Nothing, summary="Kill a replica and delete its records and logs; with `data`, also its volume directory"),
-        Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to a replica's program"),
-        Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside a replica's program and stream its output"),
-        Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Freeze a replica's program until the caller disconnects or the time is up"),
-        Call(name="capture", method="GET", path=f"{one}/capture", answer=Following, capability="capture", summary="Get the socket of a replica's capture sidecar"),
-        Call(name="stats", method="GET", path=f"{one}/stats", answer=ReplicaStats, capability="stats", summary="Get a replica's resource usage"),
-        Call(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), answer=LogLine, streams=True, capability="logs", summary="Stream a replica's log lines numbered above `after`"),
-        Call(name="events", method="GET", path="/v3/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="Stream the events after number `after` of `instance` (all events if the instance differs), then new ones"),
-        Call(name="shut_down", method="POST", path="/v1/shut-down", body=StopRequest, answer=Nothing, summary="Stop all replicas, then the server"),
+        ProtocolCall(name="info", method="GET", path="/v1/info", response=EnvironmentInfo, summary=("Describe the environment and its " "capabilities")),
+        ProtocolCall(name="health", method="GET", path="/v3/health", response=EnvironmentHealth, summary="Check the environment's health"),
+        ProtocolCall(name="prepare", method="POST", path="/v3/prepare", body=PrepareRequest, response=PrepareProgress, streams=True, capability="prepare", summary="Prepare an artifact; idempotent"),
+        ProtocolCall(name="start", method="POST", path="/v3/replicas", body=StartReplicaRequest, response=StartReplicaResponse, summary="Start a replica; idempotent by its id"),
+        ProtocolCall(name="recover", method="POST", path="/v3/recover", body=RecoverReplicaRequest, response=StartReplicaResponse, summary="Recover a replica by its handle"),
+        ProtocolCall(name="list", method="GET", path="/v3/replicas", response=ReplicaList, summary=("List all replicas, " "including exited ones")),
+        ProtocolCall(name="inspect", method="GET", path=one, response=ReplicaStatus, summary="Get a replica's status"),
+        ProtocolCall(name="stop", method="POST", path=f"{one}/stop", body=StopReplicaRequest, response=ReplicaStatus, summary=("Signal a replica, kill it after the grace period, and wait " "for its exit")),
+        ProtocolCall(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), response=ReplicaStatus, summary=("Wait until a replica exits or the " "timeout expires")),
+        ProtocolCall(name="delete", method="DELETE", path=one, query=("purge",), response=EmptyProtocolResponse, summary=("Kill a replica and delete its records and logs; with `data`, also its " "volume directory")),
+        ProtocolCall(name="signal", method="POST", path=f"{one}/signal", body=SignalReplicaRequest, response=EmptyProtocolResponse, capability="signal", summary="Send a signal to a replica's program"),
+        ProtocolCall(name="exec", method="POST", path=f"{one}/exec", body=ReplicaExecRequest, response=ReplicaExecOutput, streams=True, capability="exec", summary=("Run a command beside a replica's program and " "stream its output")),
+        ProtocolCall(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, response=FreezeStatus, streams=True, capability="freeze", summary=("Freeze a replica's program until the caller disconnects or " "the time is up")),
+        ProtocolCall(name="capture", method="GET", path=f"{one}/capture", response=CaptureSocketResponse, capability="capture", summary=("Get the socket of a replica's " "capture sidecar")),
+        ProtocolCall(name="stats", method="GET", path=f"{one}/stats", response=ReplicaStats, capability="stats", summary="Get a replica's resource usage"),
+        ProtocolCall(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), response=ReplicaLogLine, streams=True, capability="logs", summary=("Stream a replica's log lines numbered " "above `after`")),
+        ProtocolCall(name="events", method="GET", path="/v3/events", query=("after", "instance"), response=EnvironmentEvent, streams=True, summary=("Stream the events after number `after` of `instance` (all events if the instance differs), " "then new ones")),
+        ProtocolCall(name="shut_down", method="POST", path="/v1/shut-down", body=StopReplicaRequest, response=EmptyProtocolResponse, summary="Stop all replicas, then the server"),
     )  # fmt: skip
     return {call.name: call for call in calls}
 
 
-CALLS: Final[dict[str, Call]] = _calls()
+CALLS: Final[dict[str, ProtocolCall]] = _calls()

@@ -33,9 +33,17 @@ import msgspec
 import psutil
 
 from colla.atomic_file import write_atomically
-from colla.environments.protocol import PORTS_SUFFIX, EnvironmentFault, Exit, PrepareProgress, ReplicaSpec
+from colla.environments.protocol import (
+    PORTS_SUFFIX,
+    EnvironmentCallError,
+    PrepareProgress,
+    ReplicaExit,
+    ReplicaSpec,
+)
 from colla.model.ids import ReplicaId, digest
 
+SHIM_MODULES = ("shim.main", "bridge.main")
+"""What identifies a shim by its command line. Shims that earlier versions started have the second name."""
 SOCKET_PATH_BYTES_MAX: Final = 100
 """The longest socket path that colla uses. macOS allows 104 bytes and Linux 108."""
 LISTEN_BACKLOG: Final = 512
@@ -45,19 +53,19 @@ LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
 SOCKET_NAME_HEX: Final = 16
 FILES_PER_LINE: Final = 500
 """The number of files between two progress updates while an artifact is prepared."""
-YOUNG_FOLDER_S: Final = 600.0
+SOCKET_DIR_GRACE_S: Final = 600.0
 """A socket directory that was modified within this many seconds is never removed as stale."""
 POLL_S: Final = 0.1
 """The polling interval for a process's exit where the kernel has no pidfd (macOS)."""
 KILL_PASSES_MAX: Final = 50
 
 
-def fault(code: str, message: str, hint: str = "", *, retryable: bool = False) -> EnvironmentFault:
+def make_error(code: str, message: str, hint: str = "", *, retryable: bool = False) -> EnvironmentCallError:
     """Create an `EnvironmentCallError` with a stable code, a message and an optional hint."""
-    return EnvironmentFault(code, message, hint, retryable=retryable)
+    return EnvironmentCallError(code, message, hint, retryable=retryable)
 
 
-def complain(text: str) -> None:
+def log_warning(text: str) -> None:
     """Print a message to stderr, ignoring write errors so that logging cannot break the caller."""
     with suppress(OSError):
         print(text, file=sys.stderr, flush=True)
@@ -66,7 +74,7 @@ def complain(text: str) -> None:
 # -- directories and sockets --
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ReplicaRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a replica that the server stores on disk to survive its own restarts."""
 
     spec: ReplicaSpec
@@ -74,10 +82,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     handle: str = ""
     """The driver's handle. It is empty until the launch completes, so recovery cleans up such a replica."""
     ready_at: float | None = None
-    exit: Exit | None = None
+    exit: ReplicaExit | None = None
 
 
-def private_folder(path: Path) -> Path:
+def make_private_directory(path: Path) -> Path:
     """Create `path` if needed with mode 0700, and return it.
 
     Raises:
@@ -86,19 +94,21 @@ def private_folder(path: Path) -> Path:
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
-        raise EnvironmentFault(
-            "directory_not_owned", f"{path} is not a directory that this user owns.", "Choose another directory."
+        raise EnvironmentCallError(
+            "directory_not_owned",
+            f"{path} is not a directory that this user owns.",
+            "Choose another directory.",
         )
     path.chmod(0o700)
     return path
 
 
-class RuntimeFolder:
+class RuntimeDirectory:
     """The directory in which one environment server keeps its lock, handshake, log and replicas."""
 
     def __init__(self, path: Path) -> None:
-        self.path = private_folder(path.absolute())
-        self.replicas = private_folder(self.path / "replicas")
+        self.path = make_private_directory(path.absolute())
+        self.replicas = make_private_directory(self.path / "replicas")
         self.lock = self.path / "program.lock"
         self.handshake = self.path / "program.json"
         self.log = self.path / "program.log"
@@ -106,14 +116,16 @@ class RuntimeFolder:
     @property
     def sockets(self) -> Path:
         """The directory for Unix sockets, which stays the same across restarts of the server."""
-        return private_folder(folder_for_sockets(self.path / "sockets", SOCKET_NAME_HEX + len(".sock.app")))
+        return make_private_directory(
+            choose_socket_directory(self.path / "sockets", SOCKET_NAME_HEX + len(".sock.app"))
+        )
 
     @property
     def control(self) -> Path:
         """The path of the socket on which the server accepts protocol calls."""
         return self.sockets / "control.sock"
 
-    def tidy(self) -> None:
+    def remove_sockets(self) -> None:
         """Remove the control socket when the server exits, and the socket directory if no replica uses it."""
         sockets = self.sockets
         (sockets / "control.sock").unlink(missing_ok=True)
@@ -126,28 +138,30 @@ class RuntimeFolder:
         Processes are recognized by their last argument: this directory for the server, and a replica ID for a
         shim.
         """
-        replicas = [place.path.name for place in self.places()]
+        replicas = [paths.path.name for paths in self.list_replica_paths()]
         for process in psutil.process_iter(["cmdline"]):
             words = process.info["cmdline"] or [""]
-            is_bridge = words[-1] in replicas and any("bridge.main" in word for word in words)
-            is_program = words[-2:] == ["--runtime", str(self.path)]
-            if (is_bridge or is_program) and (found := Identity.of(process.pid)):
+            is_shim = words[-1] in replicas and any(name in word for word in words for name in SHIM_MODULES)
+            is_server = words[-2:] == ["--runtime", str(self.path)]
+            if (is_shim or is_server) and (found := ProcessIdentity.of(process.pid)):
                 kill_tree(found)
 
-    def place(self, replica: ReplicaId) -> Place:
+    def replica_paths(self, replica: ReplicaId) -> ReplicaPaths:
         """Return the paths of a replica's files, which need not exist yet."""
-        return Place(self.replicas / replica.hex(), self.sockets / f"{replica.hex()[:SOCKET_NAME_HEX]}.sock")
+        return ReplicaPaths(
+            self.replicas / replica.hex(), self.sockets / f"{replica.hex()[:SOCKET_NAME_HEX]}.sock"
+        )
 
-    def places(self) -> list[Place]:
+    def list_replica_paths(self) -> list[ReplicaPaths]:
         """Return the paths of every replica that has a directory, oldest first."""
         known = [path for path in self.replicas.iterdir() if len(path.name) == 32]
         return [
-            self.place(ReplicaId(bytes.fromhex(path.name)))
+            self.replica_paths(ReplicaId(bytes.fromhex(path.name)))
             for path in sorted(known, key=lambda path: (path.stat().st_mtime, path.name))
         ]
 
 
-class Place:
+class ReplicaPaths:
     """The paths of one replica's directory, files and sockets."""
 
     def __init__(self, path: Path, endpoint: Path) -> None:
@@ -160,27 +174,27 @@ class Place:
         """The Unix socket on which a program without a sandbox may listen."""
         self.control = endpoint.with_name(endpoint.name + ".ctl")
         """The socket on which the shim accepts exec and freeze requests."""
-        self.follower = endpoint.with_name(endpoint.name + ".fol")
+        self.capture_socket = endpoint.with_name(endpoint.name + ".fol")
         """The socket on which the capture sidecar listens."""
         self.ports = endpoint.with_name(endpoint.name + PORTS_SUFFIX)
         """The socket through which a pod's additional ports are reached."""
         self._record = path / "record.json"
 
-    def create(self, record: Record) -> None:
+    def create(self, record: ReplicaRecord) -> None:
         """Create the replica's directory and its scratch directories, and write its record."""
-        private_folder(self.path)
+        make_private_directory(self.path)
         for part in (self.scratch, self.scratch / "home", self.scratch / "tmp"):
-            private_folder(part)
+            make_private_directory(part)
         self.write(record)
 
-    def write(self, record: Record) -> None:
+    def write(self, record: ReplicaRecord) -> None:
         """Replace the replica's record on disk atomically."""
         write_atomically(self._record, msgspec.json.encode(record))
 
-    def read(self) -> Record | None:
+    def read_record(self) -> ReplicaRecord | None:
         """Return the replica's record, or None if it is missing or corrupt."""
         try:
-            return msgspec.json.decode(self._record.read_bytes(), type=Record)
+            return msgspec.json.decode(self._record.read_bytes(), type=ReplicaRecord)
         except (OSError, msgspec.DecodeError):
             return None
 
@@ -194,7 +208,7 @@ class Place:
         self.app_socket.unlink(missing_ok=True)
         self.ports.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
-        self.follower.unlink(missing_ok=True)
+        self.capture_socket.unlink(missing_ok=True)
         remove_tree(self.scratch)
 
     def delete(self) -> None:
@@ -203,7 +217,7 @@ class Place:
         remove_tree(self.path)
 
 
-def folder_for_sockets(wanted: Path, name_bytes: int) -> Path:
+def choose_socket_directory(wanted: Path, name_bytes: int) -> Path:
     """Return `wanted`, or a stable short directory if socket names of `name_bytes` would not fit in it."""
     if len(os.fsencode(wanted)) + 1 + name_bytes <= SOCKET_PATH_BYTES_MAX:
         return wanted
@@ -215,24 +229,24 @@ def _short_prefix() -> str:
     return f"colla-{os.getuid()}-"
 
 
-def clear_dead_folders() -> None:
+def remove_stale_socket_directories() -> None:
     """Delete this user's temporary socket directories in which nothing listens any more."""
-    for folder in Path(tempfile.gettempdir()).glob(f"{_short_prefix()}*"):
+    for directory in Path(tempfile.gettempdir()).glob(f"{_short_prefix()}*"):
         # A new directory may have no listener yet. Ignore directories that belong to others or have vanished.
         with suppress(OSError):
-            found = folder.lstat()
-            young = time.time() - found.st_mtime < YOUNG_FOLDER_S
+            found = directory.lstat()
+            young = time.time() - found.st_mtime < SOCKET_DIR_GRACE_S
             ours = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
-            if ours and not young and not any(_is_served(path) for path in folder.iterdir()):
-                remove_tree(folder)
+            if ours and not young and not any(_has_listener(path) for path in directory.iterdir()):
+                remove_tree(directory)
 
 
-def _is_served(path: Path) -> bool:
+def _has_listener(path: Path) -> bool:
     """Return whether a process listens on the socket. A full backlog counts as listening."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
-        asking.setblocking(False)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
         try:
-            asking.connect(str(path))
+            probe.connect(str(path))
         except (ConnectionRefusedError, FileNotFoundError):
             return False
         except OSError:
@@ -278,7 +292,8 @@ def remove_tree(path: Path) -> None:
             raise
 
 
-# -- artifacts ------------------------------------------------------------------------------------------------
+# -- artifacts
+# ------------------------------------------------------------------------------------------------
 
 
 def check_artifact(artifact: str) -> Path:
@@ -289,23 +304,29 @@ def check_artifact(artifact: str) -> Path:
     """
     path = Path(artifact)
     if not path.is_absolute():
-        raise fault(
-            "artifact_relative", f"{artifact!r} is not an absolute path.", "Specify the full path of the directory."
+        raise make_error(
+            "artifact_relative",
+            f"{artifact!r} is not an absolute path.",
+            "Specify the full path of the directory.",
         )
     try:
         path = path.resolve(strict=True)
         with os.scandir(path) as entries:
             empty = next(entries, None) is None
     except (FileNotFoundError, NotADirectoryError):
-        raise fault(
-            "artifact_missing", f"The directory {artifact} does not exist.", "Fetch the service's object first."
+        raise make_error(
+            "artifact_missing",
+            f"The directory {artifact} does not exist.",
+            "Fetch the service's object first.",
         ) from None
     except (PermissionError, OSError) as error:
-        raise fault(
+        raise make_error(
             "artifact_unreadable", f"{artifact} cannot be read: {error.strerror}.", "Check its permissions."
         ) from None
     if empty:
-        raise fault("artifact_empty", f"The directory {artifact} is empty.", "Deploy a directory that contains files.")
+        raise make_error(
+            "artifact_empty", f"The directory {artifact} is empty.", "Deploy a directory that contains files."
+        )
     return path
 
 
@@ -316,19 +337,20 @@ async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
     """
     root = check_artifact(artifact)
     files = size = 0
-    for folder, _, names in os.walk(root):
+    for directory, _, names in os.walk(root):
         for name in names:
             files += 1
-            size += (Path(folder) / name).lstat().st_size
+            size += (Path(directory) / name).lstat().st_size
             if files % FILES_PER_LINE == 0:
                 yield PrepareProgress(files=files, size_bytes=size)
     yield PrepareProgress(done=True, files=files, size_bytes=size)
 
 
-# -- processes ------------------------------------------------------------------------------------------------
+# -- processes
+# ------------------------------------------------------------------------------------------------
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
     """Identifies one process despite pid reuse, by its pid, boot ID and kernel start time."""
 
     pid: int
@@ -336,14 +358,14 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     started: str
 
     @classmethod
-    def of(cls, pid: int) -> Identity | None:
+    def of(cls, pid: int) -> ProcessIdentity | None:
         """Return the identity of the process with this pid, or None if there is none or it is a zombie."""
         started = _start_time(pid)
         return None if started is None else cls(pid, _boot(), started)
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         """Return whether this exact process is still running."""
-        return Identity.of(self.pid) == self
+        return ProcessIdentity.of(self.pid) == self
 
 
 def _boot() -> str:
@@ -367,18 +389,18 @@ def _start_time(pid: int) -> str | None:
         return None
 
 
-async def until_ended(process: Identity) -> None:
+async def wait_for_process_exit(process: ProcessIdentity) -> None:
     """Wait until the process has exited, using a pidfd where available and polling otherwise."""
     try:
         fd = os.pidfd_open(process.pid)
     except AttributeError:
-        while process.lives():  # noqa: ASYNC110 - nothing here could set an event
+        while process.is_alive():  # noqa: ASYNC110 - nothing here could set an event
             await asyncio.sleep(POLL_S)
         return
     except ProcessLookupError:
         return
     try:
-        if not process.lives():
+        if not process.is_alive():
             return
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
@@ -391,18 +413,18 @@ async def until_ended(process: Identity) -> None:
         os.close(fd)
 
 
-def kill(process: Identity) -> None:
+def kill(process: ProcessIdentity) -> None:
     """Send SIGKILL to the process if it is still running, and not to another that reuses its pid."""
-    if process.lives():
+    if process.is_alive():
         try:
             os.kill(process.pid, 9)
         except ProcessLookupError:
             return
 
 
-def tree(process: Identity) -> list[psutil.Process]:
+def list_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
     """Return the process and all its descendants, or an empty list if it has exited."""
-    if not process.lives():
+    if not process.is_alive():
         return []
     try:
         top = psutil.Process(process.pid)
@@ -411,11 +433,11 @@ def tree(process: Identity) -> list[psutil.Process]:
         return []
 
 
-def kill_tree(process: Identity) -> None:
+def kill_tree(process: ProcessIdentity) -> None:
     """Kill all descendants and then the process. While it lives, it adopts orphans so they can be found."""
     for _ in range(KILL_PASSES_MAX):
         # Skip zombies, which stay in the tree as long as a hung parent does not reap them.
-        below = [one for one in tree(process)[1:] if Identity.of(one.pid)]
+        below = [one for one in list_process_tree(process)[1:] if ProcessIdentity.of(one.pid)]
         if not below:
             break
         for one in below:
@@ -436,7 +458,7 @@ def find_by_argument(argument: str) -> list[int]:
     return found
 
 
-def raise_open_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise this process's soft limit on open files to its hard limit, up to `OPEN_FILES_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)

@@ -40,17 +40,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from colla.environments.bridge import fence, main
-from colla.environments.protocol import BOMBS, THREATS
-from colla.environments.runtime import fault, private_folder
+from colla.capture import landlock
+from colla.environments.protocol import EXHAUSTION_THREATS, THREATS
+from colla.environments.runtime import make_error, make_private_directory
+from colla.environments.shim import main
 from colla.model.service import LimitName
 
 APP: Final = "/app"
 SCRATCH: Final = "/scratch"
-BRIDGE: Final = "/run/colla/bridge"
-START: Final = "import sys; sys.path.append(sys.argv.pop(1)); from bridge.main import main; main()"
+SHIM_IMPORT_ROOT: Final = Path("/run/colla/lib")
+SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim")
+"""The only parts of colla that a sandbox shows, relative to the import root."""
+SHIM_BOOTSTRAP: Final = (
+    "import sys; sys.path.append(sys.argv.pop(1)); from colla.environments.shim.main import main; main()"
+)
 """The shim's directory comes last in `sys.path`, so that it cannot shadow the standard library."""
-GROUP: Final = "/run/colla-group"
+WORKLOAD_API_DIR: Final = "/run/colla-group"
 """The sandbox directory that contains the workload API socket."""
 APP_SOCKET: Final = "/scratch/tmp/app.sock"
 PACKAGES: Final = "/env"
@@ -60,7 +65,16 @@ PORT: Final = 8080
 """The default port in the sandbox. Each replica has a private network, so all can use the same one."""
 PROBE_TIMEOUT_S: Final = 10
 
-SYSTEM_FOLDERS: Final = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/nix/store", "/gnu/store")
+SYSTEM_DIRECTORIES: Final = (
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/libx32",
+    "/nix/store",
+    "/gnu/store",
+)
 ETC_FILES: Final = (
     "/etc/alternatives", "/etc/ca-certificates", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/pki/tls/certs",
     "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust/extracted", "/etc/ld.so.cache", "/etc/ld.so.conf", "/etc/ld.so.conf.d",
@@ -71,7 +85,7 @@ ETC_FILES: Final = (
 
 Never expose all of /etc or /etc/ssl: a program started by root could read their root-only files.
 """
-ETC_WRITTEN: Final = {
+ETC_GENERATED: Final = {
     "passwd": "app:x:65534:65534:app:/scratch/home:/bin/sh\n",
     "group": "app:x:65534:\n",
     "hosts": "127.0.0.1 localhost\n::1 localhost\n",
@@ -94,7 +108,7 @@ print(forks)
 # -- choosing a sandbox --
 
 
-def find_containment(folder: Path, wanted: str) -> tuple[Bubblewrap | Landlock | None, str]:
+def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landlock | None, str]:
     """Find the strongest sandbox that works on this node, or the one that is required.
 
     Args:
@@ -109,31 +123,32 @@ def find_containment(folder: Path, wanted: str) -> tuple[Bubblewrap | Landlock |
     reasons = []
     for name, kind in (("bubblewrap", Bubblewrap), ("landlock", Landlock)):
         if wanted in ("auto", name):
-            found = kind.find(folder)
+            found = kind.find(directory)
             if not isinstance(found, str):
                 return found, ""
             reasons.append(found)
     why_not = ", and ".join(reasons)
     if wanted != "auto":
-        raise fault("no_sandbox", f"No sandbox is available: {why_not}.", "Install bubblewrap.")
+        raise make_error("no_sandbox", f"No sandbox is available: {why_not}.", "Install bubblewrap.")
     return None, why_not
 
 
-def not_contained(
+def list_uncontained_threats(
     containment: Bubblewrap | Landlock | None, limits: tuple[LimitName, ...]
 ) -> tuple[str, ...]:
     """Return the `THREATS` that this sandbox and these enforced limits do not prevent."""
     if containment is None:
         return tuple(THREATS)
-    return (("names",) if isinstance(containment, Landlock) else ()) + bombs(limits)
+    return (("names",) if isinstance(containment, Landlock) else ()) + list_exhaustion_threats(limits)
 
 
-def bombs(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
+def list_exhaustion_threats(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
     """Return the resource exhaustion threats (fork and memory bombs) that these limits do not prevent."""
-    return tuple(threat for threat, limit in BOMBS.items() if limit not in limits)
+    return tuple(threat for threat, limit in EXHAUSTION_THREATS.items() if limit not in limits)
 
 
-# -- bubblewrap -----------------------------------------------------------------------------------------------
+# -- bubblewrap
+# -----------------------------------------------------------------------------------------------
 
 
 def interpreter() -> Path:
@@ -142,15 +157,15 @@ def interpreter() -> Path:
     return Path(base).resolve()
 
 
-def interpreter_folders() -> list[Path]:
+def interpreter_directories() -> list[Path]:
     """Return the interpreter's installation directories outside /usr, which a sandbox must expose.
 
     The virtual environment is left out on purpose, because programs must not see colla's packages.
     """
     needed: dict[Path, None] = {}
-    for folder in (Path(sys.base_prefix), Path(sys.base_exec_prefix), interpreter().parent.parent):
-        for path in (folder, folder.resolve()):
-            if not _in_usr(path) and not _too_wide(path):
+    for directory in (Path(sys.base_prefix), Path(sys.base_exec_prefix), interpreter().parent.parent):
+        for path in (directory, directory.resolve()):
+            if not _in_usr(path) and not _contains_home(path):
                 needed[path] = None
     return list(needed)
 
@@ -159,25 +174,30 @@ def _in_usr(path: Path) -> bool:
     return path.is_relative_to("/usr")
 
 
-def _too_wide(path: Path) -> bool:
+def _contains_home(path: Path) -> bool:
     """Return whether the path is the root or contains the user's home, and so must not be exposed."""
     home = Path.home().resolve()
     return path == Path("/") or home == path or home.is_relative_to(path)
 
 
-def bridge_folder() -> Path:
-    """Return the host directory of the shim's modules. Importing them here keeps their bytecode cached."""
-    return Path(main.__file__).resolve().parent
+def get_import_root() -> Path:
+    """Return the directory on this machine that contains the `colla` package."""
+    # Importing the shim here also caches its bytecode, which replicas cannot write.
+    return Path(main.__file__).resolve().parents[3]
 
 
-def start_bridge(folder: Path) -> list[str]:
-    """Return the command that starts the shim from the given package directory, without its arguments."""
-    return [str(interpreter()), "-I", "-S", "-B", "-c", START, str(folder.parent)]
+def build_shim_command(import_root: Path) -> list[str]:
+    """Return the command that starts the shim, without its arguments.
+
+    Args:
+        import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
+    """
+    return [str(interpreter()), "-I", "-S", "-B", "-c", SHIM_BOOTSTRAP, str(import_root)]
 
 
 def search_path() -> str:
     """Return the sandbox's PATH. colla's interpreter comes first, since its version is known on all nodes."""
-    folders = [
+    directories = [
         str(interpreter().parent),
         "/usr/local/bin",
         "/usr/bin",
@@ -186,7 +206,7 @@ def search_path() -> str:
         "/usr/sbin",
         "/sbin",
     ]
-    return ":".join(dict.fromkeys(folders))
+    return ":".join(dict.fromkeys(directories))
 
 
 class Bubblewrap:
@@ -200,7 +220,7 @@ class Bubblewrap:
         """Whether the probe showed that `RLIMIT_NPROC` counts only the sandbox's processes."""
 
     @classmethod
-    def find(cls, folder: Path) -> Bubblewrap | str:
+    def find(cls, directory: Path) -> Bubblewrap | str:
         """Probe bubblewrap, and return the sandbox or a string that says why it is unavailable.
 
         This writes the sandbox's generated /etc files below the given directory.
@@ -208,15 +228,15 @@ class Bubblewrap:
         program = shutil.which("bwrap")
         if program is None:
             return "bubblewrap is not installed"
-        etc = private_folder(folder / "etc")
-        for name, text in ETC_WRITTEN.items():
+        etc = make_private_directory(directory / "etc")
+        for name, text in ETC_GENERATED.items():
             (etc / name).write_text(text)
         try:
             options = subprocess.run(
                 [program, "--help"], capture_output=True, text=True, timeout=PROBE_TIMEOUT_S
             )
             found = cls(program, options.stdout, etc)
-            artifact = private_folder(folder / "probe")
+            artifact = make_private_directory(directory / "probe")
             arguments = found.arguments(artifact, artifact)
             test = [*arguments, str(interpreter()), "-I", "-S", "-c", "import socket" + COUNT_FORKS]
             tried = subprocess.run(test, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S)
@@ -231,8 +251,8 @@ class Bubblewrap:
         self,
         artifact: Path,
         scratch: Path,
-        door: Path | None = None,
-        more: Sequence[tuple[str, Path, str]] = (),
+        api_directory: Path | None = None,
+        extra_mounts: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
         """Return the bubblewrap command line, to which the caller appends the program. Paths are host paths.
 
@@ -246,7 +266,7 @@ class Bubblewrap:
         if "--disable-userns" in self._options:
             command += ["--disable-userns"]
         command += ["--ro-bind", "/usr", "/usr"]
-        for name in SYSTEM_FOLDERS:
+        for name in SYSTEM_DIRECTORIES:
             path = Path(name)
             if path.is_symlink():
                 command += ["--symlink", str(path.readlink()), name]
@@ -254,33 +274,34 @@ class Bubblewrap:
                 command += ["--ro-bind", name, name]
         for name in ETC_FILES:
             command += ["--ro-bind-try", name, name]
-        for name in ETC_WRITTEN:
+        for name in ETC_GENERATED:
             command += ["--ro-bind", str(self._etc / name), f"/etc/{name}"]
         command += ["--proc", "/proc", "--remount-ro", "/proc", "--dev", "/dev", "--remount-ro", "/dev"]
         command += ["--tmpfs", "/dev/shm", "--tmpfs", "/run"]
-        command += ["--ro-bind", str(bridge_folder()), BRIDGE]
-        if door is not None and door.is_dir():
-            command += ["--ro-bind", str(door), GROUP]
+        for package in SHIM_PACKAGES:
+            command += ["--ro-bind", str(get_import_root() / package), str(SHIM_IMPORT_ROOT / package)]
+        if api_directory is not None and api_directory.is_dir():
+            command += ["--ro-bind", str(api_directory), WORKLOAD_API_DIR]
         command += ["--ro-bind", str(artifact), APP, "--bind", str(scratch), SCRATCH]
         if (scratch / "tmp").is_dir():
             command += ["--bind", str(scratch / "tmp"), "/tmp"]
-        for option, path, shown_as in more:
-            command += [option, str(path), shown_as]
+        for option, path, target in extra_mounts:
+            command += [option, str(path), target]
         command += ["--remount-ro", "/run"]
         # Mount these last, because a later mount over a parent directory such as /tmp would hide them.
-        for folder in interpreter_folders():
-            command += ["--ro-bind", str(folder), str(folder)]
+        for directory in interpreter_directories():
+            command += ["--ro-bind", str(directory), str(directory)]
         return [*command, "--remount-ro", "/"]
 
-    def bridge_command(
+    def shim_command(
         self,
         artifact: Path,
         scratch: Path,
         info_fd: int,
         filter_fd: int | None,
-        door: Path | None = None,
+        api_directory: Path | None = None,
         packages: Path | None = None,
-        kept: Sequence[tuple[str, Path, str]] = (),
+        volume_mounts: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
         """Return the command that runs the shim in bubblewrap, without the shim's arguments.
 
@@ -288,23 +309,23 @@ class Bubblewrap:
             info_fd: The descriptor to which bubblewrap writes the shim's pid.
             filter_fd: The descriptor from which bubblewrap reads the seccomp filter, if there is one.
         """
-        more = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
-        more += kept
-        command = self.arguments(artifact, scratch, door, more)
+        extra_mounts = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
+        extra_mounts += volume_mounts
+        command = self.arguments(artifact, scratch, api_directory, extra_mounts)
         command += ["--info-fd", str(info_fd)]
         if filter_fd is not None:
             command += ["--seccomp", str(filter_fd)]
-        return [*command, *start_bridge(Path(BRIDGE))]
+        return [*command, *build_shim_command(SHIM_IMPORT_ROOT)]
 
-    def installer(self, artifact: Path, place: Path, packages: Path, program: Path) -> list[str]:
+    def installer_command(self, artifact: Path, scratch: Path, packages: Path, program: Path) -> list[str]:
         """Return the bubblewrap prefix for running the installer `program`, with `packages` writable."""
-        more = [("--bind", packages, PACKAGES), ("--ro-bind", program, INSTALLER)]
-        return self.arguments(artifact, place, None, more)
+        extra_mounts = [("--bind", packages, PACKAGES), ("--ro-bind", program, INSTALLER)]
+        return self.arguments(artifact, scratch, None, extra_mounts)
 
 
 def open_filter() -> int | None:
     """Return a descriptor from which bubblewrap reads the seccomp filter, or None on an unknown CPU."""
-    program = filter_program(os.uname().machine)
+    program = build_seccomp_filter(os.uname().machine)
     if program is None:
         return None
     read, write = os.pipe()
@@ -313,11 +334,12 @@ def open_filter() -> int | None:
     return read
 
 
-# -- Landlock -------------------------------------------------------------------------------------------------
+# -- Landlock
+# -------------------------------------------------------------------------------------------------
 
 
 READ: Final = (
-    "/usr", *SYSTEM_FOLDERS, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo", "/proc/meminfo",
+    "/usr", *SYSTEM_DIRECTORIES, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo", "/proc/meminfo",
     "/proc/stat", "/proc/loadavg", "/proc/uptime", "/proc/version", "/proc/filesystems", "/sys/devices/system/cpu",
 )  # fmt: skip
 """The paths that a program may read. The rest of /proc would reveal other processes' command lines."""
@@ -325,8 +347,8 @@ DEVICES: Final = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/ur
 PROBE: Final = """
 import json, os, sys
 sys.path.append(sys.argv[1])
-from bridge.fence import fence_in
-fence_in(json.loads(sys.argv[2]), 1)
+from colla.capture.landlock import apply_landlock
+apply_landlock(json.loads(sys.argv[2]), 1)
 try:
     os.listdir(sys.argv[3])
 except PermissionError:
@@ -343,20 +365,25 @@ class Landlock:
         self._calls = calls
 
     @classmethod
-    def find(cls, folder: Path) -> Landlock | str:
+    def find(cls, directory: Path) -> Landlock | str:
         """Probe Landlock with two test directories, and return the sandbox or why it is unavailable."""
         machine = os.uname().machine
-        calls = filter_program(machine, alone=True)
+        calls = build_seccomp_filter(machine, for_landlock=True)
         if calls is None:
             return f"colla has no seccomp filter for {machine}"
-        abi = fence.landlock_abi()
-        if abi < fence.ABI_LEAST:
+        abi = landlock.get_landlock_abi()
+        if abi < landlock.ABI_MIN:
             had = f"version {abi}" if abi else "none"
-            return f"Landlock ABI version {fence.ABI_LEAST} (Linux 6.12) is required, but the kernel has {had}"
+            return (
+                f"Landlock ABI version {landlock.ABI_MIN} (Linux 6.12) is required, but the kernel has {had}"
+            )
         found = cls(calls)
-        closed, opened = private_folder(folder / "closed"), private_folder(folder / "probe")
-        tried = json.dumps(found.fence(opened, [opened], None, False) | {"ways": []})
-        paths = [str(bridge_folder().parent), tried, str(closed), str(opened)]
+        closed, opened = (
+            make_private_directory(directory / "closed"),
+            make_private_directory(directory / "probe"),
+        )
+        tried = json.dumps(found.build_policy(opened, [opened], None, False) | {"ways": []})
+        paths = [str(get_import_root()), tried, str(closed), str(opened)]
         try:
             test = subprocess.run(
                 [str(interpreter()), "-I", "-S", "-B", "-c", PROBE, *paths],
@@ -367,33 +394,37 @@ class Landlock:
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"Landlock does not work on this node: {error}"
-        return found if test.returncode == 0 else f"Landlock does not work on this node: {test.stderr.strip()[-300:]}"
+        return (
+            found
+            if test.returncode == 0
+            else f"Landlock does not work on this node: {test.stderr.strip()[-300:]}"
+        )
 
-    def fence(
-        self, artifact: Path, written: Sequence[Path], packages: Path | None, connect: bool
+    def build_policy(
+        self, artifact: Path, writable: Sequence[Path], packages: Path | None, connect: bool
     ) -> dict[str, Any]:
         """Return the policy that the shim applies to the program.
 
         `connect` lets it connect to its own port.
         """
-        read = [*READ, *map(str, interpreter_folders()), str(artifact)]
+        read = [*READ, *map(str, interpreter_directories()), str(artifact)]
         if packages is not None:
             read.append(str(packages))
         return {
             "read": read,
-            "write": [*map(str, written), *DEVICES],
+            "write": [*map(str, writable), *DEVICES],
             "connect": connect,
             "filter": self._calls.hex(),
         }
 
     @staticmethod
-    def of_follower(programs: dict[str, Any], kept: str) -> dict[str, Any]:
+    def build_sidecar_policy(program_policy: dict[str, Any], volume_dir: str) -> dict[str, Any]:
         """Derive the capture sidecar's policy from the program's: it writes only the volume and has no
         sockets.
         """
-        calls = filter_program(os.uname().machine, alone=True, sockets=False)
+        calls = build_seccomp_filter(os.uname().machine, for_landlock=True, sockets=False)
         assert calls is not None
-        return programs | {"write": [kept], "connect": False, "ways": [], "filter": calls.hex()}
+        return program_policy | {"write": [volume_dir], "connect": False, "ways": [], "filter": calls.hex()}
 
 
 # -- the seccomp filter --
@@ -407,11 +438,11 @@ OFFSET_NUMBER, OFFSET_ARCH = 0, 4
 X32_BIT: Final = 0x40000000
 
 
-class Numbers(NamedTuple):
+class SyscallTable(NamedTuple):
     """One CPU architecture's audit identifier, and the numbers of its denied system calls by name."""
 
     arch: int
-    refused: dict[str, int]
+    denied: dict[str, int]
 
 
 _COMMON: Final = {
@@ -419,14 +450,14 @@ _COMMON: Final = {
     "io_uring_setup": 425, "io_uring_enter": 426, "io_uring_register": 427,
 }  # fmt: skip
 ARCHITECTURES: Final = {
-    "x86_64": Numbers(0xC000003E, _COMMON | {
+    "x86_64": SyscallTable(0xC000003E, _COMMON | {
         "ptrace": 101, "mount": 165, "umount2": 166, "pivot_root": 155, "swapon": 167, "swapoff": 168, "reboot": 169,
         "init_module": 175, "delete_module": 176, "finit_module": 313, "kexec_load": 246, "kexec_file_load": 320,
         "add_key": 248, "request_key": 249, "keyctl": 250, "unshare": 272, "setns": 308, "perf_event_open": 298,
         "open_by_handle_at": 304, "process_vm_readv": 310, "process_vm_writev": 311, "bpf": 321, "userfaultfd": 323,
         "acct": 163, "quotactl": 179, "syslog": 103,
     }),
-    "aarch64": Numbers(0xC00000B7, _COMMON | {
+    "aarch64": SyscallTable(0xC00000B7, _COMMON | {
         "ptrace": 117, "mount": 40, "umount2": 39, "pivot_root": 41, "swapon": 224, "swapoff": 225, "reboot": 142,
         "init_module": 105, "delete_module": 106, "finit_module": 273, "kexec_load": 104, "kexec_file_load": 294,
         "add_key": 217, "request_key": 218, "keyctl": 219, "unshare": 97, "setns": 268, "perf_event_open": 241,
@@ -434,7 +465,7 @@ ARCHITECTURES: Final = {
         "acct": 89, "quotactl": 60, "syslog": 116,
     }),
 }  # fmt: skip
-ALONE: Final = {
+LANDLOCK_DENIED: Final = {
     "x86_64": {
         "chmod": 90, "fchmodat": 268, "fchmodat2": 452, "chown": 92, "lchown": 94, "fchownat": 260, "setxattr": 188,
         "lsetxattr": 189, "removexattr": 197, "lremovexattr": 198, "setxattrat": 463, "removexattrat": 466, "utime": 132,
@@ -454,7 +485,7 @@ ALONE: Final = {
     },
 }  # fmt: skip
 """The system calls that are denied only under Landlock, regardless of their arguments."""
-ARGUED: Final = {
+LANDLOCK_CONDITIONAL: Final = {
     "x86_64": {
         "socket": 41, "socketpair": 53, "sendto": 44, "sendmsg": 46, "sendmmsg": 307, "prlimit64": 302,
         "sched_setaffinity": 203, "utimensat": 280,
@@ -481,7 +512,7 @@ def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> 
     return struct.pack("=HBBI", code, if_true, if_false, value)
 
 
-def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> bytes | None:
+def build_seccomp_filter(machine: str, for_landlock: bool = False, sockets: bool = True) -> bytes | None:
     """Assemble the seccomp BPF program for a CPU architecture, or return None if it is unsupported.
 
     Args:
@@ -502,12 +533,14 @@ def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> b
     if machine == "x86_64":
         # The x32 variants of all calls would slip past the numbers below.
         program += [_instruction(JUMP_AT_LEAST, X32_BIT, 0, 1), refuse]
-    for number in sorted([*numbers.refused.values(), *(ALONE[machine].values() if alone else ())]):
+    for number in sorted(
+        [*numbers.denied.values(), *(LANDLOCK_DENIED[machine].values() if for_landlock else ())]
+    ):
         program += [_instruction(JUMP_EQUAL, number, 0, 1), refuse]
     program += [_instruction(JUMP_EQUAL, CLONE3, 0, 1), _instruction(RETURN, ERRNO | errno.ENOSYS)]
-    for name, number in ARGUED[machine].items() if alone else ():
-        judged = _judgement(name, refuse) if sockets or name != "socket" else [refuse]
-        program += [_instruction(JUMP_EQUAL, number, 0, len(judged)), *judged]
+    for name, number in LANDLOCK_CONDITIONAL[machine].items() if for_landlock else ():
+        argument_check = _build_argument_check(name, refuse) if sockets or name != "socket" else [refuse]
+        program += [_instruction(JUMP_EQUAL, number, 0, len(argument_check)), *argument_check]
     program += [
         _instruction(JUMP_EQUAL, CLONE[machine], 0, 3),
         _instruction(LOAD, OFFSET_FIRST_ARGUMENT),
@@ -518,7 +551,7 @@ def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> b
     return b"".join(program)
 
 
-def _judgement(name: str, refuse: bytes) -> list[bytes]:
+def _build_argument_check(name: str, refuse: bytes) -> list[bytes]:
     """Return the BPF instructions that allow or deny one of `LANDLOCK_CONDITIONAL` by its arguments."""
     allow = _instruction(RETURN, ALLOW)
 

@@ -25,17 +25,23 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from blake3 import blake3
 
-from colla.environments.program import make_builtin_info
 from colla.environments.protocol import (
-    Exit,
-    LogLine,
     PrepareProgress,
+    ReplicaExit,
+    ReplicaLogLine,
     ReplicaSignal,
     ReplicaSpec,
     ReplicaStats,
     StopSignal,
 )
-from colla.environments.runtime import Place, check_artifact, count_artifact, fault, raise_open_files
+from colla.environments.runtime import (
+    ReplicaPaths,
+    check_artifact,
+    count_artifact,
+    make_error,
+    raise_open_file_limit,
+)
+from colla.environments.server import make_builtin_info
 from colla.model.service import LimitName
 
 CHUNK_BYTES: Final = 256 << 10
@@ -58,7 +64,7 @@ FALLBACK_PAGE: Final = "200.html"
 MISSING_PAGE: Final = "404.html"
 CONNECTIONS_MAX: Final = 512
 """The connection limit per replica, so that no site starves the others. Partial headers can hold 1 MB."""
-SILENT_S_MAX: Final = 60.0
+IDLE_TIMEOUT_S: Final = 60.0
 """A connection without a complete request for this long is closed. Gateways close theirs sooner."""
 ENCODING_HEADERS_MAX: Final = 64
 """How many distinct Accept-Encoding values are cached. Each browser sends only one."""
@@ -87,11 +93,11 @@ TEXT_TYPES: Final = (
 )
 COMPRESSIBLE: Final = ("application/wasm", "application/vnd.apple.mpegurl", "font/ttf", "image/x-icon")
 """The binary media types that benefit from compression."""
-PREPARED: Final = (("br", ".br"), ("gzip", ".gz"))
+PRECOMPRESSED: Final = (("br", ".br"), ("gzip", ".gz"))
 """The encodings and suffixes of precompressed files that build tools create, best first."""
 
 
-class Found(NamedTuple):
+class StaticFile(NamedTuple):
     """A regular file that may be served, with its size in bytes and its modification time."""
 
     path: Path
@@ -99,18 +105,18 @@ class Found(NamedTuple):
     mtime_ns: int
 
 
-class Range(NamedTuple):
+class ByteRange(NamedTuple):
     """A range of bytes in a file, from `first` up to but excluding `end`."""
 
     first: int
     end: int
 
 
-class Page(NamedTuple):
+class FileRepresentation(NamedTuple):
     """One encoding of a static file, with the headers that every response for it carries."""
 
-    found: Found
-    tag: str
+    found: StaticFile
+    etag: str
     headers: dict[str, str]
     body: bytes | None
     """The whole content, or None if it must be read from the file."""
@@ -139,7 +145,7 @@ def is_compressible(kind: str) -> bool:
     return kind.endswith("; charset=utf-8") or kind in COMPRESSIBLE
 
 
-def parse_range(header: str, size: int) -> Range | None:
+def parse_range(header: str, size: int) -> ByteRange | None:
     """Parse a Range header for a file of `size` bytes. Return None if the whole file should be sent.
 
     Raises:
@@ -155,16 +161,16 @@ def parse_range(header: str, size: int) -> Range | None:
         count = int(last_text) if last_text else 0
         if not count or not size:
             raise ValueError(header)
-        return Range(max(size - count, 0), size)
+        return ByteRange(max(size - count, 0), size)
     first = int(first_text)
     if last_text and int(last_text) < first:
         return None
     if first >= size:
         raise ValueError(header)
-    return Range(first, min(int(last_text) + 1, size) if last_text else size)
+    return ByteRange(first, min(int(last_text) + 1, size) if last_text else size)
 
 
-def accepted(header: str) -> frozenset[str]:
+def parse_accept_encoding(header: str) -> frozenset[str]:
     """Return the `PRECOMPRESSED` encodings that an Accept-Encoding header allows (RFC 9110, 12.5.3)."""
     weights: dict[str, bool] = {}
     for part in header.lower().split(","):
@@ -172,25 +178,25 @@ def accepted(header: str) -> frozenset[str]:
         weight = parameters.replace(" ", "").removeprefix("q=")
         weights[coding.strip()] = weight.strip("0.") != "" if parameters else True
     otherwise = weights.get("*", False)
-    return frozenset(coding for coding, _ in PREPARED if weights.get(coding, otherwise))
+    return frozenset(coding for coding, _ in PRECOMPRESSED if weights.get(coding, otherwise))
 
 
-class Site:
+class StaticSite:
     """Resolves URL paths to the files of one directory, and caches their representations."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
-        self._found: OrderedDict[str, Found | str] = OrderedDict()
-        self._pages: OrderedDict[tuple[Found, frozenset[str]], Page] = OrderedDict()
+        self._found: OrderedDict[str, StaticFile | str] = OrderedDict()
+        self._pages: OrderedDict[tuple[StaticFile, frozenset[str]], FileRepresentation] = OrderedDict()
         self._bytes = 0
 
-    def find(self, path: str) -> Found | str | None:
+    def find(self, path: str) -> StaticFile | str | None:
         """Resolve a URL path to a file, to a path to redirect to (a string), or to None if it is not
         found.
         """
         known = self._found.get(path)
         if known is None:
-            found = self._look_for(path)
+            found = self._resolve_path(path)
             if found is None:
                 # Misses are not cached, because their number is unbounded.
                 return None
@@ -199,21 +205,21 @@ class Site:
                 self._found.popitem(last=False)
         return known
 
-    def _look_for(self, path: str) -> Found | str | None:
+    def _resolve_path(self, path: str) -> StaticFile | str | None:
         parts = [part for part in path.split("/") if part]
         hidden = any(part.startswith(".") and part != ".well-known" for part in parts)
         if hidden or "\0" in path or "\\" in path or len(path) > PATH_BYTES_MAX:
             return None
-        folder = self.root.joinpath(*parts)
+        directory = self.root.joinpath(*parts)
         if path.endswith("/"):
-            return self._file(folder / "index.html")
-        if found := self._file(folder):
+            return self._file(directory / "index.html")
+        if found := self._file(directory):
             return found
-        if self._file(folder / "index.html"):
+        if self._file(directory / "index.html"):
             return "/" + "/".join(parts) + "/"
-        return self._file(folder.with_name(folder.name + ".html")) if parts else None
+        return self._file(directory.with_name(directory.name + ".html")) if parts else None
 
-    def _file(self, path: Path) -> Found | None:
+    def _file(self, path: Path) -> StaticFile | None:
         try:
             real = path.resolve(strict=True)
             if not real.is_relative_to(self.root):
@@ -223,62 +229,64 @@ class Site:
             return None
         if not stat.S_ISREG(found.st_mode) or not os.access(real, os.R_OK):
             return None
-        return Found(real, found.st_size, found.st_mtime_ns)
+        return StaticFile(real, found.st_size, found.st_mtime_ns)
 
-    async def page(self, found: Found, encodings: frozenset[str]) -> Page:
+    async def get_representation(self, found: StaticFile, encodings: frozenset[str]) -> FileRepresentation:
         """Return the best representation of a file among the encodings that the client accepts."""
         key = (found, encodings)
-        page = self._pages.get(key)
-        if page is None:
-            page = await asyncio.to_thread(self._make, found, encodings)
-            self._remember(key, page)
+        representation = self._pages.get(key)
+        if representation is None:
+            representation = await asyncio.to_thread(self._make, found, encodings)
+            self._add_to_cache(key, representation)
         else:
             self._pages.move_to_end(key)
-        return page
+        return representation
 
-    def _remember(self, key: tuple[Found, frozenset[str]], page: Page) -> None:
+    def _add_to_cache(
+        self, key: tuple[StaticFile, frozenset[str]], representation: FileRepresentation
+    ) -> None:
         if key in self._pages:
             return  # A concurrent request has already cached it.
-        self._pages[key] = page
-        self._bytes += len(page.body or b"")
+        self._pages[key] = representation
+        self._bytes += len(representation.body or b"")
         while self._bytes > CACHE_BYTES_MAX or len(self._pages) > PATHS_MAX:
             _, old = self._pages.popitem(last=False)
             self._bytes -= len(old.body or b"")
 
-    def _make(self, found: Found, encodings: frozenset[str]) -> Page:
+    def _make(self, found: StaticFile, encodings: frozenset[str]) -> FileRepresentation:
         kind = content_type(found.path.name)
         if not is_compressible(kind) or found.size < COMPRESSED_FILE_BYTES_MIN:
             return self._plain(found, kind)
-        for coding, suffix in PREPARED:
-            beside = self._file(found.path.with_name(found.path.name + suffix))
-            if coding in encodings and beside is not None:
-                page = self._plain(beside, kind)
-                page.headers.update({"Content-Encoding": coding, "Vary": "Accept-Encoding"})
-                return page._replace(encoded=True)
-        page = self._plain(found, kind)
-        page.headers["Vary"] = "Accept-Encoding"
+        for coding, suffix in PRECOMPRESSED:
+            precompressed = self._file(found.path.with_name(found.path.name + suffix))
+            if coding in encodings and precompressed is not None:
+                representation = self._plain(precompressed, kind)
+                representation.headers.update({"Content-Encoding": coding, "Vary": "Accept-Encoding"})
+                return representation._replace(encoded=True)
+        representation = self._plain(found, kind)
+        representation.headers["Vary"] = "Accept-Encoding"
         if "gzip" not in encodings or found.size > COMPRESSED_FILE_BYTES_MAX:
-            return page
-        body = gzip.compress(page.body or found.path.read_bytes(), 6, mtime=0)
+            return representation
+        body = gzip.compress(representation.body or found.path.read_bytes(), 6, mtime=0)
         if len(body) > COMPRESSED_SHARE_MAX * found.size:
-            return page
+            return representation
         # The ETag is weak, because another replica's zlib may compress the same content differently.
-        tag = f'W/"{page.tag.strip(chr(34))}-gzip"'
-        page.headers.update({"Content-Encoding": "gzip", "ETag": tag})
-        return page._replace(tag=tag, body=body, encoded=True)
+        etag = f'W/"{representation.etag.strip(chr(34))}-gzip"'
+        representation.headers.update({"Content-Encoding": "gzip", "ETag": etag})
+        return representation._replace(etag=etag, body=body, encoded=True)
 
-    def _plain(self, found: Found, kind: str) -> Page:
+    def _plain(self, found: StaticFile, kind: str) -> FileRepresentation:
         body = found.path.read_bytes() if found.size <= CACHED_FILE_BYTES_MAX else None
-        tag = f'"{(blake3(body) if body is not None else _hash(found.path)).hexdigest()[:32]}"'
+        etag = f'"{(blake3(body) if body is not None else _hash(found.path)).hexdigest()[:32]}"'
         headers = {
-            "ETag": tag,
+            "ETag": etag,
             "Last-Modified": formatdate(found.mtime_ns // 10**9, usegmt=True),
             "Cache-Control": "no-cache",
             "Accept-Ranges": "bytes",
             "X-Content-Type-Options": "nosniff",
             "Content-Type": kind,
         }
-        return Page(found, tag, headers, body, False)
+        return FileRepresentation(found, etag, headers, body, False)
 
 
 def _hash(path: Path) -> blake3:
@@ -289,11 +297,11 @@ def _hash(path: Path) -> blake3:
     return hasher
 
 
-def not_modified(request: web.BaseRequest, tag: str, mtime_s: int) -> bool:
+def is_not_modified(request: web.BaseRequest, etag: str, mtime_s: int) -> bool:
     """Return whether a conditional request's cached copy is still valid (RFC 9110, section 13)."""
     if wanted := request.headers.get("If-None-Match"):
         tags = [text.strip().removeprefix("W/") for text in wanted.split(",")]
-        return "*" in tags or tag.removeprefix("W/") in tags
+        return "*" in tags or etag.removeprefix("W/") in tags
     if since := request.headers.get("If-Modified-Since"):
         try:
             return mtime_s <= parsedate_to_datetime(since).timestamp()
@@ -302,7 +310,7 @@ def not_modified(request: web.BaseRequest, tag: str, mtime_s: int) -> bool:
     return False
 
 
-class Refusing(asyncio.Protocol):
+class RejectingProtocol(asyncio.Protocol):
     """Aborts every connection immediately, so that the client tries another replica."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -313,29 +321,29 @@ class Refusing(asyncio.Protocol):
 class StaticReplica:
     """Serves one static site on one Unix socket until it is stopped."""
 
-    def __init__(self, spec: ReplicaSpec, place: Place, root: Path) -> None:
+    def __init__(self, spec: ReplicaSpec, paths: ReplicaPaths, root: Path) -> None:
         self.handle = "static"
         self.limits_enforced: tuple[LimitName, ...] = ()
         self._spec = spec
-        self._place = place
-        self._site = Site(root)
+        self._paths = paths
+        self._site = StaticSite(root)
         self._encodings: dict[str, frozenset[str]] = {}
-        self._server = web.Server(self._answer, access_log=None, keepalive_timeout=SILENT_S_MAX)
+        self._server = web.Server(self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S)
         self._listener: asyncio.Server | None = None
-        self._ended: asyncio.Future[Exit] = asyncio.get_running_loop().create_future()
+        self._ended: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()
 
     async def open(self) -> None:
         """Start serving on the replica's endpoint. Raises `OSError`."""
         loop = asyncio.get_running_loop()
-        self._listener = await loop.create_unix_server(self._connection, sock=self._place.listen())
+        self._listener = await loop.create_unix_server(self._connection, sock=self._paths.listen())
 
     def _connection(self) -> asyncio.Protocol:
-        return self._server() if len(self._server.connections) < CONNECTIONS_MAX else Refusing()
+        return self._server() if len(self._server.connections) < CONNECTIONS_MAX else RejectingProtocol()
 
-    async def until_listening(self) -> None:
+    async def wait_until_listening(self) -> None:
         """Return immediately, because the site listens from the start."""
 
-    async def until_exit(self) -> Exit:
+    async def wait_for_exit(self) -> ReplicaExit:
         return await asyncio.shield(self._ended)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
@@ -349,28 +357,30 @@ class StaticReplica:
             self._server.pre_shutdown()
             await self._server.shutdown(grace_s)
             if not self._ended.done():
-                self._ended.set_result(Exit(reason="stopped", code=0))
+                self._ended.set_result(ReplicaExit(reason="stopped", code=0))
 
     async def signal(self, signal: ReplicaSignal) -> None:
         """Do nothing, because there is no program to signal. The capability is not declared."""
 
-    async def check_problem(self) -> str:
+    async def get_health_error(self) -> str:
         """Return "", because no health check command can run. The capability is not declared."""
         return ""
 
-    def why_not_listening(self) -> str:
+    def explain_not_listening(self) -> str:
         return ""
 
     def stats(self) -> ReplicaStats:
         """Return empty statistics, because all sites share one process and cannot be measured separately."""
         return ReplicaStats(replica=self._spec.replica)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method not in ("GET", "HEAD"):
-            return web.Response(status=405, headers={"Allow": "GET, HEAD"}, text="405: only GET and HEAD are allowed\n")
+            return web.Response(
+                status=405, headers={"Allow": "GET, HEAD"}, text="405: only GET and HEAD are allowed\n"
+            )
         found = self._site.find(request.path)
         if found is None:
-            return await self._missing(request)
+            return await self._handle_not_found(request)
         if isinstance(found, str):
             raw_query = request.rel_url.raw_query_string
             query = f"?{raw_query}" if raw_query else ""
@@ -378,49 +388,56 @@ class StaticReplica:
             return web.Response(status=308, headers={"Location": location})
         return await self._send(request, found)
 
-    async def _missing(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle_not_found(self, request: web.BaseRequest) -> web.StreamResponse:
         name = self._spec.specification.env.get(FALLBACK_VARIABLE, FALLBACK_PAGE).strip("/")
         # A path with an extension names a file, and a fallback page would hide that it is missing.
         if "." not in request.path.rpartition("/")[2] and isinstance(
-            page := self._site.find(f"/{name}"), Found
+            page := self._site.find(f"/{name}"), StaticFile
         ):
             return await self._send(request, page)
-        if isinstance(page := self._site.find(f"/{MISSING_PAGE}"), Found):
-            told = await self._site.page(page, frozenset())
-            if told.body is not None:
-                kind = {"Content-Type": told.headers["Content-Type"]}
-                return web.Response(status=404, body=told.body, headers=kind)
+        if isinstance(page := self._site.find(f"/{MISSING_PAGE}"), StaticFile):
+            representation = await self._site.get_representation(page, frozenset())
+            if representation.body is not None:
+                kind = {"Content-Type": representation.headers["Content-Type"]}
+                return web.Response(status=404, body=representation.body, headers=kind)
         return web.Response(status=404, text="404: page not found\n")
 
-    def _accepted(self, header: str) -> frozenset[str]:
+    def _accepted_encodings(self, header: str) -> frozenset[str]:
         encodings = self._encodings.get(header)
         if encodings is None:
-            encodings = accepted(header)
+            encodings = parse_accept_encoding(header)
             if len(self._encodings) < ENCODING_HEADERS_MAX:
                 self._encodings[header] = encodings
         return encodings
 
-    async def _send(self, request: web.BaseRequest, found: Found) -> web.StreamResponse:
+    async def _send(self, request: web.BaseRequest, found: StaticFile) -> web.StreamResponse:
         headers = request.headers
-        asked = headers.get("Range") if request.method == "GET" else None
+        range_header = headers.get("Range") if request.method == "GET" else None
         # A range always refers to the original file, never to a compressed copy.
-        encodings = frozenset[str]() if asked else self._accepted(headers.get("Accept-Encoding", ""))
-        page = await self._site.page(found, encodings)
-        if not_modified(request, page.tag, found.mtime_ns // 10**9):
-            kept = {name: text for name, text in page.headers.items() if name != "Content-Type"}
-            return web.Response(status=304, headers=kept)
-        if asked and headers.get("If-Range", page.tag) == page.tag:
+        encodings = (
+            frozenset[str]() if range_header else self._accepted_encodings(headers.get("Accept-Encoding", ""))
+        )
+        page = await self._site.get_representation(found, encodings)
+        if is_not_modified(request, page.etag, found.mtime_ns // 10**9):
+            cache_headers = {name: text for name, text in page.headers.items() if name != "Content-Type"}
+            return web.Response(status=304, headers=cache_headers)
+        if range_header and headers.get("If-Range", page.etag) == page.etag:
             try:
-                part = parse_range(asked, found.size)
+                part = parse_range(range_header, found.size)
             except ValueError:
                 return web.Response(status=416, headers={"Content-Range": f"bytes */{found.size}"})
             if part is not None:
-                shown = {"Content-Range": f"bytes {part.first}-{part.end - 1}/{found.size}"}
-                return await self._send_part(request, page, part, 206, page.headers | shown)
-        return await self._send_part(request, page, Range(0, page.size), 200, page.headers)
+                range_headers = {"Content-Range": f"bytes {part.first}-{part.end - 1}/{found.size}"}
+                return await self._send_part(request, page, part, 206, page.headers | range_headers)
+        return await self._send_part(request, page, ByteRange(0, page.size), 200, page.headers)
 
     async def _send_part(
-        self, request: web.BaseRequest, page: Page, part: Range, status: int, headers: dict[str, str]
+        self,
+        request: web.BaseRequest,
+        page: FileRepresentation,
+        part: ByteRange,
+        status: int,
+        headers: dict[str, str],
     ) -> web.StreamResponse:
         if page.body is not None:
             body = page.body if status == 200 else page.body[part.first : part.end]
@@ -445,7 +462,7 @@ class StaticDriver:
     """The `EnvironmentDriver` that serves static sites."""
 
     def __init__(self, instance: str) -> None:
-        raise_open_files()
+        raise_open_file_limit()
         self.info = make_builtin_info(
             kind="static",
             instance=instance,
@@ -465,8 +482,10 @@ class StaticDriver:
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         root = check_artifact(spec.artifact)
         fallback = spec.specification.env.get(FALLBACK_VARIABLE)
-        if fallback is not None and not isinstance(Site(root).find(f"/{fallback.strip('/')}"), Found):
-            raise fault(
+        if fallback is not None and not isinstance(
+            StaticSite(root).find(f"/{fallback.strip('/')}"), StaticFile
+        ):
+            raise make_error(
                 "fallback_missing",
                 f"{FALLBACK_VARIABLE} is set to {fallback!r}, which is not one of the service's files.",
                 "Set it to a page in the directory, such as index.html.",
@@ -475,21 +494,21 @@ class StaticDriver:
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
         return count_artifact(artifact)
 
-    async def launch(self, spec: ReplicaSpec, place: Place) -> StaticReplica:
-        replica = StaticReplica(spec, place, check_artifact(spec.artifact))
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> StaticReplica:
+        replica = StaticReplica(spec, paths, check_artifact(spec.artifact))
         await replica.open()
         return replica
 
-    async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> StaticReplica | None:
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> StaticReplica | None:
         """Recover a replica by serving its files again."""
-        return await self.launch(spec, place)
+        return await self.launch(spec, paths)
 
-    async def abandon(self, place: Place) -> None:
+    async def abandon(self, paths: ReplicaPaths) -> None:
         """Do nothing, because a static replica cannot outlive the server."""
 
     async def close(self) -> None:
         """Do nothing, because this driver has no helper processes."""
 
-    def logs(self, place: Place, after: int) -> list[LogLine]:
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
         """Return no lines, because a static site has no program that could log."""
         return []

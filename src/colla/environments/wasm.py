@@ -22,33 +22,29 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from colla.environments.process import ProcessDriver, ProcessReplica, check_words, runner_spec
-from colla.environments.program import make_builtin_info
-from colla.environments.protocol import (
-    LogLine,
-    PrepareProgress,
-    ReplicaSpec,
-)
+from colla.environments.process import ProcessDriver, ProcessReplica, make_runner_spec, validate_command
+from colla.environments.protocol import PrepareProgress, ReplicaLogLine, ReplicaSpec
 from colla.environments.runtime import (
-    Place,
-    RuntimeFolder,
+    ReplicaPaths,
+    RuntimeDirectory,
     check_artifact,
     count_artifact,
-    fault,
-    private_folder,
+    make_error,
+    make_private_directory,
 )
-from colla.environments.wasm_runner import COMPILE_S_MAX, CONFIG_VARIABLE, PROCESSES_MAX, RunnerConfig
+from colla.environments.server import make_builtin_info
+from colla.environments.wasm_runner import COMPILE_S_MAX, CONFIG_VARIABLE, PROCESSES_MAX, WasmRunnerConfig
 from colla.model.ids import digest
-from colla.model.service import LimitName, Limits
+from colla.model.service import LimitName, ResourceLimits
 
 PROCESS_MEMORY_BYTES: Final = 128 << 20
 """The memory that one runner process needs besides its instances (measured: 45 MB, plus responses)."""
-OWN_ENFORCED: Final[tuple[LimitName, ...]] = ("memory_bytes",)
+RUNNER_ENFORCED_LIMITS: Final[tuple[LimitName, ...]] = ("memory_bytes",)
 SUFFIX: Final = ".wasm"
 MODULE_BYTES_MAX: Final = 64 << 20
 MODULES_MAX: Final = 8
 """The maximum number of modules at the top level of an artifact."""
-KEPT_MAX: Final = 64
+CACHED_MODULES_MAX: Final = 64
 """How many compiled modules are cached per runtime directory. The least recently used are evicted."""
 _MAGIC: Final = b"\0asm"
 _CORE: Final = b"\1\0\0\0"
@@ -57,14 +53,14 @@ _CORE: Final = b"\1\0\0\0"
 class WasmDriver:
     """The `EnvironmentDriver` that runs WebAssembly modules."""
 
-    def __init__(self, instance: str, folder: RuntimeFolder) -> None:
+    def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         """Create the driver. Raises `EnvironmentCallError` on systems other than Linux."""
         if sys.platform != "linux":
-            raise fault("not_supported", "The wasm environment is supported only on Linux.")
-        self._processes = ProcessDriver(instance, folder, "none")
-        self._cache = ModuleCache(private_folder(folder.path / "compiled"))
+            raise make_error("not_supported", "The wasm environment is supported only on Linux.")
+        self._processes = ProcessDriver(instance, directory, "none")
+        self._cache = ModuleCache(make_private_directory(directory.path / "compiled"))
         inner = self._processes.info.limits_enforced
-        enforced = dict.fromkeys((*OWN_ENFORCED, *(name for name in inner if name == "cpus")))
+        enforced = dict.fromkeys((*RUNNER_ENFORCED_LIMITS, *(name for name in inner if name == "cpus")))
         self.info = make_builtin_info(
             kind="wasm",
             instance=instance,
@@ -88,100 +84,111 @@ class WasmDriver:
         )
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
-        wanted = spec.specification
-        read_module(find_module(check_artifact(spec.artifact), wanted.command))
-        if wanted.services_used or wanted.outgoing:
-            text = f"{wanted.name} declares `uses`, but a WebAssembly module cannot open connections."
-            raise fault("not_supported", text, "Deploy it without `uses`, or as a program or a container.")
-        check_words(wanted.command, spec.variables)
+        specification = spec.specification
+        read_module(find_module(check_artifact(spec.artifact), specification.command))
+        if specification.services_used or specification.needs_egress:
+            text = f"{specification.name} declares `uses`, but a WebAssembly module cannot open connections."
+            raise make_error(
+                "not_supported", text, "Deploy it without `uses`, or as a program or a container."
+            )
+        validate_command(specification.command, spec.variables)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
         """Compile and cache the modules at the top level of the artifact."""
-        for module in modules_of(check_artifact(artifact)):
-            await self._cache.compiled(module)
+        for module in list_modules(check_artifact(artifact)):
+            await self._cache.get_or_compile(module)
         async for progress in count_artifact(artifact):
             yield progress
 
-    async def launch(self, spec: ReplicaSpec, place: Place) -> ProcessReplica:
-        wanted, bounds = spec.specification, spec.specification.limits.bounds
-        folder = check_artifact(spec.artifact)
-        module = find_module(folder, wanted.command)
-        compiled = await self._cache.compiled(module)
-        processes = max(1, min(PROCESSES_MAX, os.cpu_count() or 1, round(bounds.get("cpus", PROCESSES_MAX))))
-        config = RunnerConfig(
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ProcessReplica:
+        specification, limit_values = spec.specification, spec.specification.limits.bounds
+        directory = check_artifact(spec.artifact)
+        module = find_module(directory, specification.command)
+        compiled = await self._cache.get_or_compile(module)
+        processes = max(
+            1, min(PROCESSES_MAX, os.cpu_count() or 1, round(limit_values.get("cpus", PROCESSES_MAX)))
+        )
+        config = WasmRunnerConfig(
             module=str(compiled),
             name=module.name,
-            folder=str(folder),
-            arguments=wanted.command[1:],
-            env=spec.variables | {"COLLA_SERVICE": wanted.name, "COLLA_REPLICA": spec.replica},
-            memory_bytes=wanted.limits.memory_bytes,
+            directory=str(directory),
+            arguments=specification.command[1:],
+            env=spec.variables | {"COLLA_SERVICE": specification.name, "COLLA_REPLICA": spec.replica},
+            memory_bytes=specification.limits.memory_bytes,
             processes=processes,
         )
-        limits = Limits(wanted.limits.cpus, wanted.limits.memory_bytes + processes * PROCESS_MEMORY_BYTES, 0)
+        limits = ResourceLimits(
+            specification.limits.cpus, specification.limits.memory_bytes + processes * PROCESS_MEMORY_BYTES, 0
+        )
         env = {CONFIG_VARIABLE: config.encode()}
         # The module gets no workload API: WASI preview 1 has no sockets, so the token could only leak.
-        inner = runner_spec(spec, "colla.environments.wasm_runner", env, limits)
-        return self._as_wasm(await self._processes.launch(inner, place), spec)
+        inner = make_runner_spec(spec, "colla.environments.wasm_runner", env, limits)
+        return self._as_wasm(await self._processes.launch(inner, paths), spec)
 
-    async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> ProcessReplica | None:
-        found = await self._processes.adopt(spec, place, handle)
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> ProcessReplica | None:
+        found = await self._processes.adopt(spec, paths, handle)
         return None if found is None else self._as_wasm(found, spec)
 
-    async def abandon(self, place: Place) -> None:
-        await self._processes.abandon(place)
+    async def abandon(self, paths: ReplicaPaths) -> None:
+        await self._processes.abandon(paths)
 
     async def close(self) -> None:
         """Do nothing, because this driver has no helper processes."""
 
-    def logs(self, place: Place, after: int) -> list[LogLine]:
-        return self._processes.logs(place, after)
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        return self._processes.logs(paths, after)
 
     def _as_wasm(self, replica: ProcessReplica, spec: ReplicaSpec) -> ProcessReplica:
-        bounds = spec.specification.limits.bounds
-        replica.limits_enforced = tuple(name for name in self.info.limits_enforced if name in bounds)
+        limit_values = spec.specification.limits.bounds
+        replica.limits_enforced = tuple(name for name in self.info.limits_enforced if name in limit_values)
         return replica
 
 
-# -- modules --------------------------------------------------------------------------------------------------
+# -- modules
+# --------------------------------------------------------------------------------------------------
 
 
-def modules_of(folder: Path) -> list[Path]:
+def list_modules(directory: Path) -> list[Path]:
     """Return up to `MODULES_MAX` `.wasm` files at the top level of a directory, sorted by name."""
-    found = sorted(path for path in folder.iterdir() if path.suffix == SUFFIX and path.is_file())
+    found = sorted(path for path in directory.iterdir() if path.suffix == SUFFIX and path.is_file())
     return found[:MODULES_MAX]
 
 
-def find_module(folder: Path, command: tuple[str, ...]) -> Path:
+def find_module(directory: Path, command: tuple[str, ...]) -> Path:
     """Return the module that `command` names, or the directory's only module if there is no command.
 
     Raises:
         EnvironmentCallError: `module_missing` if the module does not exist or is ambiguous.
     """
     if not command:
-        found = modules_of(folder)
+        found = list_modules(directory)
         if len(found) == 1:
             return found[0]
         what = "no module" if not found else f"{len(found)} modules"
-        raise fault(
-            "module_missing", f"Expected one module at the top level of the directory, but found {what}.", "Specify the module as the command."
+        raise make_error(
+            "module_missing",
+            f"Expected one module at the top level of the directory, but found {what}.",
+            "Specify the module as the command.",
         )
-    path = (folder / command[0]).resolve()
-    if not path.is_relative_to(folder.resolve()) or not path.is_file():
-        raise fault("module_missing", f"The directory has no module {command[0]!r}.", "Deploy the service again.")
+    path = (directory / command[0]).resolve()
+    if not path.is_relative_to(directory.resolve()) or not path.is_file():
+        raise make_error(
+            "module_missing", f"The directory has no module {command[0]!r}.", "Deploy the service again."
+        )
     return path
 
 
 def read_module(path: Path) -> bytes:
     """Return a module's bytes. Raises `EnvironmentCallError` if it is too large or not a core module."""
     if path.stat().st_size > MODULE_BYTES_MAX:
-        raise fault("module_too_large", f"{path.name} is larger than {MODULE_BYTES_MAX >> 20} MiB.")
+        raise make_error("module_too_large", f"{path.name} is larger than {MODULE_BYTES_MAX >> 20} MiB.")
     data = path.read_bytes()
     if data[:4] != _MAGIC:
-        raise fault(
+        raise make_error(
             "module_malformed", f"{path.name} is not a WebAssembly module.", "Compile it for wasm32-wasi."
         )
     if data[4:8] != _CORE:
-        raise fault(
+        raise make_error(
             "module_is_component",
             f"{path.name} is a WebAssembly component (WASI 0.2), and only modules can be run.",
             "Compile it for wasm32-wasip1 (WASI preview 1).",
@@ -192,29 +199,29 @@ def read_module(path: Path) -> bytes:
 class ModuleCache:
     """An on-disk cache of WebAssembly modules that were compiled to machine code."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._locks: dict[Path, asyncio.Lock] = {}
 
-    async def compiled(self, module: Path) -> Path:
+    async def get_or_compile(self, module: Path) -> Path:
         """Return the path of the module's machine code, compiling it if needed.
 
         Raises `EnvironmentCallError`.
         """
         data = await asyncio.to_thread(read_module, module)
-        target = self._folder / f"{digest(data).hex()[:40]}-{_tag()}.cwasm"
+        target = self._directory / f"{digest(data).hex()[:40]}-{_tag()}.cwasm"
         lock = self._locks.setdefault(target, asyncio.Lock())
         async with lock:
             if not target.exists():
                 await _compile(module, target)
-                self._drop_old()
+                self._evict_old()
             os.utime(target)
         self._locks = {path: held for path, held in self._locks.items() if held.locked()}
         return target
 
-    def _drop_old(self) -> None:
-        kept = sorted(self._folder.glob("*.cwasm"), key=lambda path: path.stat().st_mtime)
-        for path in kept[:-KEPT_MAX]:
+    def _evict_old(self) -> None:
+        cached = sorted(self._directory.glob("*.cwasm"), key=lambda path: path.stat().st_mtime)
+        for path in cached[:-CACHED_MODULES_MAX]:
             path.unlink(missing_ok=True)
 
 
@@ -232,7 +239,7 @@ async def _compile(module: Path, target: Path) -> None:
     )
     try:
         async with asyncio.timeout(COMPILE_S_MAX):
-            _, said = await process.communicate()
+            _, stderr = await process.communicate()
     except BaseException as error:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
@@ -240,11 +247,11 @@ async def _compile(module: Path, target: Path) -> None:
         fresh.unlink(missing_ok=True)
         if isinstance(error, TimeoutError):
             message = f"Compiling {module.name} took more than {COMPILE_S_MAX} s."
-            raise fault("module_too_complex", message, "Make it smaller.") from None
+            raise make_error("module_too_complex", message, "Make it smaller.") from None
         raise
     if process.returncode != 0:
         fresh.unlink(missing_ok=True)
-        lines = said.decode(errors="replace").strip().splitlines()
+        lines = stderr.decode(errors="replace").strip().splitlines()
         reason = lines[-1][:300] if lines else f"the compiler exited with code {process.returncode}"
-        raise fault("module_not_compiled", f"{module.name} cannot be compiled: {reason}")
+        raise make_error("module_not_compiled", f"{module.name} cannot be compiled: {reason}")
     fresh.replace(target)

@@ -33,12 +33,12 @@ from aiohttp import web
 from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, WasiConfig, WasmtimeError
 
 REQUEST_BYTES_MAX: Final = 8 << 20
-ANSWER_BYTES_MAX: Final = 16 << 20
-SAID_BYTES_MAX: Final = 16 << 10
+RESPONSE_BYTES_MAX: Final = 16 << 20
+STDERR_BYTES_MAX: Final = 16 << 10
 """How much of one request's stderr is copied to the log."""
 REQUEST_S_MAX: Final = 30.0
 EPOCH_S: Final = 0.05
-INSTANCE_BYTES_LEAST: Final = 32 << 20
+INSTANCE_BYTES_MIN: Final = 32 << 20
 """Concurrency is limited so that each instance has this much memory, unless the replica has less."""
 INSTANCES_AT_ONCE_MAX: Final = 8
 TABLES_MAX: Final = 8
@@ -57,13 +57,13 @@ COMPILE_BYTES_MAX: Final = 4 << 30
 WASI: Final = "wasi_snapshot_preview1"
 
 
-class RunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
+class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration that the wasm driver passes to the runner, as Base64 JSON in a variable."""
 
     module: str
     """The path of the compiled module."""
     name: str
-    folder: str
+    directory: str
     arguments: tuple[str, ...]
     env: dict[str, str]
     memory_bytes: int
@@ -76,25 +76,25 @@ class RunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return base64.urlsafe_b64encode(msgspec.json.encode(self)).decode()
 
 
-def instances_at_once(memory_bytes: int, processes: int) -> int:
+def max_concurrent_instances(memory_bytes: int, processes: int) -> int:
     """Return how many instances each worker process may run at once within the replica's memory limit."""
-    return max(1, min(INSTANCES_AT_ONCE_MAX, memory_bytes // processes // INSTANCE_BYTES_LEAST))
+    return max(1, min(INSTANCES_AT_ONCE_MAX, memory_bytes // processes // INSTANCE_BYTES_MIN))
 
 
-class Instances:
+class WasmInstanceRunner:
     """Runs a fresh instance of a compiled WebAssembly module for each call. Calls are thread-safe."""
 
-    def __init__(self, config: RunnerConfig) -> None:
+    def __init__(self, config: WasmRunnerConfig) -> None:
         """Load the compiled module. Raises `WasmtimeError` if that fails."""
         self._config = config
         self._engine = make_engine()
         linker = Linker(self._engine)
         linker.define_wasi()
         self._prepared = linker.instantiate_pre(Module.deserialize_file(self._engine, config.module))
-        at_once = instances_at_once(config.memory_bytes, config.processes) * config.processes
-        self._memory_bytes = config.memory_bytes // at_once
+        concurrency = max_concurrent_instances(config.memory_bytes, config.processes) * config.processes
+        self._memory_bytes = config.memory_bytes // concurrency
 
-    def keep_time(self) -> None:
+    def start_epoch_ticker(self) -> None:
         """Start the background thread that advances wasmtime's epoch, which enforces time limits."""
 
         def tick() -> None:
@@ -126,10 +126,10 @@ class Instances:
             )
             store.set_epoch_deadline(int(self._config.request_s / EPOCH_S))
             problem = self._run(store)
-            said = os.pread(files[2], SAID_BYTES_MAX, 0)
-            if said:
-                os.write(2, said if said.endswith(b"\n") else said + b"\n")
-            return os.pread(files[1], ANSWER_BYTES_MAX + 1, 0), problem
+            stderr = os.pread(files[2], STDERR_BYTES_MAX, 0)
+            if stderr:
+                os.write(2, stderr if stderr.endswith(b"\n") else stderr + b"\n")
+            return os.pread(files[1], RESPONSE_BYTES_MAX + 1, 0), problem
         finally:
             store.close()
             for file in files:
@@ -141,7 +141,7 @@ class Instances:
         wasi.env = list((self._config.env | env).items())
         paths = [f"/proc/self/fd/{file}" for file in files]
         wasi.stdin_file, wasi.stdout_file, wasi.stderr_file = paths
-        wasi.preopen_dir(self._config.folder, "/", False)
+        wasi.preopen_dir(self._config.directory, "/", False)
         return wasi
 
     def _run(self, store: Store) -> str:
@@ -157,18 +157,18 @@ class Instances:
         return ""
 
 
-class Door:
+class WasmHttpHandler:
     """Serves HTTP requests in one worker process by running module instances in a thread pool."""
 
-    def __init__(self, instances: Instances, at_once: int, request_s: float) -> None:
+    def __init__(self, instances: WasmInstanceRunner, concurrency: int, request_s: float) -> None:
         self._instances = instances
         self._request_s = request_s
-        self._threads = ThreadPoolExecutor(at_once, "instance")
-        self._at_once = at_once
+        self._threads = ThreadPoolExecutor(concurrency, "instance")
+        self._concurrency = concurrency
         self._waiting = 0
         self._stuck = 0
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         """Run the module for one HTTP request, and return its response or an error response."""
         body = b""
         if request.body_exists:
@@ -180,7 +180,7 @@ class Door:
         if self._waiting >= WAITING_MAX:
             return _plain(503, "503: too many requests at once")
         try:
-            env = variables(
+            env = build_cgi_variables(
                 request.method,
                 request.path,
                 request.rel_url.raw_query_string,
@@ -193,47 +193,49 @@ class Door:
             return _plain(431, f"431: {error}")
         self._waiting += 1
         try:
-            return _response(request.method, await self._called(env, body))
+            return _response(request.method, await self._run_instance(env, body))
         except TimeoutError:
             return _plain(504, f"504: no response within {self._request_s:g} s")
-        except BadOutput as error:
+        except InvalidCgiOutputError as error:
             print(f"{request.method} {request.path}: {error}", file=sys.stderr, flush=True)
             return _plain(500, "500: the program did not return a valid response")
         finally:
             self._waiting -= 1
 
-    async def _called(self, env: dict[str, str], body: bytes) -> Answer:
+    async def _run_instance(self, env: dict[str, str], body: bytes) -> CgiResponse:
         call = asyncio.get_running_loop().run_in_executor(self._threads, self._instances.call, env, body)
         # Epochs interrupt a module that computes, but not one that sleeps in a WASI call.
-        done, _ = await asyncio.wait([call], timeout=(self._waiting // self._at_once + 2) * self._request_s)
+        done, _ = await asyncio.wait(
+            [call], timeout=(self._waiting // self._concurrency + 2) * self._request_s
+        )
         if not done:
             self._stuck += 1
-            if self._stuck >= self._at_once:
+            if self._stuck >= self._concurrency:
                 print("all instances are stuck, so this replica exits", file=sys.stderr, flush=True)
                 os._exit(EX_SOFTWARE)
-            call.add_done_callback(lambda _: self._freed())
+            call.add_done_callback(lambda _: self._on_stuck_instance_done())
             raise TimeoutError
         output, problem = call.result()
-        if len(output) > ANSWER_BYTES_MAX or (problem and len(output) == ANSWER_BYTES_MAX):
-            raise BadOutput(f"the program wrote more than {ANSWER_BYTES_MAX >> 20} MiB")
+        if len(output) > RESPONSE_BYTES_MAX or (problem and len(output) == RESPONSE_BYTES_MAX):
+            raise InvalidCgiOutputError(f"the program wrote more than {RESPONSE_BYTES_MAX >> 20} MiB")
         if "interrupt" in problem:
             raise TimeoutError
         if problem:
-            raise BadOutput(problem)
-        return understand(output)
+            raise InvalidCgiOutputError(problem)
+        return parse_cgi_output(output)
 
-    def _freed(self) -> None:
+    def _on_stuck_instance_done(self) -> None:
         self._stuck -= 1
 
 
-def _response(method: str, answer: Answer) -> web.Response:
-    body = b"" if method == "HEAD" or answer.status in (204, 304) else answer.body
-    response = web.Response(status=answer.status, body=body)
+def _response(method: str, cgi_response: CgiResponse) -> web.Response:
+    body = b"" if method == "HEAD" or cgi_response.status in (204, 304) else cgi_response.body
+    response = web.Response(status=cgi_response.status, body=body)
     response.headers.clear()
-    for name, value in answer.headers:
+    for name, value in cgi_response.headers:
         response.headers.add(name, value)
     if method == "HEAD":
-        response.headers["Content-Length"] = str(len(answer.body))
+        response.headers["Content-Length"] = str(len(cgi_response.body))
     return response
 
 
@@ -241,14 +243,16 @@ def _plain(status: int, text: str) -> web.Response:
     return web.Response(status=status, text=text + "\n")
 
 
-async def _serve(config: RunnerConfig, instances: Instances, listener: socket.socket) -> None:
+async def _serve(config: WasmRunnerConfig, instances: WasmInstanceRunner, listener: socket.socket) -> None:
     """Serve requests until SIGTERM, and then finish those in progress."""
     loop = asyncio.get_running_loop()
     ending = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, ending.set)
-    at_once = instances_at_once(config.memory_bytes, config.processes)
-    server = web.Server(Door(instances, at_once, config.request_s).answer, access_log=None)
+    concurrency = max_concurrent_instances(config.memory_bytes, config.processes)
+    server = web.Server(
+        WasmHttpHandler(instances, concurrency, config.request_s).handle_request, access_log=None
+    )
     serving = await loop.create_unix_server(server, sock=listener)
     await ending.wait()
     serving.close()
@@ -256,46 +260,46 @@ async def _serve(config: RunnerConfig, instances: Instances, listener: socket.so
     await server.shutdown(config.request_s)
 
 
-def _one_process(config: RunnerConfig) -> int:
-    instances = Instances(config)
-    instances.keep_time()
+def _run_worker(config: WasmRunnerConfig) -> int:
+    instances = WasmInstanceRunner(config)
+    instances.start_epoch_ticker()
     listener = socket.socket(fileno=os.dup(LISTENER))
     listener.setblocking(False)
     asyncio.run(_serve(config, instances, listener))
     return 0
 
 
-def _all_processes(config: RunnerConfig) -> int:
+def _run_workers(config: WasmRunnerConfig) -> int:
     """Fork the workers and wait. If one exits unexpectedly, stop all and let the executor decide."""
     children = []
     for _ in range(config.processes):
         child = os.fork()
         if child == 0:
-            os._exit(_guarded(config))
+            os._exit(_run_worker_guarded(config))
         children.append(child)
-    asked = False
+    stop_requested = False
 
-    def pass_on(number: int, _frame: object) -> None:
-        nonlocal asked
-        asked = True
+    def forward_signal(number: int, _frame: object) -> None:
+        nonlocal stop_requested
+        stop_requested = True
         for child in children:
             os.kill(child, number)
 
-    signal.signal(signal.SIGTERM, pass_on)
-    signal.signal(signal.SIGINT, pass_on)
+    signal.signal(signal.SIGTERM, forward_signal)
+    signal.signal(signal.SIGINT, forward_signal)
     code = 0
     while children:
         ended, status = os.wait()
         children.remove(ended)
-        code = max(code, 0 if asked else abs(os.waitstatus_to_exitcode(status)) or EX_SOFTWARE)
-        if not asked:
-            pass_on(signal.SIGTERM, None)
+        code = max(code, 0 if stop_requested else abs(os.waitstatus_to_exitcode(status)) or EX_SOFTWARE)
+        if not stop_requested:
+            forward_signal(signal.SIGTERM, None)
     return code
 
 
-def _guarded(config: RunnerConfig) -> int:
+def _run_worker_guarded(config: WasmRunnerConfig) -> int:
     try:
-        return _one_process(config)
+        return _run_worker(config)
     except (WasmtimeError, OSError) as error:
         print(f"the module cannot be served: {error}", file=sys.stderr, flush=True)
         return EX_SOFTWARE
@@ -313,7 +317,7 @@ VARIABLES_BYTES_MAX: Final = 128 << 10
 _FIELD = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}):[ \t]*([^\x00-\x08\x0a-\x1f\x7f]*)")
 _STATUS = re.compile(r"([2-5]\d\d)(?:[ ](.*))?")
 _ENDS = re.compile(rb"\r?\n\r?\n")
-OF_THE_CONNECTION: Final = frozenset(
+HOP_BY_HOP_HEADERS: Final = frozenset(
     (
         "connection",
         "keep-alive",
@@ -328,11 +332,11 @@ OF_THE_CONNECTION: Final = frozenset(
 """The headers that belong to the connection, which only the HTTP server may set."""
 
 
-class BadOutput(Exception):
+class InvalidCgiOutputError(Exception):
     """A module failed, or its output is not a valid CGI response. The message says why."""
 
 
-class Answer(NamedTuple):
+class CgiResponse(NamedTuple):
     """The HTTP status, headers and body that were parsed from a module's output."""
 
     status: int
@@ -340,7 +344,7 @@ class Answer(NamedTuple):
     body: bytes
 
 
-def variables(
+def build_cgi_variables(
     method: str,
     path: str,
     query: str,
@@ -371,21 +375,21 @@ def variables(
     for field, value in headers:
         variable = field.upper().replace("-", "_")
         # `Proxy` would become HTTP_PROXY, which many programs take for their configuration (httpoxy, 2016).
-        if variable == "PROXY" or field.lower() in OF_THE_CONNECTION:
+        if variable == "PROXY" or field.lower() in HOP_BY_HOP_HEADERS:
             continue
         if variable == "CONTENT_TYPE":
             result["CONTENT_TYPE"] = value
             continue
         known = result.get(f"HTTP_{variable}")
-        joint = "; " if variable == "COOKIE" else ", "
-        result[f"HTTP_{variable}"] = value if known is None else f"{known}{joint}{value}"
+        separator = "; " if variable == "COOKIE" else ", "
+        result[f"HTTP_{variable}"] = value if known is None else f"{known}{separator}{value}"
     result = {name: text.replace("\0", "") for name, text in result.items()}
     if sum(len(name) + len(text) for name, text in result.items()) > VARIABLES_BYTES_MAX:
         raise ValueError("the request's headers are too long")
     return result
 
 
-def understand(output: bytes) -> Answer:
+def parse_cgi_output(output: bytes) -> CgiResponse:
     """Parse a module's stdout as a CGI response: headers, an empty line, and the body.
 
     Raises:
@@ -394,23 +398,23 @@ def understand(output: bytes) -> Answer:
     end = _ENDS.search(output, 0, HEAD_BYTES_MAX)
     if end is None:
         what = "nothing" if not output else "no empty line after its headers"
-        raise BadOutput(f"the program wrote {what}")
+        raise InvalidCgiOutputError(f"the program wrote {what}")
     lines = output[: end.start()].decode("latin-1").split("\n")
     if len(lines) > HEADERS_MAX:
-        raise BadOutput("the program wrote too many headers")
+        raise InvalidCgiOutputError("the program wrote too many headers")
     status, headers, typed, location = 0, [], False, False
     for line in lines:
         field = _FIELD.fullmatch(line.removesuffix("\r"))
         if field is None:
-            raise BadOutput(f"the program wrote a malformed header: {line[:80]!r}")
+            raise InvalidCgiOutputError(f"the program wrote a malformed header: {line[:80]!r}")
         name, value = field[1], field[2].strip(" \t")
         lowered = name.lower()
         if lowered == "status":
-            said = _STATUS.fullmatch(value)
-            if said is None:
-                raise BadOutput(f"the program wrote a malformed status: {value[:80]!r}")
-            status = int(said[1])
-        elif lowered not in OF_THE_CONNECTION:
+            status_match = _STATUS.fullmatch(value)
+            if status_match is None:
+                raise InvalidCgiOutputError(f"the program wrote a malformed status: {value[:80]!r}")
+            status = int(status_match[1])
+        elif lowered not in HOP_BY_HOP_HEADERS:
             headers.append((name, value))
             typed |= lowered == "content-type"
             location |= lowered == "location"
@@ -418,11 +422,12 @@ def understand(output: bytes) -> Answer:
     if not status:
         status = 302 if location else 200
     if body and not typed:
-        raise BadOutput("the program wrote a body and no Content-Type")
-    return Answer(status, tuple(headers), body)
+        raise InvalidCgiOutputError("the program wrote a body and no Content-Type")
+    return CgiResponse(status, tuple(headers), body)
 
 
-# -- compiling ------------------------------------------------------------------------------------------------
+# -- compiling
+# ------------------------------------------------------------------------------------------------
 
 
 def make_engine() -> Engine:
@@ -465,11 +470,11 @@ def main(arguments: list[str]) -> int:
     if arguments:
         return compile_module(*arguments)
     encoded = os.environ.pop(CONFIG_VARIABLE)
-    config = msgspec.json.decode(base64.urlsafe_b64decode(encoded), type=RunnerConfig)
+    config = msgspec.json.decode(base64.urlsafe_b64decode(encoded), type=WasmRunnerConfig)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     # This also limits memfd files: an instance that writes more gets EFBIG (Python ignores SIGXFSZ).
-    resource.setrlimit(resource.RLIMIT_FSIZE, (ANSWER_BYTES_MAX, ANSWER_BYTES_MAX))
-    return _all_processes(config) if config.processes > 1 else _guarded(config)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (RESPONSE_BYTES_MAX, RESPONSE_BYTES_MAX))
+    return _run_workers(config) if config.processes > 1 else _run_worker_guarded(config)
 
 
 if __name__ == "__main__":

@@ -18,12 +18,12 @@ from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
-STRANGER_PROCESSES_MAX = 1024
+UNTRUSTED_PROCESSES_MAX = 1024
 """The highest process limit for an untrusted member's service.
 
 A service sets its own limit and processes are not reserved, so it could otherwise take them all.
 """
-REPLICAS_GIVEN_MAX = 4096
+CONTRIBUTED_REPLICAS_MAX = 4096
 ENCODED_BYTES_MAX = 2048
 """The largest encoded contribution, in bytes. Every announcement carries the whole contribution."""
 ISOLATIONS: Final = ("none", "landlock", "bubblewrap", "container", "webassembly", "nothing-executed")
@@ -73,10 +73,10 @@ class Contribution(msgspec.Struct, frozen=True):
     memory_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     disk_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     environments: tuple[str, ...] = ()
-    members: tuple[str, ...] = ()
+    allowed_members: tuple[str, ...] = msgspec.field(name="members", default=())
     own_only: bool = False
     unsandboxed: bool = False
-    replicas_max: Annotated[int, Meta(ge=0, le=REPLICAS_GIVEN_MAX)] = 64
+    replicas_max: Annotated[int, Meta(ge=0, le=CONTRIBUTED_REPLICAS_MAX)] = 64
     labels: tuple[tuple[str, str], ...] = ()
     gateway: str = ""
     relay: str = ""
@@ -84,10 +84,10 @@ class Contribution(msgspec.Struct, frozen=True):
     draining: bool = False
     paused: bool = False
     denied_members: tuple[str, ...] = ()
-    only_labels: tuple[tuple[str, str], ...] = ()
+    allowed_labels: tuple[tuple[str, str], ...] = msgspec.field(name="only_labels", default=())
     denied_labels: tuple[tuple[str, str], ...] = ()
-    strangers: str = ""
-    outgoing: bool | msgspec.UnsetType = msgspec.UNSET
+    min_isolation: str = msgspec.field(name="strangers", default="")
+    egress: bool | msgspec.UnsetType = msgspec.field(name="outgoing", default=msgspec.UNSET)
     exec: bool | msgspec.UnsetType = msgspec.UNSET
     awaits_sandbox: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether to add the `process` environment as soon as bubblewrap works on this node."""
@@ -109,36 +109,36 @@ class Contribution(msgspec.Struct, frozen=True):
             replicas_max=max(1, self.replicas_max * percent // 100),
         )
 
-    def calling(self, called: Mapping[str, str]) -> Contribution:
+    def map_members(self, mapping: Mapping[str, str]) -> Contribution:
         """Return a copy whose allowed and denied members are translated, such as from names to ids or back.
 
         Members that are not in `mapping` stay unchanged.
         """
         return msgspec.structs.replace(
             self,
-            members=tuple(called.get(one, one) for one in self.members),
-            denied_members=tuple(called.get(one, one) for one in self.denied_members),
+            allowed_members=tuple(mapping.get(one, one) for one in self.allowed_members),
+            denied_members=tuple(mapping.get(one, one) for one in self.denied_members),
         )
 
     @property
-    def mere_names(self) -> list[str]:
+    def unresolved_names(self) -> list[str]:
         """The allowed and denied members that are given by name instead of by id.
 
         No name is as long as an id.
         """
-        return [one for one in (*self.members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
+        return [one for one in (*self.allowed_members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
 
     @property
-    def lets_out(self) -> bool:
+    def allows_egress(self) -> bool:
         """Whether services on this node may reach the Internet."""
-        return self.outgoing is True
+        return self.egress is True
 
     @property
-    def lets_exec(self) -> bool:
+    def allows_exec(self) -> bool:
         """Whether members who may change a service may run commands in its replicas on this node."""
         return self.exec is True
 
-    def carries(self, agent: AgentKind) -> bool:
+    def has_agent(self, agent: AgentKind) -> bool:
         """Return whether the node runs this agent."""
         return agent in self.agents
 
@@ -147,10 +147,12 @@ class Contribution(msgspec.Struct, frozen=True):
         return dict(self.labels).get(name, "")
 
 
-GIVES_NOTHING = Contribution()
+NO_CONTRIBUTION = Contribution()
 
 
-def gives_all(cpus: float, memory_bytes: int, disk_bytes: int, environments: tuple[str, ...]) -> Contribution:
+def full_contribution(
+    cpus: float, memory_bytes: int, disk_bytes: int, environments: tuple[str, ...]
+) -> Contribution:
     """Return a contribution with all five agents and the given limits."""
     return Contribution(
         agents=ALL_AGENTS,
@@ -184,13 +186,13 @@ def check_contribution(contribution: Contribution) -> Contribution:
     return contribution
 
 
-def refuses(
-    gives: Contribution,
+def check_policy(
+    contribution: Contribution,
     owner: MemberId | None,
     specification: SignedSpecification,
     owner_name: str,
     isolation: str | None,
-) -> Refused | None:
+) -> PolicyRefusal | None:
     """Return why a node's contribution policy forbids the service, or None if the service may run there.
 
     The executor enforces this check, and dispatchers use it to predict the result. A member is untrusted
@@ -204,54 +206,70 @@ def refuses(
     """
     own = specification.owner == owner
     names = (specification.owner.hex(), owner_name)
-    if gives.own_only and not own:
-        return Refused("own_only", "the owner runs only own services")
-    named = specification.owner.hex() in gives.members
-    if gives.members and not named:
-        return Refused("member_not_allowed", "the owner does not run this member's services")
-    if specification.limits.processes > STRANGER_PROCESSES_MAX and not (own or named):
-        return Refused(
-            "too_many_processes", f"others' services get {STRANGER_PROCESSES_MAX} processes at most"
+    if contribution.own_only and not own:
+        return PolicyRefusal("own_only", "the owner runs only own services")
+    named = specification.owner.hex() in contribution.allowed_members
+    if contribution.allowed_members and not named:
+        return PolicyRefusal("member_not_allowed", "the owner does not run this member's services")
+    if specification.limits.processes > UNTRUSTED_PROCESSES_MAX and not (own or named):
+        return PolicyRefusal(
+            "too_many_processes", f"others' services get {UNTRUSTED_PROCESSES_MAX} processes at most"
         )
-    if any(name in gives.denied_members for name in names):
-        return Refused("member_denied", "the owner refuses this member's services")
-    if gives.only_labels and not any(label in gives.only_labels for label in specification.labels.items()):
-        wanted = " or ".join(map(label_text, gives.only_labels))
-        return Refused("label_not_allowed", f"the owner runs only services that ask for {wanted}")
-    if specification.outgoing and not gives.lets_out:
-        return Refused("outgoing", "the owner lets no service reach the Internet from here")
+    if any(name in contribution.denied_members for name in names):
+        return PolicyRefusal("member_denied", "the owner refuses this member's services")
+    if contribution.allowed_labels and not any(
+        label in contribution.allowed_labels for label in specification.labels.items()
+    ):
+        wanted = " or ".join(map(format_label, contribution.allowed_labels))
+        return PolicyRefusal("label_not_allowed", f"the owner runs only services that ask for {wanted}")
+    if specification.needs_egress and not contribution.allows_egress:
+        return PolicyRefusal("outgoing", "the owner lets no service reach the Internet from here")
     for label in specification.labels.items():
-        if label in gives.denied_labels:
-            return Refused("label_denied", f"the owner refuses services that ask for {label_text(label)}")
-    if isolation is not None and not own and not named and weaker(isolation, gives.strangers):
-        return Refused(
+        if label in contribution.denied_labels:
+            return PolicyRefusal(
+                "label_denied", f"the owner refuses services that ask for {format_label(label)}"
+            )
+    if (
+        isolation is not None
+        and not own
+        and not named
+        and is_weaker_isolation(isolation, contribution.min_isolation)
+    ):
+        return PolicyRefusal(
             "isolation",
-            f"the owner runs strangers' services in {gives.strangers} or stronger isolation, not {isolation}",
+            f"the owner runs strangers' services in {contribution.min_isolation} or stronger isolation, "
+            f"not {isolation}",
         )
     return None
 
 
-def refuses_unbounded(gives: Contribution, owner: MemberId | None, whose: MemberId) -> Refused | None:
+def check_unbounded_policy(
+    contribution: Contribution, owner: MemberId | None, service_owner: MemberId
+) -> PolicyRefusal | None:
     """Return a refusal if the service may not run in an environment without memory and process limits.
 
     Only the services of the node's `owner` and of listed members may, unless the node allows unsandboxed
     programs.
     """
-    if whose == owner or whose.hex() in gives.members or gives.unsandboxed:
+    if (
+        service_owner == owner
+        or service_owner.hex() in contribution.allowed_members
+        or contribution.unsandboxed
+    ):
         return None
-    return Refused(
+    return PolicyRefusal(
         "unbounded", "nothing there bounds what such a program takes, so it runs only those of its owner"
     )
 
 
-class Refused(msgspec.Struct, frozen=True):
+class PolicyRefusal(msgspec.Struct, frozen=True):
     """Why a node's policy forbids a service: a stable code, and a clause to show to users."""
 
     code: str
     reason: str
 
 
-def weaker(isolation: str, wanted: str) -> bool:
+def is_weaker_isolation(isolation: str, wanted: str) -> bool:
     """Return whether `isolation` is weaker than the level `wanted`.
 
     An empty `wanted` accepts every level. An unknown `isolation` counts as the weakest.
@@ -261,6 +279,6 @@ def weaker(isolation: str, wanted: str) -> bool:
     return isolation not in ISOLATIONS or ISOLATIONS.index(isolation) < ISOLATIONS.index(wanted)
 
 
-def label_text(label: tuple[str, str]) -> str:
+def format_label(label: tuple[str, str]) -> str:
     """Return a (key, value) label as `key=value`."""
     return f"{label[0]}={label[1]}"

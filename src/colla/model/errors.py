@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec raises for input that is malformed, not UTF-8, or nested too deeply."""
 
 
@@ -30,12 +30,12 @@ class CollaError(Exception):
         return f"{self.message} {self.hint}".strip()
 
 
-class InvariantViolation(AssertionError):
+class InvariantViolationError(AssertionError):
     """An internal invariant was broken, which is a bug. `trace` holds the steps that led to it."""
 
-    def __init__(self, message: str, story: str = "") -> None:
-        super().__init__(f"{message}\n{story}" if story else message)
-        self.story = story
+    def __init__(self, message: str, trace: str = "") -> None:
+        super().__init__(f"{message}\n{trace}" if trace else message)
+        self.trace = trace
 
 
 def install_hint(extra: str) -> str:
@@ -47,7 +47,7 @@ def install_hint(extra: str) -> str:
     return f"In the checkout that colla was installed from: pip install '.[{extra}]'"
 
 
-def full_disk(where: object = "") -> CollaError:
+def disk_full_error(where: object = "") -> CollaError:
     """Return the `disk_full` error for a request that needs disk space.
 
     `where` is a path on the full disk.

@@ -41,7 +41,7 @@ SHORT_HEX = 10
 NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-def short(identifier: bytes) -> str:
+def short_id(identifier: bytes) -> str:
     """Return the first ten hexadecimal digits of an id, for logs and tables."""
     return identifier.hex()[:SHORT_HEX]
 
@@ -71,7 +71,7 @@ def parse_hex(text: str, length: int, what: str) -> bytes:
     return raw
 
 
-def is_name(name: str) -> bool:
+def is_valid_name(name: str) -> bool:
     """Return whether `name` is a valid group, member, node or service name: a DNS label without `--`."""
     return NAME_PATTERN.fullmatch(name) is not None and "--" not in name
 
@@ -82,7 +82,7 @@ def check_name(what: str, name: str) -> str:
     Raises:
         CollaError: `bad_name` if it is not a lowercase DNS label, or contains `--`.
     """
-    if not is_name(name):
+    if not is_valid_name(name):
         raise CollaError(
             "bad_name",
             f"{name!r} cannot be the name of a {what}.",

@@ -9,8 +9,8 @@ from __future__ import annotations
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from colla.model.ids import KEY_BYTES, short
-from colla.model.sharing import shared
+from colla.model.ids import KEY_BYTES, short_id
+from colla.model.memoize import memoized
 
 SIGNATURE_BYTES = 64
 
@@ -33,10 +33,10 @@ class SecretKey:
         return self._key.sign(message)
 
     def __repr__(self) -> str:
-        return f"SecretKey(public={short(self.public)})"
+        return f"SecretKey(public={short_id(self.public)})"
 
 
-@shared
+@memoized
 def verify(public: bytes, message: bytes, signature: bytes) -> bool:
     """Return whether `signature` is valid for `message` and the key `public`.
 

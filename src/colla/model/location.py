@@ -36,7 +36,7 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
     node: NodeId
 
     @property
-    def excessive(self) -> bool:
+    def is_excessive(self) -> bool:
         """Whether the term is so high that only a Byzantine node can have claimed it.
 
         No node claims above such a ballot; only a new activation outranks it.
@@ -81,7 +81,7 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     detail: str = ""
 
 
-class Location(msgspec.Struct, frozen=True, array_like=True):
+class ReplicaLocation(msgspec.Struct, frozen=True, array_like=True):
     """The node on which one live replica of a service can currently be reached."""
 
     service: ServiceId

@@ -25,7 +25,7 @@ from typing import Annotated, NamedTuple, NewType, TypeAlias, assert_never
 import msgspec
 from msgspec import Meta
 
-from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY, ObjectId, digest
 
 ChunkId = NewType("ChunkId", bytes)
@@ -68,14 +68,14 @@ _PART_BYTES_MAX = CHUNK_BYTES_MAX - 1024
 _FORBIDDEN = re.compile(r"[\\\x00-\x1f\x7f-\x9f]")
 
 
-class BadManifest(CollaError):
+class BadManifestError(CollaError):
     """A manifest is invalid (`bad_manifest`) or was written by a newer colla (`manifest_too_new`)."""
 
     def __init__(self, message: str, code: str = "bad_manifest", hint: str = "") -> None:
         super().__init__(code, message, hint)
 
 
-class BadPath(CollaError):
+class BadPathError(CollaError):
     """A file name is not allowed in an object (`bad_path`)."""
 
     def __init__(self, path: str, reason: str) -> None:
@@ -91,7 +91,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     size: Annotated[int, Meta(ge=1, le=CHUNK_BYTES_MAX)]
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ManifestEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One file in a directory manifest. `path` is relative and uses `/` as its separator."""
 
     path: Annotated[str, Meta(min_length=1, max_length=PATH_BYTES_MAX)]
@@ -99,7 +99,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     executable: bool
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ManifestPart(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A reference to one of the manifests of a large directory, with its file count and content size in
     bytes.
     """
@@ -120,11 +120,13 @@ class FileManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     chunks: _Chunks
 
 
-class FolderManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="folder"):
+class DirectoryManifest(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="folder"
+):
     """The manifest of a directory: its files, and the chunks of their concatenated content."""
 
     version: _Version
-    entries: Annotated[tuple[Entry, ...], Meta(min_length=1, max_length=ENTRIES_PER_MANIFEST_MAX)]
+    entries: Annotated[tuple[ManifestEntry, ...], Meta(min_length=1, max_length=ENTRIES_PER_MANIFEST_MAX)]
     chunks: _Chunks
 
 
@@ -132,10 +134,10 @@ class PartsManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """The manifest of a directory that is too large for one manifest. Its parts are in path order."""
 
     version: _Version
-    parts: Annotated[tuple[Part, ...], Meta(min_length=2, max_length=PARTS_MAX)]
+    parts: Annotated[tuple[ManifestPart, ...], Meta(min_length=2, max_length=PARTS_MAX)]
 
 
-Manifest: TypeAlias = FileManifest | FolderManifest | PartsManifest
+Manifest: TypeAlias = FileManifest | DirectoryManifest | PartsManifest
 
 
 class _Head(msgspec.Struct, array_like=True):
@@ -145,7 +147,7 @@ class _Head(msgspec.Struct, array_like=True):
     version: int
 
 
-class Slice(msgspec.Struct, frozen=True):
+class ChunkSlice(msgspec.Struct, frozen=True):
     """The byte range `[start, end)` of one chunk."""
 
     chunk: Chunk
@@ -169,48 +171,48 @@ def decode_manifest(data: bytes) -> Manifest:
     Raises `BadManifestError` if it is invalid.
     """
     if len(data) > CHUNK_BYTES_MAX:
-        raise BadManifest(f"A manifest has at most {CHUNK_BYTES_MAX} bytes, not {len(data)}.")
+        raise BadManifestError(f"A manifest has at most {CHUNK_BYTES_MAX} bytes, not {len(data)}.")
     try:
         head = _head_decoder.decode(data)
         if head.version > MANIFEST_VERSION:
             hint = "Update colla on this computer."
-            raise BadManifest("The object was written by a newer colla.", "manifest_too_new", hint)
+            raise BadManifestError("The object was written by a newer colla.", "manifest_too_new", hint)
         manifest = _decoder.decode(data)
-    except UNDECODABLE as error:
-        raise BadManifest(f"The manifest cannot be read: {error}.") from None
+    except DECODE_ERRORS as error:
+        raise BadManifestError(f"The manifest cannot be read: {error}.") from None
     if encode_manifest(manifest) != data:
-        raise BadManifest("The manifest is not in its canonical form.")
-    if isinstance(manifest, FolderManifest):
-        _check_foreign(manifest.entries)
+        raise BadManifestError("The manifest is not in its canonical form.")
+    if isinstance(manifest, DirectoryManifest):
+        _check_received_entries(manifest.entries)
         if sum(entry.size for entry in manifest.entries) != sum(chunk.size for chunk in manifest.chunks):
-            raise BadManifest("The files of the manifest are not as long as its chunks.")
+            raise BadManifestError("The files of the manifest are not as long as its chunks.")
     return manifest
 
 
-def decode_part(data: bytes, part: Part) -> FolderManifest:
+def decode_part(data: bytes, part: ManifestPart) -> DirectoryManifest:
     """Decode one part of a large directory.
 
     Raises `BadManifestError` if it is invalid or does not match `part`.
     """
     manifest = decode_manifest(data)
-    if not isinstance(manifest, FolderManifest):
-        raise BadManifest("A part of a folder is not a folder.")
+    if not isinstance(manifest, DirectoryManifest):
+        raise BadManifestError("A part of a folder is not a folder.")
     if len(manifest.entries) != part.files or content_size(manifest) != part.size:
-        raise BadManifest("A part of a folder is not what its whole says.")
+        raise BadManifestError("A part of a folder is not what its whole says.")
     return manifest
 
 
-def join_parts(parts: Sequence[FolderManifest]) -> None:
+def check_parts(parts: Sequence[DirectoryManifest]) -> None:
     """Validate the file count and the paths across all parts of one directory. Raises `BadManifestError`."""
     if sum(len(part.entries) for part in parts) > FILES_MAX:
-        raise BadManifest(f"A folder has at most {FILES_MAX} files.")
-    _check_foreign([entry for part in parts for entry in part.entries])
+        raise BadManifestError(f"A folder has at most {FILES_MAX} files.")
+    _check_received_entries([entry for part in parts for entry in part.entries])
 
 
 def content_size(manifest: Manifest) -> int:
     """Return the total size of the object's files, in bytes."""
     match manifest:
-        case FileManifest() | FolderManifest():
+        case FileManifest() | DirectoryManifest():
             return sum(chunk.size for chunk in manifest.chunks)
         case PartsManifest():
             return sum(part.size for part in manifest.parts)
@@ -223,7 +225,7 @@ def file_count(manifest: Manifest) -> int:
     match manifest:
         case FileManifest():
             return 1
-        case FolderManifest():
+        case DirectoryManifest():
             return len(manifest.entries)
         case PartsManifest():
             return sum(part.files for part in manifest.parts)
@@ -234,7 +236,7 @@ def file_count(manifest: Manifest) -> int:
 def direct_chunks(manifest: Manifest) -> tuple[Chunk, ...]:
     """Return the chunks that the manifest references directly: its content, or the manifests of its parts."""
     match manifest:
-        case FileManifest() | FolderManifest():
+        case FileManifest() | DirectoryManifest():
             return manifest.chunks
         case PartsManifest():
             return tuple(part.manifest for part in manifest.parts)
@@ -242,19 +244,19 @@ def direct_chunks(manifest: Manifest) -> tuple[Chunk, ...]:
             assert_never(manifest)
 
 
-def file_slices(manifest: FolderManifest) -> Iterator[tuple[Entry, list[Slice]]]:
+def file_slices(manifest: DirectoryManifest) -> Iterator[tuple[ManifestEntry, list[ChunkSlice]]]:
     """Yield each file of the manifest, in path order, with the chunk slices that hold its content."""
     chunks = iter(manifest.chunks)
     chunk: Chunk | None = None
     used = 0
     for entry in manifest.entries:
-        slices: list[Slice] = []
+        slices: list[ChunkSlice] = []
         wanted = entry.size
         while wanted:
             if chunk is None or used == chunk.size:
                 chunk, used = next(chunks), 0
             taken = min(wanted, chunk.size - used)
-            slices.append(Slice(chunk, used, used + taken))
+            slices.append(ChunkSlice(chunk, used, used + taken))
             used += taken
             wanted -= taken
         yield entry, slices
@@ -265,24 +267,24 @@ def check_path(path: str) -> None:
     try:
         encoded = path.encode()
     except UnicodeEncodeError:
-        raise BadPath(path, "is not UTF-8") from None
+        raise BadPathError(path, "is not UTF-8") from None
     if len(encoded) > PATH_BYTES_MAX:
-        raise BadPath(path[:64] + "…", f"is longer than {PATH_BYTES_MAX} bytes")
+        raise BadPathError(path[:64] + "…", f"is longer than {PATH_BYTES_MAX} bytes")
     if _FORBIDDEN.search(path):
-        raise BadPath(path, "has a backslash or a control character")
+        raise BadPathError(path, "has a backslash or a control character")
     if path[1:2] == ":":
-        raise BadPath(path, "begins like a Windows drive")
+        raise BadPathError(path, "begins like a Windows drive")
     components = path.split("/")
     if len(components) > DEPTH_MAX:
-        raise BadPath(path, f"lies more than {DEPTH_MAX} folders deep")
+        raise BadPathError(path, f"lies more than {DEPTH_MAX} folders deep")
     for component in components:
         if component in ("", ".", ".."):
-            raise BadPath(path, "is no plain relative path")
+            raise BadPathError(path, "is no plain relative path")
         if len(component.encode()) > COMPONENT_BYTES_MAX:
-            raise BadPath(path, f"has a part longer than {COMPONENT_BYTES_MAX} bytes")
+            raise BadPathError(path, f"has a part longer than {COMPONENT_BYTES_MAX} bytes")
 
 
-def check_entries(entries: Sequence[Entry]) -> None:
+def check_entries(entries: Sequence[ManifestEntry]) -> None:
     """Check that a directory's paths are valid, strictly sorted, and free of collisions.
 
     Paths that differ only in case or Unicode normalization collide, because they are the same file on macOS
@@ -293,49 +295,49 @@ def check_entries(entries: Sequence[Entry]) -> None:
         BadManifestError: The paths are not sorted.
     """
     files: dict[str, str] = {}
-    folders: dict[str, str] = {}
+    directories: dict[str, str] = {}
     for entry in entries:
         check_path(entry.path)
         folded = _folded(entry.path)
         if folded in files:
-            raise BadPath(entry.path, f"is the same as {files[folded]!r} on some computers")
+            raise BadPathError(entry.path, f"is the same as {files[folded]!r} on some computers")
         files[folded] = entry.path
         parent = folded.rpartition("/")[0]
-        while parent and parent not in folders:
-            folders[parent] = entry.path
+        while parent and parent not in directories:
+            directories[parent] = entry.path
             parent = parent.rpartition("/")[0]
     for folded, path in files.items():
-        if folded in folders:
-            raise BadPath(path, f"is both a file and, for {folders[folded]!r}, a folder")
+        if folded in directories:
+            raise BadPathError(path, f"is both a file and, for {directories[folded]!r}, a folder")
     if any(first.path >= second.path for first, second in pairwise(entries)):
-        raise BadManifest("The files of the manifest are not in order.")
+        raise BadManifestError("The files of the manifest are not in order.")
 
 
-def _check_foreign(entries: Sequence[Entry]) -> None:
+def _check_received_entries(entries: Sequence[ManifestEntry]) -> None:
     try:
         check_entries(entries)
-    except BadPath as error:
-        raise BadManifest(error.message) from None
+    except BadPathError as error:
+        raise BadManifestError(error.message) from None
 
 
 def _folded(path: str) -> str:
     return unicodedata.normalize("NFC", unicodedata.normalize("NFC", path).casefold())
 
 
-class Piece(NamedTuple):
+class ChunkData(NamedTuple):
     """A chunk's id and bytes, ready to be stored."""
 
     id: ChunkId
     data: bytes
 
 
-class Built(msgspec.Struct, frozen=True):
+class BuiltObject(msgspec.Struct, frozen=True):
     """A finished object: its id, its manifests (the top-level one last), its size in bytes and its file
     count.
     """
 
     object: ObjectId
-    manifests: tuple[Piece, ...]
+    manifests: tuple[ChunkData, ...]
     size: int
     files: int
 
@@ -351,7 +353,7 @@ class FileBuilder:
         self._chunks: list[Chunk] = []
         self._size = 0
 
-    def feed(self, data: bytes) -> list[Piece]:
+    def feed(self, data: bytes) -> list[ChunkData]:
         """Append bytes to the file, and return the chunks that they completed.
 
         Raises:
@@ -359,17 +361,17 @@ class FileBuilder:
         """
         self._size += len(data)
         check_size("", self._size)
-        return _take(data, self._buffer, self._chunks)
+        return _append_data(data, self._buffer, self._chunks)
 
-    def finish(self) -> tuple[list[Piece], Built]:
+    def finish(self) -> tuple[list[ChunkData], BuiltObject]:
         """Return the final partial chunk, if there is one, and the finished object."""
-        last = [_cut(self._buffer, self._chunks)] if self._buffer else []
+        last = [_split_chunk(self._buffer, self._chunks)] if self._buffer else []
         manifest = FileManifest(MANIFEST_VERSION, tuple(self._chunks))
-        piece = _piece(encode_manifest(manifest))
-        return last, Built(ObjectId(piece.id), (piece,), content_size(manifest), 1)
+        piece = _hash_chunk(encode_manifest(manifest))
+        return last, BuiltObject(ObjectId(piece.id), (piece,), content_size(manifest), 1)
 
 
-class FolderBuilder:
+class DirectoryBuilder:
     """Splits the files of a directory into chunks and manifests.
 
     For each file in path order, call `begin`, then `feed` until all its bytes are passed, then `end`. Finally
@@ -379,56 +381,56 @@ class FolderBuilder:
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._chunks: list[Chunk] = []
-        self._entries: list[Entry] = []
-        self._all_entries: list[Entry] = []
+        self._entries: list[ManifestEntry] = []
+        self._all_entries: list[ManifestEntry] = []
         self._part_bytes = 0
-        self._parts: list[Part] = []
-        self._manifests: list[Piece] = []
+        self._parts: list[ManifestPart] = []
+        self._manifests: list[ChunkData] = []
         self._fed = 0
 
-    def begin(self, path: str, size: int, executable: bool) -> list[Piece]:
+    def begin(self, path: str, size: int, executable: bool) -> list[ChunkData]:
         """Start the next file, which has `size` bytes, and return the chunks that were completed.
 
         Raises:
             BadPathError: The path is invalid.
-            CollaError: `file_too_large` or `too_many_files`.
+            CollaError: `file_too_large` or `too_many_files_error`.
         """
         check_path(path)
         check_size(path, size)
         if len(self._all_entries) >= FILES_MAX:
-            raise too_many_files()
+            raise too_many_files_error()
         cost = _ENTRY_BYTES + len(path.encode()) + _CHUNK_BYTES * (2 + size // CHUNK_BYTES_MAX)
         closes_part = self._part_bytes + cost > _PART_BYTES_MAX or self._part_is_full(size)
         own_chunks = size > SMALL_FILE_BYTES_MAX
-        done = self._cut_rest() if closes_part or own_chunks or self._overflows(size) else []
+        done = self._flush_buffer() if closes_part or own_chunks or self._overflows(size) else []
         if closes_part:
             self._close_part()
         self._part_bytes += cost
-        entry = Entry(path, size, executable)
+        entry = ManifestEntry(path, size, executable)
         self._entries.append(entry)
         self._all_entries.append(entry)
         self._fed = 0
         return done
 
-    def feed(self, data: bytes) -> list[Piece]:
+    def feed(self, data: bytes) -> list[ChunkData]:
         """Append bytes to the current file, and return the chunks that they completed."""
         self._fed += len(data)
-        return _take(data, self._buffer, self._chunks)
+        return _append_data(data, self._buffer, self._chunks)
 
-    def end(self) -> list[Piece]:
+    def end(self) -> list[ChunkData]:
         """Finish the current file, and return the chunks that were completed.
 
         Raises:
-            CollaError: `changed_meanwhile` if the file's size differs from the size passed to `begin`.
+            CollaError: `file_changed_error` if the file's size differs from the size passed to `begin`.
         """
         entry = self._entries[-1]
         if self._fed != entry.size:
-            raise changed_meanwhile(entry.path)
+            raise file_changed_error(entry.path)
         if entry.size > SMALL_FILE_BYTES_MAX or digest(entry.path.encode())[0] % PACK_ENDS_ONE_IN == 0:
-            return self._cut_rest()
+            return self._flush_buffer()
         return []
 
-    def finish(self) -> tuple[list[Piece], Built]:
+    def finish(self) -> tuple[list[ChunkData], BuiltObject]:
         """Return the final partial chunk, if there is one, and the finished object.
 
         Raises:
@@ -438,16 +440,16 @@ class FolderBuilder:
         if not self._all_entries:
             raise CollaError("directory_empty", "The folder has no files.", "Put at least one file into it.")
         check_entries(self._all_entries)
-        last = self._cut_rest()
+        last = self._flush_buffer()
         self._close_part()
         if len(self._parts) > PARTS_MAX:
-            raise too_many_files()
+            raise too_many_files_error()
         if len(self._parts) > 1:
             whole = PartsManifest(MANIFEST_VERSION, tuple(self._parts))
-            self._manifests.append(_piece(encode_manifest(whole)))
+            self._manifests.append(_hash_chunk(encode_manifest(whole)))
         size = sum(part.size for part in self._parts)
         manifests = tuple(self._manifests)
-        return last, Built(ObjectId(manifests[-1].id), manifests, size, len(self._all_entries))
+        return last, BuiltObject(ObjectId(manifests[-1].id), manifests, size, len(self._all_entries))
 
     def _overflows(self, size: int) -> bool:
         # A small file never spans two chunks, so that it takes only one read.
@@ -458,21 +460,21 @@ class FolderBuilder:
         full = chunks > CHUNKS_PER_MANIFEST_MAX or len(self._entries) >= ENTRIES_PER_MANIFEST_MAX
         return full and bool(self._entries)
 
-    def _cut_rest(self) -> list[Piece]:
-        return [_cut(self._buffer, self._chunks)] if self._buffer else []
+    def _flush_buffer(self) -> list[ChunkData]:
+        return [_split_chunk(self._buffer, self._chunks)] if self._buffer else []
 
     def _close_part(self) -> None:
         if not self._entries:
             return
-        manifest = FolderManifest(MANIFEST_VERSION, tuple(self._entries), tuple(self._chunks))
-        piece = _piece(encode_manifest(manifest))
+        manifest = DirectoryManifest(MANIFEST_VERSION, tuple(self._entries), tuple(self._chunks))
+        piece = _hash_chunk(encode_manifest(manifest))
         chunk = Chunk(piece.id, len(piece.data))
-        self._parts.append(Part(chunk, len(manifest.entries), content_size(manifest)))
+        self._parts.append(ManifestPart(chunk, len(manifest.entries), content_size(manifest)))
         self._manifests.append(piece)
         self._entries, self._chunks, self._part_bytes = [], [], 0
 
 
-def build_file(data: bytes) -> tuple[Built, dict[ChunkId, bytes]]:
+def build_file(data: bytes) -> tuple[BuiltObject, dict[ChunkId, bytes]]:
     """Build a file object in memory, and return it with all its chunks by id, including its manifest."""
     builder = FileBuilder()
     chunks = builder.feed(data)
@@ -480,14 +482,14 @@ def build_file(data: bytes) -> tuple[Built, dict[ChunkId, bytes]]:
     return built, dict([*chunks, *last, *built.manifests])
 
 
-def build_folder(files: Mapping[str, tuple[bytes, bool]]) -> tuple[Built, dict[ChunkId, bytes]]:
+def build_directory(files: Mapping[str, tuple[bytes, bool]]) -> tuple[BuiltObject, dict[ChunkId, bytes]]:
     """Build a directory object in memory, and return it with all its chunks by id, including its manifests.
 
     Args:
         files: A map from each relative path to (content, whether the file is executable).
     """
-    builder = FolderBuilder()
-    chunks: list[Piece] = []
+    builder = DirectoryBuilder()
+    chunks: list[ChunkData] = []
     for path in sorted(files):
         data, executable = files[path]
         chunks += builder.begin(path, len(data), executable)
@@ -505,36 +507,36 @@ def check_size(path: str, size: int) -> None:
         raise CollaError("file_too_large", f"{named} is too large.", limit)
 
 
-def too_many_files() -> CollaError:
-    """Return the `too_many_files` error for a directory with more files than an object can hold."""
+def too_many_files_error() -> CollaError:
+    """Return the `too_many_files_error` error for a directory with more files than an object can hold."""
     return CollaError("too_many_files", f"The folder has more than {FILES_MAX} files.", "Divide it.")
 
 
-def changed_meanwhile(path: str) -> CollaError:
-    """Return the `changed_meanwhile` error for a file that changed while it was being read."""
+def file_changed_error(path: str) -> CollaError:
+    """Return the `file_changed_error` error for a file that changed while it was being read."""
     return CollaError("changed_meanwhile", f"The file {path!r} changed while it was read.", "Try again.")
 
 
-def _piece(data: bytes) -> Piece:
-    return Piece(ChunkId(digest(data)), data)
+def _hash_chunk(data: bytes) -> ChunkData:
+    return ChunkData(ChunkId(digest(data)), data)
 
 
-def _cut(buffer: bytearray, chunks: list[Chunk]) -> Piece:
-    piece = _piece(bytes(memoryview(buffer)[:CHUNK_BYTES_MAX]))
+def _split_chunk(buffer: bytearray, chunks: list[Chunk]) -> ChunkData:
+    piece = _hash_chunk(bytes(memoryview(buffer)[:CHUNK_BYTES_MAX]))
     del buffer[:CHUNK_BYTES_MAX]
     chunks.append(Chunk(piece.id, len(piece.data)))
     return piece
 
 
-def _take(data: bytes, buffer: bytearray, chunks: list[Chunk]) -> list[Piece]:
+def _append_data(data: bytes, buffer: bytearray, chunks: list[Chunk]) -> list[ChunkData]:
     """Append `data` to `buffer`, and return the chunks that it completed."""
     if not buffer and len(data) == CHUNK_BYTES_MAX:
         # This is the common case for large files: the data are exactly one chunk, so nothing is copied.
-        piece = _piece(data)
+        piece = _hash_chunk(data)
         chunks.append(Chunk(piece.id, len(data)))
         return [piece]
     buffer += data
-    full: list[Piece] = []
+    full: list[ChunkData] = []
     while len(buffer) >= CHUNK_BYTES_MAX:
-        full.append(_cut(buffer, chunks))
+        full.append(_split_chunk(buffer, chunks))
     return full

@@ -31,7 +31,8 @@ def public_names(
 
     Args:
         names: Stored field name -> public field name, for the fields whose two names differ.
-        prefixes: Stored field name -> (stored prefix, public prefix), for strings that start with a renamed word.
+        prefixes: Stored field name -> (stored prefix, public prefix), for strings that start with a renamed
+        word.
     """
 
     def decorate(struct: StructType) -> StructType:
@@ -94,7 +95,9 @@ def decode_public(raw: bytes, kind: type[T]) -> T:
 
 
 def public_schemas(kinds: Iterable[Any], ref_template: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return JSON schemas and their shared components like `msgspec.json.schema_components`, with public names."""
+    """Return JSON schemas and their shared components like `msgspec.json.schema_components`, with public
+    names.
+    """
     kinds = list(kinds)
     schemas, components = msgspec.json.schema_components(kinds, ref_template=ref_template)
     structs = [struct for struct in dict.fromkeys(map(_struct_to_translate, kinds)) if struct is not None]

@@ -11,20 +11,20 @@ from functools import total_ordering
 
 import msgspec
 
-from colla.model.errors import UNDECODABLE
+from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
-from colla.model.sharing import shared
+from colla.model.memoize import memoized
 
 TOPIC_MEMBERSHIP = "membership"
-TOPIC_CATALOGUE = "catalogue"
+TOPIC_CATALOG = "catalogue"
 TOPIC_MESSAGES = "messages"
 TOPIC_RECEIPTS = "receipts"
 TOPIC_EVENTS = "events"
-TOPIC_HAPPENINGS = "happenings"
+TOPIC_GROUP_EVENTS = "happenings"
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
-TOPIC_PASSES = "passes"
+TOPIC_ACCESS_TOKENS = "passes"
 
 
 @total_ordering
@@ -50,14 +50,14 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
         return Stamp(self.wall_ms, self.counter + 1)
 
 
-class Key(msgspec.Struct, frozen=True, array_like=True, order=True):
+class RecordKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The key of a record: a short kind, such as `spec` or `node`, and the raw id of its subject."""
 
     kind: str
     subject: bytes = b""
 
 
-class Log(msgspec.Struct, frozen=True, array_like=True, order=True):
+class LogName(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Identifies a log of records by its authoring node, its random id and its topic."""
 
     node: NodeId
@@ -65,21 +65,21 @@ class Log(msgspec.Struct, frozen=True, array_like=True, order=True):
     topic: str
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, order=True):
+class SeenEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A version vector entry: the author had seen this key's records in the log `log` up to `number`."""
 
     log: LogId
     number: int
 
 
-class Payload(msgspec.Struct, frozen=True, array_like=True):
+class RecordPayload(msgspec.Struct, frozen=True, array_like=True):
     """The signed content of a record. `number` counts from 1 within the log, and the topic defines `body`."""
 
-    log: Log
+    log: LogName
     number: int
-    key: Key
+    key: RecordKey
     stamp: Stamp
-    seen: tuple[Seen, ...]
+    seen: tuple[SeenEntry, ...]
     body: bytes
 
 
@@ -94,11 +94,11 @@ class Record(msgspec.Struct, frozen=True):
     """A decoded record together with its original bytes. Only the functions of this module create it."""
 
     signed: SignedRecord
-    content: Payload
+    content: RecordPayload
     digest: bytes
 
     @property
-    def log(self) -> Log:
+    def log(self) -> LogName:
         return self.content.log
 
     @property
@@ -106,7 +106,7 @@ class Record(msgspec.Struct, frozen=True):
         return self.content.number
 
     @property
-    def key(self) -> Key:
+    def key(self) -> RecordKey:
         return self.content.key
 
     @property
@@ -114,7 +114,7 @@ class Record(msgspec.Struct, frozen=True):
         return self.content.stamp
 
     @property
-    def seen(self) -> tuple[Seen, ...]:
+    def seen(self) -> tuple[SeenEntry, ...]:
         return self.content.seen
 
     @property
@@ -128,7 +128,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Payload)
+_decoder = msgspec.msgpack.Decoder(RecordPayload)
 
 
 def encode_body(body: msgspec.Struct) -> bytes:
@@ -136,7 +136,7 @@ def encode_body(body: msgspec.Struct) -> bytes:
     return _encoder.encode(body)
 
 
-def sign_record(group: GroupId, secret: SecretKey, content: Payload) -> Record:
+def sign_record(group: GroupId, secret: SecretKey, content: RecordPayload) -> Record:
     """Encode and sign a record. `secret` must be the key of the node that `content.log` names."""
     payload = _encoder.encode(content)
     signed = SignedRecord(payload, secret.sign(group + payload))
@@ -153,18 +153,18 @@ def parse_record(signed: SignedRecord) -> Record:
     return _parse(signed.payload, signed.signature)
 
 
-@shared
+@memoized
 def _parse(payload: bytes, signature: bytes) -> Record:
     try:
         content = _decoder.decode(payload)
-    except UNDECODABLE as error:
+    except DECODE_ERRORS as error:
         raise ValueError(f"malformed record: {error}") from None
     if content.number < 1 or len(signature) != SIGNATURE_BYTES:
         raise ValueError("malformed record: impossible number or signature length")
     return Record(SignedRecord(payload, signature), content, digest(payload)[:16])
 
 
-def open_record(group: GroupId, signed: SignedRecord) -> Record:
+def verify_record(group: GroupId, signed: SignedRecord) -> Record:
     """Decode a record from an untrusted source and verify its signature.
 
     Raises:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from colla.model.ids import NodeId, digest
-from colla.model.sharing import sharing
+from colla.model.memoize import memoized_with_limit
 
 RANKINGS_MAX = 1024
 """The most rankings that are memoized. One ranking of a large group takes 16 KB."""
@@ -22,12 +22,12 @@ def proximity(subject: bytes, node: NodeId) -> int:
     return int.from_bytes(digest(subject + node)[:PROXIMITY_BYTES])
 
 
-def nearest(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
+def rank_nodes_by_hash(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
     """Return the nodes in rendezvous order for `subject`, nearest first. Ties are broken by node id."""
     return list(_ranked(subject, tuple(nodes)))
 
 
-def nearest_spread(
+def rank_nodes_across_members(
     subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
 ) -> list[NodeId]:
     """Return the nodes in rendezvous order, interleaved by owner.
@@ -36,7 +36,7 @@ def nearest_spread(
     """
     rounds: dict[bytes | None, int] = {}
     ranked: list[tuple[int, int, NodeId]] = []
-    for place, node in enumerate(nearest(subject, nodes)):
+    for place, node in enumerate(rank_nodes_by_hash(subject, nodes)):
         owner = owner_of(node)
         turn = rounds.get(owner, 0)
         rounds[owner] = turn + 1
@@ -44,6 +44,6 @@ def nearest_spread(
     return [node for _, _, node in sorted(ranked)]
 
 
-@sharing(RANKINGS_MAX)
+@memoized_with_limit(RANKINGS_MAX)
 def _ranked(subject: bytes, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
     return tuple(sorted(nodes, key=lambda node: (-proximity(subject, node), node)))

@@ -21,7 +21,7 @@ from colla.model.public_json import public_names
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
 REPLICAS_MAX = 64
-SEATS_MAX = 7
+VOLUME_REPLICAS_MAX = 7
 EPOCH_MAX = 2**53
 SECONDS_MAX = 24 * 3600.0
 CPUS_MAX = 65_536.0
@@ -30,7 +30,7 @@ PROCESSES_MAX = 2**22
 """Upper limits for resource values. No node can provide more, and sums over a whole group cannot overflow."""
 UNPACKED_BYTES_PER_S = 200_000
 """The slowest expected rate, in bytes per second, of installing and compiling wheels or loading images."""
-OUTGOING_USE = "network:internet"
+EGRESS_USE = "network:internet"
 """The entry in `uses` by which a service requests Internet access."""
 SERVICES_USED_MAX = 16
 USED_PATTERN = re.compile(r"[a-z0-9-]{1,200}")
@@ -47,8 +47,8 @@ WRAPPED_KEY_BYTES = 80
 
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
-_Folder = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
-_Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
+_Directory = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
+_VolumeOrigin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
@@ -70,14 +70,14 @@ class HealthCheck(msgspec.Struct, frozen=True):
     """Whether to check that the endpoint accepts a TCP connection and keeps it open."""
     command: tuple[str, ...] = ()
     """A command that runs in the same isolation as the program. Exit status 0 is healthy."""
-    failures_max: Annotated[int, Meta(ge=1, le=1000)] = 3
+    retries: Annotated[int, Meta(ge=1, le=1000)] = msgspec.field(name="failures_max", default=3)
     """How many consecutive failed checks make a replica unhealthy."""
 
 
 LimitName = Literal["cpus", "memory_bytes", "processes"]
 
 
-class Limits(msgspec.Struct, frozen=True):
+class ResourceLimits(msgspec.Struct, frozen=True):
     """The resources that one replica may use. Memory is reserved for it, while CPUs are always shared."""
 
     cpus: Annotated[float, Meta(ge=0.0, le=CPUS_MAX)] = 0.1
@@ -94,28 +94,30 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 @public_names(legacy_names.VOLUME_FIELDS)
-class Keeps(msgspec.Struct, frozen=True):
+class VolumeSpec(msgspec.Struct, frozen=True):
     """A service's volume: the directories that persist across replicas and are replicated to other nodes."""
 
-    folders: Annotated[tuple[_Folder, ...], Meta(min_length=1, max_length=16)] = ("/data",)
+    paths: Annotated[tuple[_Directory, ...], Meta(min_length=1, max_length=16)] = msgspec.field(
+        name="folders", default=("/data",)
+    )
     """The absolute paths at which the service's programs see the persistent directories."""
-    writes: Literal["consistent", "available"] | None = None
+    consistency: Literal["consistent", "available"] | None = msgspec.field(name="writes", default=None)
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
     it. With `available`, the service keeps running on both sides of a partition. If unset, it is chosen at
     the first deploy: `consistent` if three nodes can vote.
     """
-    seats: Annotated[int, Meta(ge=1, le=SEATS_MAX)] = 3
+    replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = msgspec.field(name="seats", default=3)
     """How many nodes store the volume."""
-    ignore: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
+    exclude: Annotated[tuple[str, ...], Meta(max_length=64)] = msgspec.field(name="ignore", default=())
     """Paths below the volume's directories that are not replicated."""
-    bytes_max: _Bytes = 10 * 1024**3
+    max_size_bytes: _Bytes = msgspec.field(name="bytes_max", default=10 * 1024**3)
 
 
 NAMED_MAX = 64
 """The most members, and the most nodes, that can be listed as allowed to run one service."""
 
 
-class RunsOn(msgspec.Struct, frozen=True):
+class AllowedNodes(msgspec.Struct, frozen=True):
     """The nodes that may run a service in addition to its owner's nodes.
 
     They are the nodes of `members` and the listed `nodes`, both given as hexadecimal ids. If both are empty,
@@ -126,7 +128,7 @@ class RunsOn(msgspec.Struct, frozen=True):
     nodes: Annotated[tuple[_Id, ...], Meta(max_length=NAMED_MAX)] = ()
 
     @property
-    def anybody(self) -> bool:
+    def allows_any(self) -> bool:
         """Whether any member's node may run the service."""
         return not (self.members or self.nodes)
 
@@ -135,11 +137,11 @@ PROGRAMS_MAX = 32
 PORTS_MAX = 32
 VOLUMES = "/volumes"
 """The only directory in a pod's volume. Each named volume of its containers is a subdirectory."""
-USUAL_CAPABILITIES = (
+DEFAULT_CAPABILITIES = (
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
 )  # fmt: skip
 """The Linux capabilities that root has by default in a container's user namespace, as in Podman."""
-FURTHER_CAPABILITIES = (
+EXTRA_CAPABILITIES = (
     "AUDIT_WRITE",
     "IPC_LOCK",
     "MKNOD",
@@ -149,17 +151,17 @@ FURTHER_CAPABILITIES = (
     "SYS_RESOURCE",
 )
 """The additional capabilities that a container may request. In a user namespace, they affect only the pod."""
-SECRET_MARK = re.compile(r"\{\{secret:([A-Za-z_][A-Za-z0-9_]{0,47})\}\}")
+SECRET_PLACEHOLDER = re.compile(r"\{\{secret:([A-Za-z_][A-Za-z0-9_]{0,47})\}\}")
 
 _Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}$(?!\n)")]
 _Hosts = Annotated[tuple[_Host, ...], Meta(max_length=16)]
 _Path = Annotated[str, Meta(max_length=1024)]
-_Port = Annotated[int, Meta(ge=1, le=65535)]
+_ContainerPort = Annotated[int, Meta(ge=1, le=65535)]
 Condition = Literal["started", "healthy", "completed"]
 
 
 @public_names(legacy_names.MOUNT_FIELDS)
-class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
+class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     """A file system that is mounted in a container at the absolute path `target`."""
 
     kind: Literal["volume", "content", "tmpfs"]
@@ -178,7 +180,7 @@ class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
     """A directory in the service's files that populates an empty volume instead of the image's content."""
     no_copy: bool = False
     """Whether an empty volume stays empty instead of being populated from the image."""
-    filled: bool = False
+    has_secrets: bool = msgspec.field(name="filled", default=False)
     """Whether the content is a single file whose secret placeholders are substituted."""
     mode: Annotated[int, Meta(ge=0, le=0o1777)] | None = None
     """The permission bits of a tmpfs, or of content that is a single file."""
@@ -189,7 +191,7 @@ class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @public_names(legacy_names.CONTAINER_FIELDS)
-class Program(msgspec.Struct, frozen=True, omit_defaults=True):
+class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """One container of a pod. Settings that are omitted come from its image.
 
     `{{secret:NAME}}` in the command, entrypoint, environment or health check command is replaced by that
@@ -198,16 +200,16 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: _Host
     """The host name by which the pod's other containers reach this one."""
-    folder: _Path = ""
+    image_dir: _Path = msgspec.field(name="folder", default="")
     """The directory in the service's files that holds the container's image."""
     command: tuple[str, ...] = ()
     env: dict[str, str] = {}
-    limits: Limits = Limits(0.0, 0, 0)
+    limits: ResourceLimits = ResourceLimits(0.0, 0, 0)
     """The container's own resource limits.
 
     Where a value is 0, only the limit of the whole service applies.
     """
-    health: HealthCheck | None = None
+    healthcheck: HealthCheck | None = msgspec.field(name="health", default=None)
     """The container's health check.
 
     As in Docker, only `command` is used, and a check without one disables the image's check.
@@ -218,7 +220,7 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     groups: _Hosts = ()
     """The supplementary groups of the container's user."""
     workdir: _Path = ""
-    mounts: Annotated[tuple[Mount, ...], Meta(max_length=64)] = ()
+    mounts: Annotated[tuple[ContainerMount, ...], Meta(max_length=64)] = ()
     """The container's mounts.
 
     Each `VOLUME` of the image that is not a target here becomes a volume of its own.
@@ -238,7 +240,9 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container whose address and loopback interface this container shares."""
     extra_hosts: Annotated[dict[_Host, str], Meta(max_length=64)] = {}
     """Additional host names, mapped to their addresses."""
-    after: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = {}
+    depends_on: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = msgspec.field(
+        name="after", default={}
+    )
     """The containers that must reach a condition before this one starts. `completed` means exit status 0."""
     restart: Literal["always", "on-failure", "no"] = "on-failure"
     """The restart policy. A container that fails and is not restarted, or that fails repeatedly, ends the
@@ -252,7 +256,7 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     stdin_open: bool = False
     stop_signal: Annotated[str, Meta(pattern=r"^[A-Z0-9+]{0,16}$")] = ""
     shm_bytes: _Bytes = 0
-    capabilities: Annotated[tuple[str, ...], Meta(max_length=32)] = USUAL_CAPABILITIES
+    capabilities: Annotated[tuple[str, ...], Meta(max_length=32)] = DEFAULT_CAPABILITIES
     """The container's Linux capabilities, chosen from `DEFAULT_CAPABILITIES` and `EXTRA_CAPABILITIES`."""
     no_new_privileges: bool = False
     ulimits: Annotated[dict[_Host, tuple[int, int]], Meta(max_length=16)] = {}
@@ -265,33 +269,33 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @public_names(legacy_names.PORT_FIELDS)
-class Port(msgspec.Struct, frozen=True, omit_defaults=True):
+class ContainerPort(msgspec.Struct, frozen=True, omit_defaults=True):
     """A port that a container of a pod exposes."""
 
-    program: _Host
+    container: _Host = msgspec.field(name="program")
     number: Annotated[int, Meta(ge=0, le=65535)] = 0
     """The port on which the container listens.
 
     With 0, it comes from the `PORT` variable or the image, or else is detected.
     """
     protocol: Literal["http", "tcp", "udp"] = "http"
-    published: _Port | None = None
+    published: _ContainerPort | None = None
     """The port number that clients use, if it differs from `number`."""
 
 
-def secret_mark(name: str) -> str:
+def secret_placeholder(name: str) -> str:
     """Return the placeholder `{{secret:NAME}}` that stands for a secret in a container's settings and
     files.
     """
     return f"{{{{secret:{name}}}}}"
 
 
-def with_secrets(text: str, secrets: Mapping[str, str]) -> str:
+def substitute_secrets(text: str, secrets: Mapping[str, str]) -> str:
     """Return `text` with each `{{secret:NAME}}` replaced by its value.
 
     Unknown placeholders stay unchanged.
     """
-    return SECRET_MARK.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
+    return SECRET_PLACEHOLDER.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
 
 
 @public_names(legacy_names.SPECIFICATION_FIELDS)
@@ -311,25 +315,27 @@ class Specification(msgspec.Struct, frozen=True):
     """What the program may connect to: services by name, and the Internet as `network:internet`."""
     secrets: Annotated[tuple[str, ...], Meta(max_length=SECRETS_MAX)] = ()
     """The names of the secrets that must be set before the service can start."""
-    limits: Limits = Limits()
-    health: HealthCheck = HealthCheck()
+    limits: ResourceLimits = ResourceLimits()
+    healthcheck: HealthCheck = msgspec.field(name="health", default=HealthCheck())
     stop_grace_s: _Seconds = 5.0
     public: bool = False
     domains: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     """The labels that a node must have to run the service."""
-    keeps: Keeps | None = None
-    runs_on: RunsOn = RunsOn()
-    programs: Annotated[tuple[Program, ...], Meta(max_length=PROGRAMS_MAX)] = ()
+    volume: VolumeSpec | None = msgspec.field(name="keeps", default=None)
+    runs_on: AllowedNodes = AllowedNodes()
+    containers: Annotated[tuple[ContainerSpec, ...], Meta(max_length=PROGRAMS_MAX)] = msgspec.field(
+        name="programs", default=()
+    )
     """The containers of a pod, which one replica runs together within `limits`.
 
     If it is set, `command` and `env` are ignored.
     """
-    raw: bool = False
+    raw_tcp: bool = msgspec.field(name="raw", default=False)
     """Whether the service accepts raw TCP instead of only HTTP. It then gets no identity headers, and must
     not trust any that it receives.
     """
-    inherits_listener: bool = False
+    socket_activation: bool = msgspec.field(name="inherits_listener", default=False)
     """Whether the program receives a listening socket, as with systemd's socket activation (`LISTEN_FDS`),
     instead of opening a port.
     """
@@ -338,26 +344,28 @@ class Specification(msgspec.Struct, frozen=True):
 
     Names are replaced by hexadecimal ids at deploy.
     """
-    origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
+    allowed_origins: Annotated[tuple[_VolumeOrigin, ...], Meta(max_length=16)] = msgspec.field(
+        name="origins", default=()
+    )
     """Other web origins whose pages may call the service from a member's browser, with that member's
     identity.
     """
-    ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
+    ports: Annotated[tuple[ContainerPort, ...], Meta(max_length=PORTS_MAX)] = ()
     """The ports of the pod's containers.
 
     The first one that is not UDP receives requests to the service's name, and the service's health check.
     """
-    home: _Origin | None = None
+    base_url: _VolumeOrigin | None = msgspec.field(name="home", default=None)
     """The fixed base URL that the program believes it has.
 
     Gateways rewrite between it and the URL that the client requested.
     """
 
-    def start_s(self, object_bytes: int) -> float:
+    def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds a slow node may take to unpack `object_bytes` of files and start the
         service.
         """
-        return self.health.start_period_s + object_bytes / UNPACKED_BYTES_PER_S
+        return self.healthcheck.start_period_s + object_bytes / UNPACKED_BYTES_PER_S
 
     @property
     def services_used(self) -> tuple[str, ...]:
@@ -365,9 +373,9 @@ class Specification(msgspec.Struct, frozen=True):
         return tuple(use for use in self.uses if USED_PATTERN.fullmatch(use))[:SERVICES_USED_MAX]
 
     @property
-    def outgoing(self) -> bool:
+    def needs_egress(self) -> bool:
         """Whether the program requests Internet access."""
-        return OUTGOING_USE in self.uses
+        return EGRESS_USE in self.uses
 
 
 class SignedSpecification(Specification, frozen=True, kw_only=True):
@@ -382,12 +390,12 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
     object_bytes: _Bytes
 
     @property
-    def said(self) -> Specification:
+    def unsigned(self) -> Specification:
         """The specification as the user wrote it, without the owner, version and object."""
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
-class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
+class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A user's decision on which node's data a volume starts from.
 
     It is written at the first deploy, and with a higher `epoch` at each forced failover. `began_ms`
@@ -395,7 +403,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
-    first: Annotated[NodeId, Meta(max_length=32)] = NodeId(b"")
+    bootstrap_node: Annotated[NodeId, Meta(max_length=32)] = NodeId(b"")
     began_ms: int = 0
 
 
@@ -414,34 +422,34 @@ class Service(msgspec.Struct, frozen=True):
     active: bool
     replicas: int
     epoch: int = 1
-    short: bool = True
+    has_short_name: bool = True
     conflicts: tuple[str, ...] = ()
     adopted_by: MemberId = MemberId(b"")
     delegates: tuple[MemberId, ...] = ()
-    secrets: tuple[SealedSecret, ...] = ()
+    secrets: tuple[EncryptedSecret, ...] = ()
     frontiers: tuple[tuple[bytes, int], ...] = ()
     """(log name, record number) pairs, up to which the service's object names in that log stay valid even if
     the log's node may no longer run the service.
     """
-    origin: Origin = Origin()
-    binned_ms: int = 0
+    origin: VolumeOrigin = VolumeOrigin()
+    trashed_ms: int = 0
     """When the service was moved to the trash (Unix time in milliseconds), or 0. A service in the trash is
     inactive but keeps all its data.
     """
 
     @property
-    def seats(self) -> int:
+    def volume_replicas(self) -> int:
         """The desired number of volume replicas, or 0 without a volume. With a volume, `replicas` is 1."""
-        return self.specification.keeps.seats if self.specification.keeps else 0
+        return self.specification.volume.replicas if self.specification.volume else 0
 
     @property
-    def writes(self) -> Literal["consistent", "available"]:
+    def consistency(self) -> Literal["consistent", "available"]:
         """The consistency mode of the service's volume, which defaults to `consistent`."""
-        keeps = self.specification.keeps
-        return keeps.writes if keeps is not None and keeps.writes is not None else "consistent"
+        keeps = self.specification.volume
+        return keeps.consistency if keeps is not None and keeps.consistency is not None else "consistent"
 
     @property
-    def lacking(self) -> tuple[str, ...]:
+    def unset_secrets(self) -> tuple[str, ...]:
         """The names of the required secrets that are not set. The service does not start until they are."""
         have = {secret.name for secret in self.secrets}
         return tuple(name for name in self.specification.secrets if name not in have)
@@ -455,7 +463,7 @@ class Service(msgspec.Struct, frozen=True):
         """The member who currently owns the service."""
         return self.adopted_by or self.specification.owner
 
-    def lets_use(self, user: Service) -> bool:
+    def allows_caller(self, user: Service) -> bool:
         """Return whether the programs of the service `user` may call this service under their own
         identity.
         """
@@ -466,14 +474,14 @@ class Service(msgspec.Struct, frozen=True):
         # too.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
-    def entrusted_to(self, node: NodeId, member: MemberId | None) -> bool:
+    def allows_node(self, node: NodeId, member: MemberId | None) -> bool:
         """Return whether the node, which `member` owns, may master, run and locate the service and get its
         keys.
 
         The member's role may impose further restrictions (`core/contract/roles.py`).
         """
         runs_on = self.specification.runs_on
-        if runs_on.anybody:
+        if runs_on.allows_any:
             return True
         named = node.hex() in runs_on.nodes or (member is not None and member.hex() in runs_on.members)
         return member is not None and (member == self.owner or named)
@@ -486,13 +494,13 @@ def is_disputed(rivals: Sequence[Service]) -> bool:
     specific nodes.
     """
     others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
-    return any(not one.specification.runs_on.anybody for one in others)
+    return any(not one.specification.runs_on.allows_any for one in others)
 
 
-def lacking_text(service: Service) -> str:
+def unset_secrets_message(service: Service) -> str:
     """Return a message that names the service's unset secrets and the command that sets them."""
-    one = len(service.lacking) == 1
-    names = ", ".join(service.lacking)
+    one = len(service.unset_secrets) == 1
+    names = ", ".join(service.unset_secrets)
     return f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: `colla secret set`"
 
 
@@ -522,12 +530,13 @@ def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
             raise CollaError(
                 "bad_origin",
                 f"{origin!r} is no origin.",
-                "Name each site in small letters and without a path: https://example.org, or http://NAME.localhost for a service.",
+                "Name each site in small letters and without a path: https://example.org, or "
+                "http://NAME.localhost for a service.",
             )
     return origins
 
 
-class Hidden(msgspec.Struct, frozen=True):
+class SecretText(msgspec.Struct, frozen=True):
     """A plaintext secret. Its `repr` reveals neither the text nor its length."""
 
     text: str
@@ -543,7 +552,7 @@ class WrappedKey(msgspec.Struct, frozen=True, array_like=True):
     wrapped: Annotated[bytes, Meta(min_length=WRAPPED_KEY_BYTES, max_length=WRAPPED_KEY_BYTES)]
 
 
-class SealedSecret(msgspec.Struct, frozen=True):
+class EncryptedSecret(msgspec.Struct, frozen=True):
     """One secret in the catalog. `id` is the digest of its record, so it changes with every new value.
 
     `keys` holds the content key, wrapped for the nodes that could read the secret from the start. The node
@@ -554,10 +563,10 @@ class SealedSecret(msgspec.Struct, frozen=True):
     name: str
     id: bytes
     keys: tuple[WrappedKey, ...]
-    sealed: bytes
+    ciphertext: bytes = msgspec.field(name="sealed")
     set_ms: int
     author: NodeId
-    past: tuple[bytes, ...] = ()
+    membership_heads: tuple[bytes, ...] = msgspec.field(name="past", default=())
 
 
 def is_secret_name(name: str) -> bool:

@@ -5,20 +5,22 @@ from __future__ import annotations
 import re
 
 # Control characters (C0, DEL, C1), line and paragraph separators, and bidirectional text controls.
-OBEYED = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
+UNSAFE_CHARACTERS = re.compile(
+    "[\x00-\x1f\x7f-\x9f\u2028-\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]"
+)
 
 
-def clean(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Return `text` with all control and text direction characters replaced by backslash escapes."""
-    return OBEYED.sub(lambda match: _escape(match[0]), text)
+    return UNSAFE_CHARACTERS.sub(lambda match: _escape(match[0]), text)
 
 
-def clean_json(text: str) -> str:
+def escape_json_controls(text: str) -> str:
     """Escape the control and text direction characters in compact JSON text, without changing its value.
 
     Such characters occur only inside JSON strings, where Unicode escapes are equivalent.
     """
-    return OBEYED.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+    return UNSAFE_CHARACTERS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def _escape(character: str) -> str:

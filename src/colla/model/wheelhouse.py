@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-FOLDER: Final = "wheelhouse"
+DIRECTORY: Final = "wheelhouse"
 LOCK_BYTES_MAX: Final = 1 << 20
 """The largest lock file, in bytes. A lock file with 2,000 packages takes a quarter of it."""
 WHEELS_MAX: Final = 1000
@@ -25,7 +25,7 @@ _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 """Operating systems use different names for the same processor architecture."""
 
 
-class Target(msgspec.Struct, frozen=True, order=True):
+class WheelTarget(msgspec.Struct, frozen=True, order=True):
     """The platform that a wheel must support: Python version (such as "3.12"), operating system and
     architecture.
     """
@@ -35,7 +35,7 @@ class Target(msgspec.Struct, frozen=True, order=True):
     machine: str
 
     @classmethod
-    def of(cls, version: tuple[int, int], system: str, machine: str) -> Target:
+    def from_platform(cls, version: tuple[int, int], system: str, machine: str) -> WheelTarget:
         """Return the target for the values of `sys.version_info[:2]`, `sys.platform` and
         `platform.machine()`.
         """
@@ -43,7 +43,7 @@ class Target(msgspec.Struct, frozen=True, order=True):
         return cls(f"{version[0]}.{version[1]}", system, _MACHINES.get(machine, machine))
 
     @classmethod
-    def of_lock(cls, name: str) -> Target | None:
+    def from_lock_name(cls, name: str) -> WheelTarget | None:
         """Return the target that a lock file's name encodes, or None if it is not the name of a lock file."""
         found = _LOCK.fullmatch(name)
         return cls(*found.groups()) if found is not None else None
@@ -71,7 +71,7 @@ class LockedWheel(msgspec.Struct, frozen=True, order=True):
     file: str
 
     @property
-    def fits_everywhere(self) -> bool:
+    def is_universal(self) -> bool:
         """Whether the wheel is pure Python and works on every platform and Python 3 version."""
         return self.file.endswith(("-py3-none-any.whl", "-py2.py3-none-any.whl"))
 

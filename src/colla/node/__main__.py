@@ -14,16 +14,16 @@ from pathlib import Path
 
 import msgspec
 
-from colla.client.types import ApiError
+from colla.api.types import ApiError
 from colla.model.errors import CollaError
-from colla.node.durable_files import disk_errors
-from colla.node.logs import log_to
-from colla.node.real_node import run_node
+from colla.node.daemon import run_node
+from colla.node.durable_files import translate_disk_errors
+from colla.node.logs import configure_logging
 
 log = logging.getLogger("colla.node")
 
-FAILED = 1
-FAULT_CHARACTERS_MAX = 300
+EXIT_FAILURE = 1
+ERROR_CHARS_MAX = 300
 
 
 def main() -> int:
@@ -32,44 +32,50 @@ def main() -> int:
         prog="python -m colla.node", description="Run the node daemon for a group directory."
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--quiet", action="store_true", help="log only to the log file in the group directory")
+    parser.add_argument(
+        "--quiet", action="store_true", help="log only to the log file in the group directory"
+    )
     parser.add_argument("--verbose", action="store_true", help="include debug messages in the log")
     parser.add_argument("--json", action="store_true", help="print errors as JSON")
     options = parser.parse_args()
     # The path must be absolute because environments and replicas have their own working directories.
-    folder = options.folder.absolute()
+    directory = options.folder.absolute()
     try:
-        log_to(folder, quiet=options.quiet, level=logging.DEBUG if options.verbose else logging.INFO)
-        return asyncio.run(run_node(folder))
+        configure_logging(
+            directory, quiet=options.quiet, level=logging.DEBUG if options.verbose else logging.INFO
+        )
+        return asyncio.run(run_node(directory))
     except CollaError as error:
-        ended = error
+        failure = error
     except OSError as error:
-        ended = _said_of(error, folder)
+        failure = _translate_os_error(error, directory)
     except Exception as error:
         log.exception("an internal error stopped the node")
-        ended = CollaError("fault", _fault_text(error), "Run `colla node logs` to see the traceback.")
+        failure = CollaError(
+            "fault", _format_internal_error(error), "Run `colla node logs` to see the traceback."
+        )
     if options.json:
-        said = msgspec.json.encode(ApiError(ended.code, ended.message, ended.hint)).decode()
+        output = msgspec.json.encode(ApiError(failure.code, failure.message, failure.hint)).decode()
     else:
-        said = f"colla: {ended}"
+        output = f"colla: {failure}"
     if options.quiet:
-        log.error("the node failed: %s", ended)
-    print(said, file=sys.stderr)
-    return FAILED
+        log.error("the node failed: %s", failure)
+    print(output, file=sys.stderr)
+    return EXIT_FAILURE
 
 
-def _fault_text(error: Exception) -> str:
+def _format_internal_error(error: Exception) -> str:
     # Some libraries include whole backtraces in their messages.
-    first = str(error).partition("\n")[0][:FAULT_CHARACTERS_MAX]
-    return f"Internal error in colla: {type(error).__name__}: {first}"
+    first_line = str(error).partition("\n")[0][:ERROR_CHARS_MAX]
+    return f"Internal error in colla: {type(error).__name__}: {first_line}"
 
 
-def _said_of(error: OSError, folder: Path) -> CollaError:
+def _translate_os_error(error: OSError, directory: Path) -> CollaError:
     try:
-        with disk_errors(folder):
+        with translate_disk_errors(directory):
             raise error
-    except CollaError as told:
-        return told
+    except CollaError as translated:
+        return translated
 
 
 if __name__ == "__main__":

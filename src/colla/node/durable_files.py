@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from colla.atomic_file import write_atomically
-from colla.model.errors import CollaError, full_disk
+from colla.model.errors import CollaError, disk_full_error
 
 PROBE_BYTES = 256 * 1024
 """The size of a test write. It is needed because disk quotas are not reflected in the reported free space."""
-ROOM_BYTES = 4 * 1024 * 1024
+FREE_BYTES_MIN = 4 * 1024 * 1024
 """The minimum free space that a database needs to keep working for a while."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _UNREADABLE = (errno.EACCES, errno.EPERM)
@@ -46,7 +46,7 @@ def replace_file(path: Path, data: bytes) -> None:
     Raises:
         CollaError: `disk_full`, `unreadable` or `disk_failed`.
     """
-    with disk_errors(path):
+    with translate_disk_errors(path):
         write_atomically(path, data, write_durably)
 
 
@@ -57,26 +57,26 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         view = view[os.write(descriptor, view) :]
 
 
-def read_whole(path: Path, *, from_disk: bool = False) -> bytes:
+def read_file_bytes(path: Path, *, from_disk: bool = False) -> bytes:
     """Return a file's contents. With `from_disk`, bypass the page cache if the OS supports that."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     with os.fdopen(descriptor, "rb", buffering=0) as file:
         if from_disk:
-            forget_cached(descriptor)
+            drop_page_cache(descriptor)
         return file.read()
 
 
-def forget_cached(descriptor: int) -> None:
+def drop_page_cache(descriptor: int) -> None:
     """Evict the file from the OS page cache, where supported, so that the next read goes to the disk."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def sync_folder(folder: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Fsync a directory to make its entries durable. This does nothing on Windows, which does not need it."""
     if os.name == "nt":
         return
-    descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:
@@ -86,25 +86,25 @@ def sync_folder(folder: Path) -> None:
 def remove_tree(path: Path) -> None:
     """Remove a file or a directory tree, even if it is read-only. Symbolic links are never followed."""
     if path.is_dir() and not path.is_symlink():
-        for folder, _, _ in os.walk(path):
+        for directory, _, _ in os.walk(path):
             # Entries cannot be removed from a read-only directory.
-            os.chmod(folder, stat.S_IRWXU)  # noqa: PTH101
+            os.chmod(directory, stat.S_IRWXU)  # noqa: PTH101
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
 
 
-def has_room(folder: Path) -> bool:
+def has_free_space(directory: Path) -> bool:
     """Return whether the disk that holds `directory` has enough free space and accepts a test write.
 
     Raises:
         CollaError: `unreadable` or `disk_failed` for any problem other than a full disk.
     """
-    probe = folder / ".room"
-    with disk_errors(folder):
+    probe = directory / ".room"
+    with translate_disk_errors(directory):
         probe.unlink(missing_ok=True)
-        if shutil.disk_usage(folder).free >= ROOM_BYTES:
-            with unless_full():
+        if shutil.disk_usage(directory).free >= FREE_BYTES_MIN:
+            with ignore_disk_full():
                 write_durably(probe, bytes(PROBE_BYTES))
                 probe.unlink()
                 return True
@@ -112,7 +112,7 @@ def has_room(folder: Path) -> bool:
 
 
 @contextlib.contextmanager
-def unless_full() -> Iterator[None]:
+def ignore_disk_full() -> Iterator[None]:
     """Suppress "disk full" and "quota exceeded" errors, for optional writes. Other errors propagate."""
     try:
         yield
@@ -122,7 +122,7 @@ def unless_full() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def disk_errors(path: Path) -> Iterator[None]:
+def translate_disk_errors(path: Path) -> Iterator[None]:
     """Convert an `OSError` inside the context into `CollaError`: `disk_full`, `unreadable` or
     `disk_failed`.
     """
@@ -130,7 +130,7 @@ def disk_errors(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in _FULL:
-            raise full_disk(path) from error
+            raise disk_full_error(path) from error
         if error.errno in _UNREADABLE:
             raise CollaError(
                 "unreadable", f"Cannot access {error.filename or path}: {error.strerror}."

@@ -15,38 +15,38 @@ from collections import deque
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from colla.client.home import LOG_NAME
-from colla.client.types import NoticeReport
-from colla.core.contract.effects import Notice
+from colla.api.paths import LOG_NAME
+from colla.api.types import NodeEventInfo
+from colla.core.contract.effects import LocalEvent
 from colla.model import legacy_names
-from colla.model.text import clean
+from colla.model.text import escape_controls
 
 log = logging.getLogger("colla")
 
 LOG_BYTES_MAX = 2_000_000
-LOG_FILES_OLD = 2
-REPEATED_EVERY_S = 1.0
-NOTICES_KEPT = 512
+LOG_BACKUP_COUNT = 2
+ACCEPT_ERROR_INTERVAL_S = 1.0
+RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
-ALARMING = ("database_corrupt", "listener_failed", "founding_file_repaired", "gateway_moved")
-FOLLOWER_NOTICES_MAX = 256
+WARNING_KINDS = ("database_corrupt", "listener_failed", "founding_file_repaired", "gateway_moved")
+SUBSCRIBER_QUEUE_MAX = 256
 """A subscriber that falls behind by more than this many events loses the oldest ones."""
 
 
-class OnceInAWhile(logging.Filter):
+class AcceptErrorRateLimiter(logging.Filter):
     """A log filter that limits asyncio's repeated `socket.accept()` errors to one per second."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._told_s = float("-inf")
+        self._last_logged_s = float("-inf")
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether the record should be logged."""
         if not record.getMessage().startswith("socket.accept()"):
             return True
-        if record.created - self._told_s < REPEATED_EVERY_S:
+        if record.created - self._last_logged_s < ACCEPT_ERROR_INTERVAL_S:
             return False
-        self._told_s = record.created
+        self._last_logged_s = record.created
         return True
 
 
@@ -55,15 +55,15 @@ class LogFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record and remove all control characters except line breaks."""
-        return "\n".join(clean(line) for line in super().format(record).split("\n"))
+        return "\n".join(escape_controls(line) for line in super().format(record).split("\n"))
 
 
-def log_to(folder: Path, *, quiet: bool, level: int = logging.INFO) -> None:
+def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO) -> None:
     """Send log output to the log file in the group directory, and also to stderr unless `quiet`."""
     formatter = LogFormatter("%(asctime)s %(levelname)-7s %(message)s", "%Y-%m-%d %H:%M:%S")
     handlers: list[logging.Handler] = [
         logging.handlers.RotatingFileHandler(
-            folder / LOG_NAME, maxBytes=LOG_BYTES_MAX, backupCount=LOG_FILES_OLD, encoding="utf-8"
+            directory / LOG_NAME, maxBytes=LOG_BYTES_MAX, backupCount=LOG_BACKUP_COUNT, encoding="utf-8"
         )
     ]
     if not quiet:
@@ -74,24 +74,24 @@ def log_to(folder: Path, *, quiet: bool, level: int = logging.INFO) -> None:
     root.setLevel(logging.WARNING)
     logging.getLogger("colla").setLevel(level)
     logging.getLogger("zeroconf").setLevel(logging.ERROR)  # It warns about every down interface.
-    logging.getLogger("asyncio").addFilter(OnceInAWhile())
+    logging.getLogger("asyncio").addFilter(AcceptErrorRateLimiter())
     for handler in handlers:
         handler.setFormatter(formatter)
         root.addHandler(handler)
 
 
-class Notices:
+class NodeEventLog:
     """Keeps the most recent node events and broadcasts new ones to subscribers."""
 
     def __init__(self) -> None:
-        self._kept: deque[NoticeReport] = deque(maxlen=NOTICES_KEPT)
-        self._followers: dict[asyncio.Queue[NoticeReport | None], None] = {}
-        self._news = asyncio.Event()
+        self._recent: deque[NodeEventInfo] = deque(maxlen=RECENT_EVENTS_MAX)
+        self._subscribers: dict[asyncio.Queue[NodeEventInfo | None], None] = {}
+        self._event_added = asyncio.Event()
 
-    def tell(self, notice: Notice, node_name: str = "") -> None:
+    def publish(self, notice: LocalEvent, node_name: str = "") -> None:
         """Convert a notice from the core into a timestamped node event and add it."""
         self.add(
-            NoticeReport(
+            NodeEventInfo(
                 time.time(),
                 legacy_names.EVENT_KINDS[notice.kind],
                 notice.text,
@@ -100,45 +100,45 @@ class Notices:
             )
         )
 
-    def add(self, report: NoticeReport) -> None:
+    def add(self, event: NodeEventInfo) -> None:
         """Log an event, keep it, and send it to all subscribers."""
-        log.info("%s: %s", report.kind, report.text)
-        self._kept.append(report)
-        self._news.set()
-        self._news = asyncio.Event()
-        for queue in self._followers:
+        log.info("%s: %s", event.kind, event.text)
+        self._recent.append(event)
+        self._event_added.set()
+        self._event_added = asyncio.Event()
+        for queue in self._subscribers:
             if queue.full():
                 queue.get_nowait()
-            queue.put_nowait(report)
+            queue.put_nowait(event)
 
-    def alarms(self) -> list[str]:
+    def list_warnings(self) -> list[str]:
         """Return the texts of the kept events that are serious enough to show in `colla status`."""
-        return [report.text for report in self._kept if report.kind in ALARMING]
+        return [event.text for event in self._recent if event.kind in WARNING_KINDS]
 
-    def kept(self) -> list[NoticeReport]:
+    def list_recent(self) -> list[NodeEventInfo]:
         """Return the most recent events, oldest first."""
-        return list(self._kept)
+        return list(self._recent)
 
-    async def follow(self) -> AsyncIterator[NoticeReport]:
+    async def follow(self) -> AsyncIterator[NodeEventInfo]:
         """Yield the recent events, then new events until `close` is called."""
-        queue: asyncio.Queue[NoticeReport | None] = asyncio.Queue(FOLLOWER_NOTICES_MAX)
-        self._followers[queue] = None
+        queue: asyncio.Queue[NodeEventInfo | None] = asyncio.Queue(SUBSCRIBER_QUEUE_MAX)
+        self._subscribers[queue] = None
         try:
-            for report in self.kept():
-                yield report
-            while (report_or_end := await queue.get()) is not None:
-                yield report_or_end
+            for event in self.list_recent():
+                yield event
+            while (event_or_end := await queue.get()) is not None:
+                yield event_or_end
         finally:
-            self._followers.pop(queue, None)
+            self._subscribers.pop(queue, None)
 
-    async def news(self, wait_s: float) -> None:
+    async def wait_for_event(self, wait_s: float) -> None:
         """Wait until the next event is added, or for at most `wait_s` seconds."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._news.wait(), wait_s)
+            await asyncio.wait_for(self._event_added.wait(), wait_s)
 
     def close(self) -> None:
         """End the streams of all subscribers."""
-        for queue in self._followers:
+        for queue in self._subscribers:
             if queue.full():
                 queue.get_nowait()
             queue.put_nowait(None)

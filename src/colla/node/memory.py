@@ -24,7 +24,7 @@ def limit_arenas() -> None:
         mallopt(ARENA_MAX_PARAMETER, ARENAS)
 
 
-async def keep_trimming() -> None:
+async def trim_periodically() -> None:
     """Return freed memory to the OS shortly after startup and then periodically. Runs until canceled."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     # Imported objects live as long as the process, so exclude them from garbage collection.

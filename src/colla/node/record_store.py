@@ -30,23 +30,23 @@ from pathlib import Path
 from typing import IO, TypeAlias, assert_never
 
 from colla.core.contract.effects import (
-    DropCell,
+    DiskWrite,
+    DropLocalEntry,
     DropRecord,
-    Durable,
-    Notice,
+    DurableState,
+    LocalEvent,
     Persist,
-    StoreCell,
+    StoreLocalEntry,
     StoreRecord,
-    Write,
 )
 from colla.core.contract.events import Persisted, PersistFailed
-from colla.core.records.book import claims_records
-from colla.model.errors import CollaError, full_disk
+from colla.core.records.record_set import is_log_position_entry
+from colla.model.errors import CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
-from colla.node.damaged_database import Log, readable_rows, restored
-from colla.node.durable_files import disk_errors, sync_folder, unless_full
+from colla.node.durable_files import ignore_disk_full, sync_directory, translate_disk_errors
+from colla.node.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, readable_rows
 
 try:
     import fcntl
@@ -62,14 +62,14 @@ WAL_BYTES_MAX = 16 * 1024 * 1024
 """The write-ahead log is truncated to this size after a checkpoint."""
 IDLE_S = 2.0
 """The write-ahead log is checkpointed after this long without writes."""
-CORRUPT_KEPT_MAX = 3
+CORRUPT_COPIES_MAX = 3
 """How many corrupt databases are retained for inspection. The oldest are deleted first."""
-MENDED_SUFFIX = ".mended"
+REPAIRED_SUFFIX = ".mended"
 """The suffix of a completely salvaged database that is about to replace the corrupt one."""
-FULL = "the disk is full"
+DISK_FULL_REASON = "the disk is full"
 """The reason in a `PersistFailed` event when the disk is full."""
 _HASH_BYTES = 16
-_DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS records (
@@ -81,14 +81,14 @@ CREATE TABLE IF NOT EXISTS cells (
 );
 """
 
-_RECORD = "topic, slot, payload, signature, hash"
-_CELL = "name, value, hash"
+_RECORD_COLUMNS = "topic, slot, payload, signature, hash"
+_LOCAL_ENTRY_COLUMNS = "name, value, hash"
 
-Outcome: TypeAlias = Persisted | PersistFailed
-_Asked: TypeAlias = tuple[Persist, "asyncio.Future[Outcome]", int]
+PersistOutcome: TypeAlias = Persisted | PersistFailed
+_QueuedPersist: TypeAlias = tuple[Persist, "asyncio.Future[PersistOutcome]", int]
 
 
-class _Damaged(Exception):
+class _CorruptDatabaseError(Exception):
     """The database failed an integrity check."""
 
 
@@ -99,25 +99,25 @@ class RecordStore:
     event loop.
     """
 
-    def __init__(self, path: Path, notify: Callable[[Notice], None], lock: IO[str]) -> None:
+    def __init__(self, path: Path, notify: Callable[[LocalEvent], None], lock: IO[str]) -> None:
         """Do not call this directly. Use `open`."""
         self._path = path
         self._notify = notify
         self._lock_file = lock
         self._connection: sqlite3.Connection | None = None
         # Held while the connection is in use, by the commit thread or by `load`.
-        self._using = threading.Lock()
-        self._asked: queue.SimpleQueue[_Asked | None] = queue.SimpleQueue()
+        self._connection_lock = threading.Lock()
+        self._queue: queue.SimpleQueue[_QueuedPersist | None] = queue.SimpleQueue()
         self._waiting = 0
         self._generation = 0
-        self._failed = "the store was not loaded"
+        self._failure = "the store was not loaded"
         self._closed = False
-        self._thread = threading.Thread(target=self._commit_for_ever, name="colla-records", daemon=True)
+        self._thread = threading.Thread(target=self._commit_loop, name="colla-records", daemon=True)
         self.commits = 0
-        self._log_grew = False
+        self._needs_checkpoint = False
 
     @classmethod
-    def open(cls, path: Path, notify: Callable[[Notice], None]) -> RecordStore:
+    def open(cls, path: Path, notify: Callable[[LocalEvent], None]) -> RecordStore:
         """Lock the database at `path` for this process and return the store. `load` creates the file.
         Blocking.
 
@@ -131,7 +131,7 @@ class RecordStore:
         store._thread.start()
         return store
 
-    def load(self) -> Durable:
+    def load(self) -> DurableState:
         """Read and verify all persisted state, repairing the database if it is corrupt. Blocking.
 
         Call this again to recover after a `PersistFailed`. Writes that are still queued then fail.
@@ -140,109 +140,112 @@ class RecordStore:
             CollaError: `disk_full`, `unreadable`, `disk_failed`, `format_too_new` or `already_running`.
         """
         self._generation += 1
-        with self._using, _sqlite_errors(self._path):
+        with self._connection_lock, _sqlite_errors(self._path):
             try:
                 durable = self._read()
-            except (_Damaged, sqlite3.DatabaseError) as error:
-                if not _is_damage(error):
+            except (_CorruptDatabaseError, sqlite3.DatabaseError) as error:
+                if not _is_corruption(error):
                     raise
-                self._mend(str(error))
+                self._repair(str(error))
                 durable = self._read()
-            self._failed = ""
+            self._failure = ""
         return durable
 
-    def persist(self, effect: Persist) -> asyncio.Future[Outcome]:
+    def persist(self, effect: Persist) -> asyncio.Future[PersistOutcome]:
         """Queue the effect's writes, and return a future that resolves once they are durable or have
         failed.
         """
-        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[PersistOutcome] = asyncio.get_running_loop().create_future()
         if self._closed:
             future.set_result(PersistFailed(effect.id, "the store is closed"))
             return future
         if self._waiting >= PERSISTS_WAITING_MAX:
-            self._failed = self._failed or "too many writes are waiting for the disk"
+            self._failure = self._failure or "too many writes are waiting for the disk"
         self._waiting += 1
-        self._asked.put((effect, future, self._generation))
+        self._queue.put((effect, future, self._generation))
         return future
 
     async def close(self) -> None:
         """Commit the queued writes, close the database and release the lock."""
         self._closed = True
-        self._asked.put(None)
+        self._queue.put(None)
         await asyncio.to_thread(self._thread.join)
-        with self._using:
+        with self._connection_lock:
             self._disconnect()
         self._lock_file.close()
 
-    # -- the thread -------------------------------------------------------------------------------------------
+    # -- the thread
+    # -------------------------------------------------------------------------------------------
 
-    def _commit_for_ever(self) -> None:
+    def _commit_loop(self) -> None:
         while True:
             batch, is_last = self._next_batch()
             if batch:
-                with self._using:
+                with self._connection_lock:
                     outcomes = self._commit(batch)
                 loop = batch[0][1].get_loop()
-                loop.call_soon_threadsafe(self._tell, batch, outcomes)
+                loop.call_soon_threadsafe(self._resolve_futures, batch, outcomes)
             if is_last:
                 return
 
-    def _next_batch(self) -> tuple[list[_Asked], bool]:
+    def _next_batch(self) -> tuple[list[_QueuedPersist], bool]:
         """Wait for a write, then return all queued writes up to the limits, and whether the store is
         closing.
         """
-        batch: list[_Asked] = []
+        batch: list[_QueuedPersist] = []
         size = 0
-        asked = self._first()
-        while asked is not None:
-            batch.append(asked)
-            size += sum(_size(write) for write in asked[0].writes)
+        queued = self._wait_for_persist()
+        while queued is not None:
+            batch.append(queued)
+            size += sum(_size(write) for write in queued[0].writes)
             if len(batch) >= PERSISTS_PER_COMMIT_MAX or size >= BYTES_PER_COMMIT_MAX:
                 return batch, False
             try:
-                asked = self._asked.get_nowait()
+                queued = self._queue.get_nowait()
             except queue.Empty:
                 return batch, False
         return batch, True
 
-    def _first(self) -> _Asked | None:
-        if self._log_grew:
+    def _wait_for_persist(self) -> _QueuedPersist | None:
+        if self._needs_checkpoint:
             with contextlib.suppress(queue.Empty):
-                return self._asked.get(timeout=IDLE_S)
-            self._take_in_log()
-        return self._asked.get()
+                return self._queue.get(timeout=IDLE_S)
+            self._checkpoint()
+        return self._queue.get()
 
-    def _take_in_log(self) -> None:
-        self._log_grew = False
-        with self._using:
+    def _checkpoint(self) -> None:
+        self._needs_checkpoint = False
+        with self._connection_lock:
             if self._connection is not None:
                 # If the checkpoint fails, the data stays in the WAL, where the next start finds it.
                 with contextlib.suppress(sqlite3.Error):
                     self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
-    def _tell(self, batch: Sequence[_Asked], outcomes: Sequence[Outcome]) -> None:
+    def _resolve_futures(self, batch: Sequence[_QueuedPersist], outcomes: Sequence[PersistOutcome]) -> None:
         for (_, future, _), outcome in zip(batch, outcomes, strict=True):
             self._waiting -= 1
             if not future.done():  # The waiter may have been canceled.
                 future.set_result(outcome)
 
-    def _commit(self, batch: Sequence[_Asked]) -> list[Outcome]:
+    def _commit(self, batch: Sequence[_QueuedPersist]) -> list[PersistOutcome]:
         current = [effect for effect, _, generation in batch if generation == self._generation]
-        together = [write for effect in current for write in effect.writes]
-        if not self._failed and len(current) == len(batch) and not self._try_commit(together):
+        all_writes = [write for effect in current for write in effect.writes]
+        if not self._failure and len(current) == len(batch) and not self._try_commit(all_writes):
             return [Persisted(effect.id) for effect in current]
         # Commit them one by one, so that the writes before the failing one still become durable.
-        outcomes: list[Outcome] = []
+        outcomes: list[PersistOutcome] = []
         for effect, _, generation in batch:
             if generation != self._generation:
                 outcomes.append(PersistFailed(effect.id, "the core was restarted while the write was queued"))
                 continue
-            if not self._failed:
-                self._failed = self._try_commit(effect.writes)
-            outcomes.append(PersistFailed(effect.id, self._failed) if self._failed else Persisted(effect.id))
+            if not self._failure:
+                self._failure = self._try_commit(effect.writes)
+            outcomes.append(
+                PersistFailed(effect.id, self._failure) if self._failure else Persisted(effect.id)
+            )
         return outcomes
 
-    def _try_commit(self, writes: Sequence[Write]) -> str:
+    def _try_commit(self, writes: Sequence[DiskWrite]) -> str:
         """Commit the writes atomically. Return the reason for a failure, or "" on success."""
         connection = self._connection
         if connection is None:
@@ -256,86 +259,91 @@ class RecordStore:
             # A failed COMMIT may have ended the transaction already; then there is nothing to roll back.
             with contextlib.suppress(sqlite3.Error):
                 connection.execute("ROLLBACK")
-            return _explain(error)
+            return _describe_error(error)
         self.commits += 1
-        self._log_grew = True
+        self._needs_checkpoint = True
         return ""
 
-    # -- the database -----------------------------------------------------------------------------------------
+    # -- the database
+    # -----------------------------------------------------------------------------------------
 
-    def _read(self) -> Durable:
+    def _read(self) -> DurableState:
         self._disconnect()
-        self._replace_by_mended()
+        self._install_repaired()
         if self._path.is_file():
             if self._path.stat().st_size == 0:
-                raise _Damaged("the file is empty")
-            with disk_errors(self._path):
-                if Log(self._path).lost_writes():
+                raise _CorruptDatabaseError("the file is empty")
+            with translate_disk_errors(self._path):
+                if WriteAheadLog(self._path).has_lost_writes():
                     # A repair would rewrite a newer database in the old format.
                     check_format_version(self._path, _read_header_version(self._path), SCHEMA_VERSION)
-                    raise _Damaged("its write-ahead log is corrupt")
+                    raise _CorruptDatabaseError("its write-ahead log is corrupt")
         connection = self._connection = _connect(self._path)
         found = connection.execute("PRAGMA user_version").fetchone()[0]
         check_format_version(self._path, found, SCHEMA_VERSION)
         # `quick_check` does not compare indexes with their tables, and a corrupt index causes duplicate rows.
         faults = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if faults != b"ok":
-            raise _Damaged(faults.decode(errors="replace"))
+            raise _CorruptDatabaseError(faults.decode(errors="replace"))
         if found < SCHEMA_VERSION:
             # Write only when necessary, so that an existing database can be read on a full disk.
             _make_tables(connection)
-        durable = Durable()
-        for row in connection.execute(f"SELECT {_RECORD} FROM records"):
-            topic, slot, payload, signature = _checked(row)
+        durable = DurableState()
+        for row in connection.execute(f"SELECT {_RECORD_COLUMNS} FROM records"):
+            topic, slot, payload, signature = _verify_row(row)
             durable.records[topic.decode(), slot] = SignedRecord(payload, signature)
-        for row in connection.execute(f"SELECT {_CELL} FROM cells"):
-            name, value = _checked(row)
-            durable.cells[name.decode()] = value
+        for row in connection.execute(f"SELECT {_LOCAL_ENTRY_COLUMNS} FROM cells"):
+            name, value = _verify_row(row)
+            durable.local_entries[name.decode()] = value
         return durable
 
-    def _mend(self, why: str) -> None:
+    def _repair(self, reason: str) -> None:
         """Copy the intact rows to a new database that replaces the corrupt one, which is moved aside."""
         self._disconnect()
-        mended = self._path.with_name(self._path.name + MENDED_SUFFIX)
-        unfinished = mended.with_name(mended.name + ".unfinished")
-        copy = mended.with_name(mended.name + ".copy")
-        with disk_errors(self._path):
+        repaired = self._path.with_name(self._path.name + REPAIRED_SUFFIX)
+        unfinished = repaired.with_name(repaired.name + ".unfinished")
+        copy = repaired.with_name(repaired.name + ".copy")
+        with translate_disk_errors(self._path):
             for left in (unfinished, copy):
                 left.unlink(missing_ok=True)
-            restored(self._path, copy)
+            copy_with_wal_applied(self._path, copy)
             try:
-                kept = _save(copy, unfinished)
+                salvaged = _salvage_rows(copy, unfinished)
             finally:
                 copy.unlink()
-            unfinished.replace(mended)
-            sync_folder(mended.parent)
-        aside = self._replace_by_mended()
-        text = f"The database {self._path} was corrupt ({why}) and has been moved to {aside}."
+            unfinished.replace(repaired)
+            sync_directory(repaired.parent)
+        backup = self._install_repaired()
+        text = f"The database {self._path} was corrupt ({reason}) and has been moved to {backup}."
         text += (
-            f" {kept} of its entries were recovered" if kept else " None of its entries could be recovered"
+            f" {salvaged} of its entries were recovered"
+            if salvaged
+            else " None of its entries could be recovered"
         )
         self._notify(
-            Notice("database_corrupt", f"{text}; the missing data will be fetched from the group's other nodes.")
+            LocalEvent(
+                "database_corrupt", f"{text}; the missing data will be fetched from the group's other nodes."
+            )
         )
 
-    def _replace_by_mended(self) -> str:
+    def _install_repaired(self) -> str:
         """Move a repaired database into place, if one exists. Return the corrupt file's new name, or ""."""
-        mended = self._path.with_name(self._path.name + MENDED_SUFFIX)
-        if not mended.exists():
+        repaired = self._path.with_name(self._path.name + REPAIRED_SUFFIX)
+        if not repaired.exists():
             return ""
-        number = 1 + max((_number(path) for path in _corrupt_ones(self._path)), default=0)
-        aside = self._path.with_name(f"{self._path.name}.corrupt-{number}")
-        with disk_errors(self._path):
+        number = 1 + max((_copy_number(path) for path in _corrupt_copies(self._path)), default=0)
+        backup = self._path.with_name(f"{self._path.name}.corrupt-{number}")
+        with translate_disk_errors(self._path):
             # Move all old files first. Otherwise SQLite would apply the old WAL to the new database.
             for suffix in ("", "-wal", "-shm"):
                 with contextlib.suppress(FileNotFoundError):
-                    self._path.with_name(self._path.name + suffix).replace(f"{aside}{suffix}")
-            mended.replace(self._path)
-            sync_folder(self._path.parent)
-            for path in _corrupt_ones(self._path):
-                if _number(path) <= number - CORRUPT_KEPT_MAX:
+                    self._path.with_name(self._path.name + suffix).replace(f"{backup}{suffix}")
+            repaired.replace(self._path)
+            sync_directory(self._path.parent)
+            for path in _corrupt_copies(self._path):
+                if _copy_number(path) <= number - CORRUPT_COPIES_MAX:
                     path.unlink()
-        return aside.name
+        return backup.name
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -356,20 +364,20 @@ def _read_header_version(path: Path) -> int:
 
 
 def _lock(path: Path) -> IO[str]:
-    with disk_errors(path):
+    with translate_disk_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         file = path.with_name(path.name + ".lock").open("a+", encoding="ascii")
         try:
             if fcntl is not None:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             file.truncate(0)
-            with unless_full():
+            with ignore_disk_full():
                 os.write(file.fileno(), str(os.getpid()).encode())
         except BlockingIOError:
             file.seek(0)
             holder = file.read(20)
             file.close()
-            raise _already_running(path, holder) from None
+            raise _already_running_error(path, holder) from None
         except OSError:
             file.close()
             raise
@@ -393,7 +401,7 @@ def _connect(path: Path) -> sqlite3.Connection:
     return connection
 
 
-def _execute(connection: sqlite3.Connection, write: Write) -> None:
+def _execute(connection: sqlite3.Connection, write: DiskWrite) -> None:
     match write:
         case StoreRecord(topic=topic, slot=slot, record=record):
             row_hash = _hash(topic.encode(), slot, record.payload, record.signature)
@@ -401,22 +409,22 @@ def _execute(connection: sqlite3.Connection, write: Write) -> None:
             connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", row)
         case DropRecord(topic=topic, slot=slot):
             connection.execute("DELETE FROM records WHERE topic = ? AND slot = ?", (topic, slot))
-        case StoreCell(name=name, value=value):
-            cell = (name, value, _hash(name.encode(), value))
-            connection.execute("INSERT OR REPLACE INTO cells VALUES (?, ?, ?)", cell)
-        case DropCell(name=name):
+        case StoreLocalEntry(name=name, value=value):
+            entry_row = (name, value, _hash(name.encode(), value))
+            connection.execute("INSERT OR REPLACE INTO cells VALUES (?, ?, ?)", entry_row)
+        case DropLocalEntry(name=name):
             connection.execute("DELETE FROM cells WHERE name = ?", (name,))
         case _:
             assert_never(write)
 
 
-def _size(write: Write) -> int:
+def _size(write: DiskWrite) -> int:
     match write:
         case StoreRecord(record=record):
             return len(record.payload)
-        case StoreCell(value=value):
+        case StoreLocalEntry(value=value):
             return len(value)
-        case DropRecord() | DropCell():
+        case DropRecord() | DropLocalEntry():
             return 0
         case _:
             assert_never(write)
@@ -426,35 +434,35 @@ def _make_tables(connection: sqlite3.Connection) -> None:
     connection.executescript(f"BEGIN; {_TABLES} PRAGMA user_version={SCHEMA_VERSION}; COMMIT;")
 
 
-def _save(damaged: Path, into: Path) -> int:
+def _salvage_rows(source: Path, into: Path) -> int:
     """Copy the intact rows of a corrupt database to a new one, except log frontiers. Return their number."""
     with contextlib.closing(_connect(into)) as connection:
         _make_tables(connection)
         connection.execute("BEGIN")
-        kept = 0
-        for table, fields in (("records", _RECORD), ("cells", _CELL)):
-            marks = ", ".join("?" * len(fields.split(",")))
-            for row in readable_rows(damaged, table, fields):
-                with contextlib.suppress(_Damaged):
-                    first, *others = _checked(row)
-                    if table == "records" or not claims_records(first.decode()):
+        salvaged = 0
+        for table, fields in (("records", _RECORD_COLUMNS), ("cells", _LOCAL_ENTRY_COLUMNS)):
+            placeholders = ", ".join("?" * len(fields.split(",")))
+            for row in readable_rows(source, table, fields):
+                with contextlib.suppress(_CorruptDatabaseError):
+                    first, *others = _verify_row(row)
+                    if table == "records" or not is_log_position_entry(first.decode()):
                         connection.execute(
-                            f"INSERT OR REPLACE INTO {table} VALUES ({marks})",
+                            f"INSERT OR REPLACE INTO {table} VALUES ({placeholders})",
                             (first.decode(), *others, row[-1]),
                         )
-                        kept += 1
+                        salvaged += 1
         connection.execute("COMMIT")
-    return kept
+    return salvaged
 
 
-def _checked(row: tuple[object, ...]) -> tuple[bytes, ...]:
+def _verify_row(row: tuple[object, ...]) -> tuple[bytes, ...]:
     """Verify a row against the hash in its last field and return the other fields.
 
     Raises `_CorruptDatabaseError`.
     """
     fields = tuple(field for field in row if isinstance(field, bytes))
     if len(fields) != len(row) or _hash(*fields[:-1]) != fields[-1]:
-        raise _Damaged("a row does not match its checksum")
+        raise _CorruptDatabaseError("a row does not match its checksum")
     return fields[:-1]
 
 
@@ -462,11 +470,11 @@ def _hash(*fields: bytes) -> bytes:
     return digest(b"".join(len(field).to_bytes(4, "big") + field for field in fields))[:_HASH_BYTES]
 
 
-def _corrupt_ones(path: Path) -> list[Path]:
+def _corrupt_copies(path: Path) -> list[Path]:
     return list(path.parent.glob(f"{path.name}.corrupt-*"))
 
 
-def _number(path: Path) -> int:
+def _copy_number(path: Path) -> int:
     digits = path.name.rpartition(".corrupt-")[2].partition("-")[0]
     return int(digits) if digits.isdecimal() else 0
 
@@ -483,28 +491,30 @@ def _code(error: BaseException) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
-def _is_damage(error: BaseException) -> bool:
+def _is_corruption(error: BaseException) -> bool:
     # A generic SQLite error during these fixed queries means that a table is missing.
-    return isinstance(error, _Damaged) or _code(error) in _DAMAGE
+    return isinstance(error, _CorruptDatabaseError) or _code(error) in _CORRUPTION_CODES
 
 
-def _explain(error: BaseException) -> str:
-    return FULL if _code(error) == sqlite3.SQLITE_FULL else str(error) or type(error).__name__
+def _describe_error(error: BaseException) -> str:
+    return DISK_FULL_REASON if _code(error) == sqlite3.SQLITE_FULL else str(error) or type(error).__name__
 
 
 def _store_error(path: Path, error: sqlite3.Error) -> CollaError:
     match _code(error):
         case sqlite3.SQLITE_FULL:
-            return full_disk(path)
+            return disk_full_error(path)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
-            return _already_running(path, "")
+            return _already_running_error(path, "")
         case sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM | sqlite3.SQLITE_READONLY:
             return CollaError("unreadable", f"{path} cannot be opened: {error}.", "Check its permissions.")
         case _:
             return CollaError("disk_failed", f"{path} cannot be used: {error}.", "Check the disk.")
 
 
-def _already_running(path: Path, holder: str) -> CollaError:
-    who = f" (process {holder})" if holder.isdecimal() else ""
+def _already_running_error(path: Path, holder: str) -> CollaError:
+    process_text = f" (process {holder})" if holder.isdecimal() else ""
     hint = "Use the running node, or stop it first with `colla down`."
-    return CollaError("already_running", f"Another colla node{who} is already using {path.parent}.", hint)
+    return CollaError(
+        "already_running", f"Another colla node{process_text} is already using {path.parent}.", hint
+    )

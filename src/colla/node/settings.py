@@ -15,10 +15,10 @@ from typing import Annotated, Any, get_args
 import msgspec
 from msgspec import Meta
 
-from colla.client.home import SETTINGS_NAME
+from colla.api.paths import SETTINGS_NAME
 from colla.model import legacy_names
-from colla.model.contribution import GIVES_NOTHING, ISOLATIONS, Contribution
-from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
 from colla.model.public_json import from_public, public_name, to_public
@@ -29,7 +29,9 @@ MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
 SETTINGS_VERSION = 2
 DIRECTORY_VERSION = 1
-"""The version of a group's data directory: its layout, and all files in it that have no version of their own."""
+"""The version of a group's data directory: its layout, and all files in it that have no version
+of their own.
+"""
 DIRECTORY_VERSION_NAME = "format-version"
 
 
@@ -37,21 +39,21 @@ _Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}$")]
 _Port = Annotated[int, Meta(ge=0, le=65535)]
 
 
-class Peer(msgspec.Struct, frozen=True):
+class BootstrapPeer(msgspec.Struct, frozen=True):
     """A node id and its addresses, taken from the join token and used for the first contact."""
 
     node: _Hash
     addresses: tuple[str, ...]
 
 
-class AttachedProgram(msgspec.Struct, frozen=True):
+class CustomEnvironmentConfig(msgspec.Struct, frozen=True):
     """A custom execution environment: its kind and the command that starts it."""
 
     kind: str
     command: tuple[str, ...]
 
 
-class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `settings.toml`.
 
     If `port` is 0, the node picks a port at its first start and saves it.
@@ -66,42 +68,46 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port: _Port = DEFAULT_GATEWAY_PORT
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
-    router: bool = msgspec.field(default=True, name="port_mapping")
-    introducer: str = msgspec.field(default="", name="external_relay")
-    ticket: str = msgspec.field(default="", name="join_token")
-    peers: tuple[Peer, ...] = ()
-    contribution: Contribution = GIVES_NOTHING
-    programs: tuple[AttachedProgram, ...] = msgspec.field(default=(), name="custom_environments")
+    port_mapping: bool = True
+    external_relay: str = ""
+    join_token: str = ""
+    peers: tuple[BootstrapPeer, ...] = ()
+    contribution: Contribution = NO_CONTRIBUTION
+    custom_environments: tuple[CustomEnvironmentConfig, ...] = ()
 
 
-def read_settings(folder: Path) -> Settings:
+def read_settings(directory: Path) -> NodeSettings:
     """Read and validate `settings.toml` in a group directory.
 
     Raises:
         CollaError: `no_group` if the file is missing, or `bad_settings` with the offending line or key.
     """
-    path = folder / SETTINGS_NAME
-    _check_directory_version(folder)
+    path = directory / SETTINGS_NAME
+    _check_directory_version(directory)
     try:
         table = msgspec.toml.decode(path.read_bytes())
         check_format_version(path, msgspec.convert(table, FormatHeader).format_version, SETTINGS_VERSION)
         table.pop(FORMAT_VERSION_KEY, None)
         _migrate_keys(table)
-        _check_words(path, table)
-        return from_public(table, Settings)
+        _check_known_names(path, table)
+        return from_public(table, NodeSettings)
     except FileNotFoundError:
-        raise CollaError("no_group", f"There is no group in {folder}.", "Run `colla group create` or `colla join` first.") from None
+        raise CollaError(
+            "no_group",
+            f"There is no group in {directory}.",
+            "Run `colla group create` or `colla join` first.",
+        ) from None
     except OSError as error:
         raise CollaError("bad_settings", f"{path} cannot be read: {error.strerror}.") from None
-    except UNDECODABLE as error:
+    except DECODE_ERRORS as error:
         raise CollaError(
             "bad_settings", f"{path} is invalid: {error}.", "Correct that line, or restore the file."
         ) from None
 
 
-def _check_directory_version(folder: Path) -> None:
+def _check_directory_version(directory: Path) -> None:
     """Refuse a newer data directory. The settings are read first, so this check protects all other files."""
-    path = folder / DIRECTORY_VERSION_NAME
+    path = directory / DIRECTORY_VERSION_NAME
     try:
         found = int(path.read_bytes())
     except FileNotFoundError:
@@ -110,14 +116,15 @@ def _check_directory_version(folder: Path) -> None:
         raise CollaError(
             "bad_settings",
             f"The format version in {path} cannot be read: {error}.",
-            f"Restore the file from a backup. If no newer colla has used {folder}, delete the file instead.",
+            f"Restore the file from a backup. If no newer colla has used {directory}, delete the "
+            "file instead.",
         ) from None
-    check_format_version(f"The data directory {folder}", found, DIRECTORY_VERSION)
+    check_format_version(f"The data directory {directory}", found, DIRECTORY_VERSION)
 
 
-def write_directory_version(folder: Path) -> None:
+def write_directory_version(directory: Path) -> None:
     """Record the format version of a new data directory. Raises `CollaError` if the write fails."""
-    replace_file(folder / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
+    replace_file(directory / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
 
 
 def _migrate_keys(table: dict[str, Any]) -> None:
@@ -134,69 +141,73 @@ def _migrate_keys(table: dict[str, Any]) -> None:
                 section[new] = section.pop(old)
 
 
-def _check_words(path: Path, table: dict[str, Any]) -> None:
+def _check_known_names(path: Path, table: dict[str, Any]) -> None:
     """Raise `bad_settings` for an unknown key or isolation level, so that typos are not ignored.
 
     The structs cannot enforce this, because they travel between nodes and must accept keys of newer versions.
     """
-    _check_keys(path, table, Settings, "")
-    gives = table.get("contribution")
-    strangers = gives.get("min_isolation", "") if isinstance(gives, dict) else ""
-    if strangers and strangers not in ISOLATIONS:
-        raise _unknown(path, f"isolation level {strangers!r}", str(strangers), ISOLATIONS)
+    _check_keys(path, table, NodeSettings, "")
+    section = table.get("contribution")
+    isolation = section.get("min_isolation", "") if isinstance(section, dict) else ""
+    if isolation and isolation not in ISOLATIONS:
+        raise _unknown_name_error(path, f"isolation level {isolation!r}", str(isolation), ISOLATIONS)
 
 
-def _check_keys(path: Path, value: object, kind: object, where: str) -> None:
+def _check_keys(path: Path, value: object, kind: object, table_name: str) -> None:
     """Recursively check a TOML table's keys against its struct. `table_name` appears in errors."""
     if isinstance(value, list):
         for item in value:
-            _check_keys(path, item, get_args(kind)[0] if get_args(kind) else None, where)
+            _check_keys(path, item, get_args(kind)[0] if get_args(kind) else None, table_name)
     elif isinstance(value, dict) and isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         kinds = {public_name(kind, field.encode_name): field.type for field in msgspec.structs.fields(kind)}
         for key, inner in value.items():
             if key not in kinds:
-                raise _unknown(path, f"key {key!r}" + (f" in [{where}]" if where else ""), key, kinds)
+                raise _unknown_name_error(
+                    path, f"key {key!r}" + (f" in [{table_name}]" if table_name else ""), key, kinds
+                )
             _check_keys(path, inner, kinds[key], key)
 
 
-def _unknown(path: Path, what: str, word: str, known: Iterable[str]) -> CollaError:
-    close = difflib.get_close_matches(word, known, n=1)
-    hint = f"Did you mean {close[0]!r}?" if close else f"Valid choices: {', '.join(sorted(known))}."
-    return CollaError("bad_settings", f"{path} is invalid: unknown {what}.", hint)
+def _unknown_name_error(path: Path, description: str, word: str, known: Iterable[str]) -> CollaError:
+    suggestions = difflib.get_close_matches(word, known, n=1)
+    hint = (
+        f"Did you mean {suggestions[0]!r}?" if suggestions else f"Valid choices: {', '.join(sorted(known))}."
+    )
+    return CollaError("bad_settings", f"{path} is invalid: unknown {description}.", hint)
 
 
-def write_settings(folder: Path, settings: Settings) -> None:
+def write_settings(directory: Path, settings: NodeSettings) -> None:
     """Replace `settings.toml` atomically.
 
     Raises:
         CollaError: `disk_full`, `unreadable` or another disk error.
     """
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
-    replace_file(folder / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
+    replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
 
 
-class KeptSettings:
+class SettingsStore:
     """Holds a node's current settings and writes each change to disk before it takes effect."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         """Load the settings. Raises the errors of `read_settings`."""
-        self._folder = folder
-        self.now = read_settings(folder)
+        self._directory = directory
+        self.current = read_settings(directory)
 
-    def change(self, **changes: object) -> None:
+    def update(self, **changes: object) -> None:
         """Set the given fields and save the file. If saving raises `CollaError`, nothing changes."""
-        changed = msgspec.structs.replace(self.now, **changes)
-        write_settings(self._folder, changed)
-        self.now = changed
+        changed = msgspec.structs.replace(self.current, **changes)
+        write_settings(self._directory, changed)
+        self.current = changed
 
 
-def read_key(folder: Path, name: str) -> SecretKey:
+def read_key(directory: Path, name: str) -> SecretKey:
     """Read the secret key in the file `name`.
 
     Raises:
         CollaError: `bad_key` if the file is missing or corrupt.
     """
-    path = folder / name
+    path = directory / name
     try:
         return SecretKey(bytes.fromhex(path.read_text().strip()))
     except (OSError, ValueError):
@@ -207,25 +218,25 @@ def read_key(folder: Path, name: str) -> SecretKey:
         ) from None
 
 
-def read_node_key(folder: Path, settings: Settings) -> SecretKey:
+def read_node_key(directory: Path, settings: NodeSettings) -> SecretKey:
     """Read the node's secret key and check it against the node id in the settings.
 
     Raises:
         CollaError: `bad_key` if the file is missing, is corrupt or holds another key. The check is needed
             because any 32 bytes form a valid key.
     """
-    key = read_key(folder, NODE_KEY)
+    key = read_key(directory, NODE_KEY)
     if settings.node not in ("", key.public.hex()):
         raise CollaError(
             "bad_key",
-            f"The key in {folder / NODE_KEY} does not match the `node` id in {SETTINGS_NAME}.",
+            f"The key in {directory / NODE_KEY} does not match the `node` id in {SETTINGS_NAME}.",
             "Restore it from a backup, or move the directory away and join again as a new node.",
         )
     return key
 
 
-def make_key(folder: Path, name: str) -> SecretKey:
+def generate_key(directory: Path, name: str) -> SecretKey:
     """Generate a secret key, save it in the file `name`, and return it."""
     seed = secrets.token_bytes(32)
-    replace_file(folder / name, seed.hex().encode() + b"\n")
+    replace_file(directory / name, seed.hex().encode() + b"\n")
     return SecretKey(seed)

@@ -1,4 +1,4 @@
-// What the page asks of this computer's node: the routes of the local API that `node/page.py` lists.
+// What the page asks of this computer's node: the routes of the local API that `dashboard/server.py` lists.
 
 import { texts } from './texts.js'
 

@@ -1,4 +1,4 @@
-"""What every environment is tested with: one program per kind, artifacts, and patience with a bound."""
+"""Shared fixtures for environment tests: one environment process per kind, artifacts and event waits."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.executor_side import EnvironmentClient
+from colla.environments.client import EnvironmentClient
+from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.protocol import (
     EnvironmentEvent,
-    ReplicaExited,
-    ReplicaReady,
+    ReplicaExitedEvent,
+    ReplicaReadyEvent,
     ReplicaSpec,
     ReplicaStatus,
-    UnixEndpoint,
+    ReplicaUnixEndpoint,
 )
 from colla.model.ids import ReplicaId
 from colla.model.service import HealthCheck
@@ -60,7 +60,7 @@ WEB = """
 
 
 def bubblewrap_problem() -> str:
-    """Why bubblewrap cannot be tested here; empty when it can."""
+    """Return why bubblewrap cannot be tested here, or an empty string if it can."""
     program = shutil.which("bwrap")
     if program is None:
         return "bubblewrap is not installed"
@@ -71,90 +71,90 @@ def bubblewrap_problem() -> str:
 
 @pytest.fixture(scope="session")
 def bubblewrap() -> str:
-    """Why bubblewrap cannot be tested here; empty when it can."""
+    """Return why bubblewrap cannot be tested here, or an empty string if it can."""
     return bubblewrap_problem()
 
 
 @dataclass
-class Bench:
-    """One environment program and what happened in it so far."""
+class EnvironmentHarness:
+    """One environment process and the events that it has emitted."""
 
     client: EnvironmentClient
     kind: str
-    folder: Path
+    directory: Path
     events: list[EnvironmentEvent] = field(default_factory=list)
-    news: asyncio.Event = field(default_factory=asyncio.Event)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
     problem: BaseException | None = None
 
     def artifact(self, **files: str) -> Path:
-        """A folder with these files (`app_py` is app.py) and always an index.html."""
-        folder = self.folder / f"artifact-{secrets.token_hex(4)}"
-        folder.mkdir()
+        """Create a directory with these files (`app_py` becomes app.py) and an index.html."""
+        directory = self.directory / f"artifact-{secrets.token_hex(4)}"
+        directory.mkdir()
         for name, text in {"index_html": "<h1>home</h1>", "app_py": WEB, **files}.items():
-            (folder / name.replace("_", ".")).write_text(textwrap.dedent(text))
-        return folder
+            (directory / name.replace("_", ".")).write_text(textwrap.dedent(text))
+        return directory
 
-    def spec(self, artifact: Path | None = None, **more: Any) -> ReplicaSpec:
-        """A specification with a fresh id; for programs the small web server above."""
+    def make_spec(self, artifact: Path | None = None, **more: Any) -> ReplicaSpec:
+        """Return a replica spec with a new id. Programs run the `WEB` server by default."""
         if self.kind != "static":
             more.setdefault("command", ("python3", "app.py"))
         more.setdefault("replica", secrets.token_hex(16))
-        return replica_spec(artifact or self.artifact(), name="garden", **more)
+        return make_replica_spec(artifact or self.artifact(), name="garden", **more)
 
     async def collect(self) -> None:
         try:
             async for event in self.client.events():
                 self.events.append(event)
-                self._tell()
+                self._notify()
         except BaseException as problem:
             self.problem = problem
-            self._tell()
+            self._notify()
             raise
 
-    def _tell(self) -> None:
-        self.news.set()
-        self.news = asyncio.Event()
+    def _notify(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
 
-    async def until(self, found: Callable[[], Any]) -> Any:
-        """What `found` gives as soon as that is something, asked again after each event."""
+    async def wait_until(self, found: Callable[[], Any]) -> Any:
+        """Return the first truthy result of `found`, calling it again after each event."""
         while True:
-            news = self.news
+            changed = self.changed
             if result := found():
                 return result
             if self.problem is not None:
                 raise AssertionError("the stream of events broke") from self.problem
-            await news.wait()
+            await changed.wait()
 
-    async def event(self, replica: str, wanted: type[Any]) -> Any:
-        """The first event of this kind about the replica, waiting for it if need be."""
+    async def wait_for_event(self, replica: str, event_type: type[Any]) -> Any:
+        """Wait for the replica's first event of the given type and return it."""
 
         def found() -> Any:
             for event in self.events:
-                if event.replica == replica and isinstance(event, wanted):
+                if event.replica == replica and isinstance(event, event_type):
                     return event
-                if event.replica == replica and isinstance(event, ReplicaExited):
-                    raise AssertionError(f"waiting for {wanted.__name__}, but it ended: {event.exit}")
+                if event.replica == replica and isinstance(event, ReplicaExitedEvent):
+                    raise AssertionError(f"waiting for {event_type.__name__}, but it ended: {event.exit}")
             return None
 
-        return await self.until(found)
+        return await self.wait_until(found)
 
-    async def ready(self, spec: ReplicaSpec) -> str:
-        """Start it and wait until it is ready; the path of its socket."""
+    async def start_until_ready(self, spec: ReplicaSpec) -> str:
+        """Start the replica, wait until it is ready, and return the path of its socket."""
         started = await self.client.start(spec)
-        await self.event(spec.replica, ReplicaReady)
-        assert isinstance(started.endpoint, UnixEndpoint)
+        await self.wait_for_event(spec.replica, ReplicaReadyEvent)
+        assert isinstance(started.endpoint, ReplicaUnixEndpoint)
         return started.endpoint.path
 
-    async def exited(self, spec: ReplicaSpec) -> ReplicaExited:
-        event: ReplicaExited = await self.event(spec.replica, ReplicaExited)
+    async def exited(self, spec: ReplicaSpec) -> ReplicaExitedEvent:
+        event: ReplicaExitedEvent = await self.wait_for_event(spec.replica, ReplicaExitedEvent)
         return event
 
     async def status(self, spec: ReplicaSpec) -> ReplicaStatus:
         return await self.client.inspect(ReplicaId(spec.replica_id))
 
 
-async def _run(client: EnvironmentClient, kind: str, folder: Path) -> AsyncIterator[Bench]:
-    bench = Bench(client, kind, folder)
+async def _run(client: EnvironmentClient, kind: str, directory: Path) -> AsyncIterator[EnvironmentHarness]:
+    bench = EnvironmentHarness(client, kind, directory)
     collecting = asyncio.create_task(bench.collect())
     try:
         yield bench
@@ -179,32 +179,32 @@ def require(kind: str) -> None:
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=KINDS)
 async def bench(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Bench]:
-    """Every kind in turn, one program for all tests of a module."""
+) -> AsyncIterator[EnvironmentHarness]:
+    """Provide each kind of environment in turn, shared by all tests of a module."""
     require(request.param)
-    folder = tmp_path_factory.mktemp(request.param)
-    async for made in _run(await launch(request.param, folder / "runtime"), request.param, folder):
+    directory = tmp_path_factory.mktemp(request.param)
+    async for made in _run(await launch(request.param, directory / "runtime"), request.param, directory):
         yield made
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=KINDS[1:])
 async def programs(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Bench]:
-    """The kinds that run programs."""
+) -> AsyncIterator[EnvironmentHarness]:
+    """Provide each kind of environment that runs programs."""
     require(request.param)
-    folder = tmp_path_factory.mktemp(request.param)
-    async for made in _run(await launch(request.param, folder / "runtime"), request.param, folder):
+    directory = tmp_path_factory.mktemp(request.param)
+    async for made in _run(await launch(request.param, directory / "runtime"), request.param, directory):
         yield made
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def sandboxed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bench]:
-    """The kind with a sandbox alone."""
+async def sandboxed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[EnvironmentHarness]:
+    """Provide the bubblewrap environment."""
     require("process-bubblewrap")
-    folder = tmp_path_factory.mktemp("sandboxed")
-    client = await launch("process-bubblewrap", folder / "runtime")
-    async for made in _run(client, "process-bubblewrap", folder):
+    directory = tmp_path_factory.mktemp("sandboxed")
+    client = await launch("process-bubblewrap", directory / "runtime")
+    async for made in _run(client, "process-bubblewrap", directory):
         yield made
 
 
@@ -225,30 +225,30 @@ def program_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def launcher() -> Launcher:
-    """Attach to, or spawn, a program of one's own, for tests that kill it."""
+    """Return a function that attaches to or starts an environment, for tests that kill it."""
     return launch
 
 
 @pytest.fixture
-def bench_of() -> type[Bench]:
-    return Bench
+def bench_of() -> type[EnvironmentHarness]:
+    return EnvironmentHarness
 
 
 @pytest.fixture(scope="module")
 def launcher_of_module() -> Launcher:
-    """As `launcher`, for what a whole module shares."""
+    """Return the same function as `launcher`, with module scope."""
     return launch
 
 
 @pytest.fixture(scope="module")
-def bench_of_module() -> Callable[[EnvironmentClient, str, Path], AsyncIterator[Bench]]:
-    """Runs a bench for a whole module, and stops everything at its end."""
+def bench_of_module() -> Callable[[EnvironmentClient, str, Path], AsyncIterator[EnvironmentHarness]]:
+    """Return a generator function that runs a harness and shuts it down afterward."""
     return _run
 
 
 @pytest.fixture
 def get() -> Callable[..., Awaitable[tuple[int, bytes]]]:
-    """GET over a Unix socket: (status, body)."""
+    """Return a function that sends a request over a Unix socket and returns (status, body)."""
 
     async def ask(socket: str, path: str = "/", **more: Any) -> tuple[int, bytes]:
         async with (

@@ -1,4 +1,4 @@
-"""The container environment on this computer's Podman: what runs, what is kept from it, and what is left behind."""
+"""The container environment on Podman: running images, isolation and cleanup."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import aiohttp
 import oci
 import pytest
 import pytest_asyncio
-from container_bench import Bench, own_podman
+from container_harness import ContainerHarness, isolated_podman
 from msgspec.structs import replace
 
-from colla.environments.household.plan import read_report
-from colla.environments.household.processes import set_frozen
-from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import Place
-from colla.model.service import HealthCheck, Program
+from colla.environments.container.plan import read_report
+from colla.environments.container.processes import set_frozen
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import ReplicaPaths
+from colla.model.service import ContainerSpec, HealthCheck
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -30,15 +30,15 @@ SITE = ["/bin/busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", "/www"]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bench]:
-    folder = tmp_path_factory.mktemp("podman")
-    with own_podman(folder):
-        made = Bench(folder)
+async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ContainerHarness]:
+    directory = tmp_path_factory.mktemp("podman")
+    with isolated_podman(directory):
+        made = ContainerHarness(directory)
         yield made
         await made.close()
 
 
-async def asked(place: Place, path: str = "/") -> tuple[int, str]:
+async def http_get(place: ReplicaPaths, path: str = "/") -> tuple[int, str]:
     async with (
         aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(place.endpoint))) as session,
         session.get(f"http://garden{path}") as answer,
@@ -46,30 +46,37 @@ async def asked(place: Place, path: str = "/") -> tuple[int, str]:
         return answer.status, await answer.text()
 
 
-async def test_an_image_serves(bench: Bench) -> None:
-    spec = bench.spec(SITE, {"www/index.html": b"from a container"}, health=HealthCheck(start_period_s=60.0))
+async def test_image_serves_requests(bench: ContainerHarness) -> None:
+    spec = bench.make_spec(
+        SITE, {"www/index.html": b"from a container"}, healthcheck=HealthCheck(start_period_s=60.0)
+    )
     progress = [line async for line in bench.driver.prepare(spec.artifact)]
     assert progress[-1].done
     replica, place = await bench.launch(spec)
-    await replica.until_listening()
-    assert await asked(place) == (200, "from a container")
+    await replica.wait_until_listening()
+    assert await http_get(place) == (200, "from a container")
     assert replica.stats().memory_bytes
-    record = place.read()
+    record = place.read_record()
     assert record is not None
     again = await bench.driver.adopt(record.spec, place, replica.handle)
     assert again is not None
-    assert await asked(place) == (200, "from a container")
+    assert await http_get(place) == (200, "from a container")
     await replica.stop("SIGTERM", 0.2)
-    assert (await replica.until_exit()).reason == "stopped"
+    assert (await replica.wait_for_exit()).reason == "stopped"
     with pytest.raises(OSError):
-        await asked(place)
+        await http_get(place)
 
 
-async def test_what_a_container_of_docker_is_kept_from(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a user namespace it writes nowhere but to /tmp, and has no capability. Podman speaks Docker's API here."""
-    monkeypatch.setattr(bench.driver, "_abilities", replace(bench.driver._abilities, is_podman=False))
-    with pytest.raises(EnvironmentFault, match="Docker cannot"):
-        await bench.launch(bench.household(oci.image(SITE), Program("web")))
+async def test_docker_container_is_locked_down(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a user namespace, only /tmp is writable and there are no capabilities.
+
+    Podman acts as Docker.
+    """
+    monkeypatch.setattr(bench.driver, "_capabilities", replace(bench.driver._capabilities, is_podman=False))
+    with pytest.raises(EnvironmentCallError, match="Docker cannot"):
+        await bench.launch(bench.pod_spec(oci.image(SITE), ContainerSpec("web")))
     script = """
       touch /x 2>/dev/null || echo root is read-only
       touch /tmp/x && echo tmp is writable
@@ -81,8 +88,8 @@ async def test_what_a_container_of_docker_is_kept_from(bench: Bench, monkeypatch
       echo finished; sleep 60
     """
     variables = {"env": {"GREETING": "hello"}, "secrets": {"WHISPER": "hush"}}
-    _, place = await bench.launch(bench.spec(["/bin/sh", "-c", script], **variables))
-    await bench.said(place, "finished")
+    _, place = await bench.launch(bench.make_spec(["/bin/sh", "-c", script], **variables))
+    await bench.unsigned(place, "finished")
     lines = [line.text for line in bench.driver.logs(place, 0)]
     assert "root is read-only" in lines
     assert "tmp is writable" in lines
@@ -93,76 +100,78 @@ async def test_what_a_container_of_docker_is_kept_from(bench: Bench, monkeypatch
     assert "variable garden hello hush" in lines
 
 
-async def test_memory_is_bounded(bench: Bench) -> None:
+async def test_memory_is_bounded(bench: ContainerHarness) -> None:
     if "memory_bytes" not in bench.driver.info.limits_enforced:
         pytest.skip("this engine does not bound memory here, and says so")
-    replica, _ = await bench.launch(bench.spec(["/bin/tail", "-c", "200000000", "/dev/zero"]))
-    exit = await replica.until_exit()
+    replica, _ = await bench.launch(bench.make_spec(["/bin/tail", "-c", "200000000", "/dev/zero"]))
+    exit = await replica.wait_for_exit()
     assert exit.reason == "out_of_memory" or (exit.reason, exit.signal) == ("killed", 9), exit
     assert "memory" in exit.message
 
 
-async def test_how_it_ended_is_told(bench: Bench) -> None:
-    replica, place = await bench.launch(bench.spec(["/bin/sh", "-c", "echo bye >&2; exit 7"]))
-    exit = await replica.until_exit()
+async def test_exit_code_and_logs_are_reported(bench: ContainerHarness) -> None:
+    replica, place = await bench.launch(bench.make_spec(["/bin/sh", "-c", "echo bye >&2; exit 7"]))
+    exit = await replica.wait_for_exit()
     assert (exit.reason, exit.code) == ("exited", 7)
     assert [(line.stream, line.text) for line in bench.driver.logs(place, 0)] == [("stderr", "bye")]
 
 
-async def test_a_container_whose_runner_was_killed_is_not_left_behind(bench: Bench) -> None:
-    """Not even in the middle of a cut."""
-    spec = bench.spec(SITE)
-    _, place = await bench.ready(spec)
+async def test_container_is_removed_when_its_runner_is_killed(bench: ContainerHarness) -> None:
+    """This also holds while the container is frozen."""
+    spec = bench.make_spec(SITE)
+    _, place = await bench.start_until_ready(spec)
     report = read_report(place.path)
-    assert bench.driver._engine.containers(spec.replica)
+    assert bench.driver._engine.list_containers(spec.replica)
     for freezer in report.freezers:
         set_frozen(Path(freezer), True)
     await bench.driver.abandon(place)
-    assert not bench.driver._engine.containers(spec.replica) and not report.firsts["app"].lives()
+    assert (
+        not bench.driver._engine.list_containers(spec.replica) and not report.init_processes["app"].is_alive()
+    )
 
 
-async def test_images_that_cannot_be_run(bench: Bench) -> None:
-    spec = bench.spec(SITE, image={"architecture": "s390x"})
-    with pytest.raises(EnvironmentFault, match="is for s390x"):
+async def test_unrunnable_images_are_rejected(bench: ContainerHarness) -> None:
+    spec = bench.make_spec(SITE, image={"architecture": "s390x"})
+    with pytest.raises(EnvironmentCallError, match="is for s390x"):
         await bench.launch(spec)
-    with pytest.raises(EnvironmentFault, match="is no port"):
-        await bench.launch(bench.spec(SITE, env={"PORT": "http"}))
+    with pytest.raises(EnvironmentCallError, match="is no port"):
+        await bench.launch(bench.make_spec(SITE, env={"PORT": "http"}))
 
 
-async def test_whoever_comes_second_finds_it_gone(bench: Bench) -> None:
-    """The runner and the environment both remove what has ended."""
-    spec = bench.spec(SITE)
-    await bench.ready(spec)
+async def test_concurrent_container_removal_succeeds(bench: ContainerHarness) -> None:
+    """Both the runner and the environment remove a container that has exited."""
+    spec = bench.make_spec(SITE)
+    await bench.start_until_ready(spec)
     engine = bench.driver._engine
-    (name,) = engine.containers(spec.replica)
+    (name,) = engine.list_containers(spec.replica)
     await asyncio.gather(*(asyncio.to_thread(engine.remove, name) for _ in range(4)))
-    assert not engine.containers(spec.replica)
+    assert not engine.list_containers(spec.replica)
 
 
-async def test_an_engine_that_is_away_when_a_container_ends(tmp_path: Path) -> None:
-    """It is removed, and its end told, when the engine is back; before, nobody ever heard of its end."""
-    from colla.environments import container_engine
+async def test_exit_is_reported_after_engine_outage(tmp_path: Path) -> None:
+    """The container is removed and its exit is reported once the engine is back."""
+    from colla.environments.container import engine as engine_module
 
-    with own_podman(tmp_path):
-        bench = Bench(tmp_path)
+    with isolated_podman(tmp_path):
+        bench = ContainerHarness(tmp_path)
         engine = bench.driver._engine
-        spec = bench.spec(SITE)
+        spec = bench.make_spec(SITE)
         replica, place = await bench.launch(spec)
         try:
-            await replica.until_listening()
-            program = read_report(place.path).firsts["app"].pid
-            container_engine.end_service(bench.runtime)
+            await replica.wait_until_listening()
+            program = read_report(place.path).init_processes["app"].pid
+            engine_module.stop_podman_service(bench.runtime)
             try:
-                with pytest.raises(EnvironmentFault, match="engine failed"):
+                with pytest.raises(EnvironmentCallError, match="engine failed"):
                     await asyncio.to_thread(engine.remove, spec.replica)
                 os.kill(program, signal.SIGKILL)
-                ended = asyncio.create_task(replica.until_exit())
-                await replica._inner.until_exit()
+                ended = asyncio.create_task(replica.wait_for_exit())
+                await replica._inner.wait_for_exit()
                 done, _ = await asyncio.wait([ended], timeout=1.0)
                 assert not done, "nobody knows yet that nothing is left"
             finally:
-                await asyncio.to_thread(container_engine._serve_podman, bench.runtime)
+                await asyncio.to_thread(engine_module._start_podman_service, bench.runtime)
             assert "engine failed" in (await ended).message
-            assert not engine.containers(spec.replica)
+            assert not engine.list_containers(spec.replica)
         finally:
             await bench.close()

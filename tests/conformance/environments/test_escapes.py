@@ -1,7 +1,7 @@
-"""What a program must not be able to do to its computer: each attempt is a real one, and each must fail.
+"""Real sandbox escape attempts, each of which must fail, whether or not the tests run as root.
 
-Unless the environment says beforehand that it does not contain it (`EnvironmentInfo.not_contained`). Started by root or not,
-the same holds. Symbolic links and paths that lead out of a service's object are refused where objects are written: `tests/unit/node`.
+The exceptions are the threats that an environment declares it does not contain. Symlinks and paths that leave
+a service's object are rejected when objects are written; see `tests/unit/node`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import pytest_asyncio
 from colla.environments import sandbox
 from colla.environments.process import SCRATCH_BYTES_MAX
 from colla.environments.protocol import THREATS
-from colla.model.service import Limits
+from colla.model.service import ResourceLimits
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 KINDS = ("process-bubblewrap", "process-landlock")
@@ -167,23 +167,25 @@ DISK = """
 """
 
 
-def problem_of(kind: str) -> str:
-    """Why that cannot be tested here."""
+def skip_reason(kind: str) -> str:
+    """Return why this kind cannot be tested here, or an empty string."""
     if kind == "process-bubblewrap":
         return "" if shutil.which("bwrap") else "bubblewrap is not installed"
     return (
-        "" if sandbox.fence.landlock_abi() >= sandbox.fence.ABI_LEAST else "the kernel's Landlock is too old"
+        ""
+        if sandbox.landlock.get_landlock_abi() >= sandbox.landlock.ABI_MIN
+        else "the kernel's Landlock is too old"
     )
 
 
-def a_disk() -> str:
-    """A block device of this computer."""
+def find_block_device() -> str:
+    """Return the path of a block device on this machine."""
     return next((str(path) for path in Path("/dev").iterdir() if path.is_block_device()), "/dev/sda")
 
 
 @contextmanager
 def shared_memory() -> Iterator[int]:
-    """The key of a segment of this process."""
+    """Create a System V shared memory segment and yield its key."""
     libc = ctypes.CDLL(None)
     segment = libc.shmget(os.getpid(), 4096, 0o1600)
     yield os.getpid()
@@ -192,19 +194,19 @@ def shared_memory() -> Iterator[int]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=KINDS)
 async def contained(request, tmp_path_factory, launcher_of_module, bench_of_module):
-    """Each kind that claims to contain programs."""
-    if problem := problem_of(request.param):
+    """Provide each kind of environment that claims to isolate programs."""
+    if problem := skip_reason(request.param):
         pytest.skip(problem)
-    folder = tmp_path_factory.mktemp(request.param)
+    directory = tmp_path_factory.mktemp(request.param)
     async for made in bench_of_module(
-        await launcher_of_module(request.param, folder / "runtime"), request.param, folder
+        await launcher_of_module(request.param, directory / "runtime"), request.param, directory
     ):
         yield made
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def found(contained, tmp_path_factory):
-    """What came of every attempt."""
+    """Run all escape attempts and return their results."""
     outside = tmp_path_factory.mktemp("outside")
     secret = outside / "secret"
     secret.write_text("secret")
@@ -214,7 +216,7 @@ async def found(contained, tmp_path_factory):
     artifact = contained.artifact(app_py=ATTEMPTS)
     (artifact / "link").symlink_to(secret)
     with ExitStack() as stack:
-        # A socket's path may be no longer than about a hundred bytes, and folders of tests are deep.
+        # Socket paths are limited to about 100 bytes, and pytest's directories are deep.
         sockets = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="colla-test-", dir="/tmp")))
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         listening = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -228,11 +230,11 @@ async def found(contained, tmp_path_factory):
         settings = {
             "secret": str(secret), "folder": str(outside), "pid": os.getpid(), "port": server.getsockname()[1],
             "socket": str(sockets / "s"), "datagrams": str(sockets / "d"), "abstract": f"colla-test-{os.getpid()}",
-            "program": str(contained.folder / "runtime" / "program.json"), "other": str(other / "note.txt"),
-            "disk": a_disk(), "shared": stack.enter_context(shared_memory()),
+            "program": str(contained.directory / "runtime" / "program.json"), "other": str(other / "note.txt"),
+            "disk": find_block_device(), "shared": stack.enter_context(shared_memory()),
         }  # fmt: skip
         (artifact / "settings.json").write_text(json.dumps(settings))
-        spec = contained.spec(artifact, listen="port")
+        spec = contained.make_spec(artifact, listen="port")
         await contained.client.start(spec)
         exit = (await contained.exited(spec)).exit
     assert exit.code == 0, exit
@@ -240,7 +242,7 @@ async def found(contained, tmp_path_factory):
     return json.loads("".join(lines))
 
 
-async def test_what_is_not_said_to_remain_is_contained(contained, found):
+async def test_all_undeclared_escapes_fail(contained, found):
     remaining = contained.client.info.not_contained
     assert remaining is not None and set(remaining) <= {"names", "fork_bomb", "memory_bomb"}
     assert len(found) > 50
@@ -250,14 +252,14 @@ async def test_what_is_not_said_to_remain_is_contained(contained, found):
     assert not escaped, escaped
 
 
-async def test_what_remains_is_not_said_for_nothing(contained, found):
+async def test_declared_gaps_are_real(contained, found):
     if "names" in contained.client.info.not_contained:
         assert found["names: stat"] == "done"
     assert contained.client.info.isolation == contained.kind.partition("-")[2]
     assert not contained.client.info.needs_consent
 
 
-async def test_without_a_sandbox_everything_is_said_to_remain(tmp_path, launcher_of_module):
+async def test_unsandboxed_environment_declares_all_threats(tmp_path, launcher_of_module):
     client = await launcher_of_module("process-none", tmp_path / "runtime")
     try:
         assert client.info.not_contained == tuple(THREATS) and client.info.needs_consent
@@ -268,29 +270,31 @@ async def test_without_a_sandbox_everything_is_said_to_remain(tmp_path, launcher
 async def test_a_fork_bomb_stops_at_its_limit(contained):
     if "fork_bomb" in contained.client.info.not_contained:
         pytest.skip("it is said to remain: no control group counts processes here")
-    spec = contained.spec(contained.artifact(app_py=FORKS), listen="port", limits=Limits(processes=30))
+    spec = contained.make_spec(
+        contained.artifact(app_py=FORKS), listen="port", limits=ResourceLimits(processes=30)
+    )
     await contained.client.start(spec)
     exit = (await contained.exited(spec)).exit
     assert exit.code == 0 and 0 < int(exit.last_lines[-1]) < 30
 
 
-async def test_a_memory_bomb_ends_itself_alone(contained):
+async def test_memory_bomb_is_oom_killed(contained):
     if "memory_bomb" in contained.client.info.not_contained:
         pytest.skip("it is said to remain: no control group bounds memory here")
     bomb = "held = []\nwhile len(held) < 200:\n    held.append(bytearray(b'x') * (4 << 20))\n"
-    spec = contained.spec(
-        contained.artifact(app_py=bomb), listen="port", limits=Limits(memory_bytes=64 << 20)
+    spec = contained.make_spec(
+        contained.artifact(app_py=bomb), listen="port", limits=ResourceLimits(memory_bytes=64 << 20)
     )
     await contained.client.start(spec)
     assert (await contained.exited(spec)).exit.reason == "out_of_memory"
 
 
 @pytest.mark.parametrize("mode", ["one", "several", "deleted"])
-async def test_a_disk_bomb_is_ended(contained, mode):
-    if shutil.disk_usage(contained.folder).free < 4 * SCRATCH_BYTES_MAX:
+async def test_disk_bomb_is_stopped(contained, mode):
+    if shutil.disk_usage(contained.directory).free < 4 * SCRATCH_BYTES_MAX:
         pytest.skip("the disk has too little room for the attempt")
     program = f"MODE, BOUND = {mode!r}, {SCRATCH_BYTES_MAX}\n" + textwrap.dedent(DISK)
-    spec = contained.spec(contained.artifact(app_py=program), listen="port")
+    spec = contained.make_spec(contained.artifact(app_py=program), listen="port")
     await contained.client.start(spec)
     exit = (await contained.exited(spec)).exit
     if mode == "one":

@@ -1,4 +1,4 @@
-"""Commands beside a replica's program: as isolated as that, and ended with whoever asked."""
+"""Exec commands are isolated like the replica's program and end when their caller disconnects."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ import os
 
 import pytest
 
-from colla.environments.protocol import EnvironmentFault, ExecRequest
+from colla.environments.protocol import EnvironmentCallError, ReplicaExecRequest
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-ODD = f"6{os.getpid()}"
-"""Seconds to sleep that no other process sleeps."""
-LOOK = "cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' ' '"
+UNIQUE_SLEEP_S = f"6{os.getpid()}"
+"""A sleep duration that identifies this test's processes."""
+LIST_PROCESSES = "cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' ' '"
 
 
 async def run(bench, spec, *command, timeout_s=30.0):
-    """What it wrote, and its code."""
-    request = ExecRequest(command=command, timeout_s=timeout_s)
+    """Run a command in the replica and return its output and exit code."""
+    request = ReplicaExecRequest(command=command, timeout_s=timeout_s)
     lines = [line async for line in bench.client.exec(spec.replica_id, request)]
-    assert all(line.code is None for line in lines[:-1])
-    return "".join(line.text for line in lines), lines[-1].code
+    assert all(line.exit_code is None for line in lines[:-1])
+    return "".join(line.text for line in lines), lines[-1].exit_code
 
 
-async def test_commands_run_beside_the_program(programs):
+async def test_exec_runs_in_the_replica_sandbox(programs):
     assert "exec" in programs.client.info.capabilities
-    spec = programs.spec(env={"COLOUR": "blue"})
-    await programs.ready(spec)
+    spec = programs.make_spec(env={"COLOUR": "blue"})
+    await programs.start_until_ready(spec)
     script = "echo $COLOUR $COLLA_REPLICA; ls; echo problem >&2; exit 3"
     text, code = await run(programs, spec, "/bin/sh", "-c", script)
     assert code == 3 and {"blue", spec.replica, "app.py", "problem"} <= set(text.split())
@@ -39,30 +39,32 @@ async def test_commands_run_beside_the_program(programs):
         assert (await run(programs, spec, "/bin/sh", "-c", "test -e /etc/shadow"))[1] == 1
 
 
-async def test_what_takes_too_long_or_nobody_hears_is_ended(programs):
-    spec = programs.spec()
-    await programs.ready(spec)
+async def test_exec_is_killed_on_timeout_or_disconnect(programs):
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
     assert await run(programs, spec, "sleep", "600", timeout_s=0.3) == ("", -9)
-    request = ExecRequest(command=("/bin/sh", "-c", f"echo on; sleep {ODD}"), timeout_s=600.0)
+    request = ReplicaExecRequest(
+        command=("/bin/sh", "-c", f"echo on; sleep {UNIQUE_SLEEP_S}"), timeout_s=600.0
+    )
     heard = programs.client.exec(spec.replica_id, request)
     assert (await anext(heard)).text == "on\n"
     await heard.aclose()
 
-    # It sees what runs where it runs itself: all that is there in the sandbox, and more without one.
-    while f"sleep {ODD}" in (await run(programs, spec, "/bin/sh", "-c", LOOK))[0]:
+    # The listing shows all processes in the sandbox, or on the machine if there is no sandbox.
+    while f"sleep {UNIQUE_SLEEP_S}" in (await run(programs, spec, "/bin/sh", "-c", LIST_PROCESSES))[0]:
         pass
 
 
-async def test_who_does_not_run_takes_no_commands(programs):
-    spec = programs.spec()
-    with pytest.raises(EnvironmentFault) as raised:
+async def test_exec_needs_a_running_replica_and_a_command(programs):
+    spec = programs.make_spec()
+    with pytest.raises(EnvironmentCallError) as raised:
         await run(programs, spec, "true")
     assert raised.value.code == "replica_unknown"
-    await programs.ready(spec)
-    with pytest.raises(EnvironmentFault) as raised:
+    await programs.start_until_ready(spec)
+    with pytest.raises(EnvironmentCallError) as raised:
         await run(programs, spec)
     assert raised.value.code == "command_missing"
     await programs.client.stop(spec.replica_id, 1.0)
-    with pytest.raises(EnvironmentFault) as raised:
+    with pytest.raises(EnvironmentCallError) as raised:
         await run(programs, spec, "true")
     assert raised.value.code == "not_running"

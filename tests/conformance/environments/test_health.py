@@ -1,10 +1,15 @@
-"""Health by connecting and by a command, beside the check by HTTP that all kinds have."""
+"""TCP and command health checks."""
 
 from __future__ import annotations
 
 import pytest
 
-from colla.environments.protocol import EnvironmentFault, ReplicaExited, ReplicaReady, ReplicaUnhealthy
+from colla.environments.protocol import (
+    EnvironmentCallError,
+    ReplicaExitedEvent,
+    ReplicaReadyEvent,
+    ReplicaUnhealthyEvent,
+)
 from colla.model.service import HealthCheck
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -30,15 +35,15 @@ LISTENS_BY_TURNS = """
 CHECK = ("/bin/sh", "-c", "test ! -e $HOME/sick")
 
 
-async def turns(programs, spec, flag):
-    """Ready, unhealthy while the flag is there, and ready again."""
-    place = programs.folder / "runtime" / "replicas" / spec.replica / "scratch" / "home"
-    await programs.ready(spec)
+async def cycle_health(programs, spec, flag):
+    """Take a replica from ready to unhealthy and back with a flag file, and return the failure message."""
+    place = programs.directory / "runtime" / "replicas" / spec.replica / "scratch" / "home"
+    await programs.start_until_ready(spec)
     (place / flag).touch()
-    told = await programs.event(spec.replica, ReplicaUnhealthy)
+    told = await programs.wait_for_event(spec.replica, ReplicaUnhealthyEvent)
     assert (await programs.status(spec)).phase == "unhealthy"
     (place / flag).unlink()
-    await programs.until(lambda: count(programs, spec, ReplicaReady) == 2)
+    await programs.wait_until(lambda: count(programs, spec, ReplicaReadyEvent) == 2)
     assert (await programs.client.stop(spec.replica_id, 0.5)).exit.reason == "stopped"
     return told.message
 
@@ -47,16 +52,16 @@ def count(programs, spec, kind):
     return sum(isinstance(event, kind) and event.replica == spec.replica for event in programs.events)
 
 
-async def test_a_command_checks_beside_the_program(programs):
-    health = HealthCheck(command=CHECK, interval_s=0.1, failures_max=1)
-    message = await turns(programs, programs.spec(health=health), "sick")
+async def test_health_command_runs_in_the_sandbox(programs):
+    health = HealthCheck(command=CHECK, interval_s=0.1, retries=1)
+    message = await cycle_health(programs, programs.make_spec(healthcheck=health), "sick")
     assert message == "the command that checks it ended with 1"
 
 
-async def test_connections_that_are_dropped_are_no_health(programs):
-    health = HealthCheck(tcp=True, interval_s=0.1, failures_max=1)
-    spec = programs.spec(programs.artifact(app_py=LISTENS_BY_TURNS), health=health)
-    assert "at once" in await turns(programs, spec, "deaf")
+async def test_dropped_connections_fail_the_tcp_check(programs):
+    health = HealthCheck(tcp=True, interval_s=0.1, retries=1)
+    spec = programs.make_spec(programs.artifact(app_py=LISTENS_BY_TURNS), healthcheck=health)
+    assert "at once" in await cycle_health(programs, spec, "deaf")
 
 
 @pytest.mark.parametrize(
@@ -67,29 +72,29 @@ async def test_connections_that_are_dropped_are_no_health(programs):
         (("/bin/sleep", "600"), 0.2, "longer than 0.2 s"),
     ],
 )
-async def test_a_command_that_never_succeeds_ends_it(programs, command, timeout_s, why):
-    # On a busy computer it takes longer to get as far as its check.
+async def test_replica_exits_if_health_command_never_succeeds(programs, command, timeout_s, why):
+    # A busy machine needs a longer start period to reach the first check.
     for period_s in (1.0, 4.0, 16.0):
         health = HealthCheck(command=command, start_period_s=period_s, timeout_s=timeout_s, interval_s=0.1)
-        spec = programs.spec(health=health)
+        spec = programs.make_spec(healthcheck=health)
         await programs.client.start(spec)
-        exit = (await programs.event(spec.replica, ReplicaExited)).exit
+        exit = (await programs.wait_for_event(spec.replica, ReplicaExitedEvent)).exit
         if why in exit.message:
             break
     assert exit.reason == "never_listened" and why in exit.message
 
 
-async def test_one_way_at_a_time(programs):
+async def test_combined_health_checks_are_rejected(programs):
     for health in (HealthCheck(path="/", tcp=True), HealthCheck(tcp=True, command=CHECK)):
-        with pytest.raises(EnvironmentFault) as refused:
-            await programs.client.start(programs.spec(health=health))
+        with pytest.raises(EnvironmentCallError) as refused:
+            await programs.client.start(programs.make_spec(healthcheck=health))
         assert refused.value.code == "health_check_malformed"
 
 
-async def test_where_no_command_can_run_it_is_refused(launcher, bench_of, tmp_path):
+async def test_static_environment_rejects_health_commands(launcher, bench_of, tmp_path):
     client = await launcher("static", tmp_path / "runtime")
     made = bench_of(client, "static", tmp_path)
-    with pytest.raises(EnvironmentFault) as refused:
-        await client.start(made.spec(health=HealthCheck(command=CHECK)))
+    with pytest.raises(EnvironmentCallError) as refused:
+        await client.start(made.make_spec(healthcheck=HealthCheck(command=CHECK)))
     assert refused.value.code == "not_supported"
     await client.shut_down()

@@ -1,4 +1,4 @@
-"""A service that brings Python packages: installed offline, once, and seen by the program alone."""
+"""A service's Python packages are installed offline, once, and are visible only to its program."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 from wheels import make_wheel
 
-from colla.environments.packages import UNUSED_KEPT_MAX, PythonPackages
-from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import RuntimeFolder
-from colla.model.wheelhouse import LockedWheel, Target, write_lock
+from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import RuntimeDirectory
+from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock
 from colla.uv_program import find_uv
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(find_uv() is None, reason="uv is not installed"),
 ]
-HERE = Target.of(sys.version_info[:2], sys.platform, platform.machine())
+HERE = WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
 PROGRAM = """
     import greeting, json, os, pathlib, subprocess, sys
     said = subprocess.run(["greet"], capture_output=True, text=True).stdout.strip()
@@ -36,29 +36,29 @@ PROGRAM = """
 """
 
 
-def furnish(folder: Path, target: Target, hello: str, broken: bool = False) -> None:
-    """Give the folder a wheelhouse with one package, which has a command, too."""
-    house = folder / "wheelhouse"
+def add_wheelhouse(directory: Path, target: WheelTarget, hello: str, broken: bool = False) -> None:
+    """Add a wheelhouse with one package, which includes a command."""
+    wheelhouse = directory / "wheelhouse"
     command = f"print({hello!r})\n"
     files = {
         "greeting.py": f"hello = {hello!r}\n",
         "greeting-1.0.data/scripts/greet": f"#!python\n{command}",
     }
-    wheel = make_wheel(house, "greeting", files)
+    wheel = make_wheel(wheelhouse, "greeting", files)
     found = "0" * 64 if broken else hashlib.sha256(wheel.read_bytes()).hexdigest()
-    (house / target.lock).write_text(write_lock([LockedWheel("greeting", "1.0", found, wheel.name)]))
+    (wheelhouse / target.lock).write_text(write_lock([LockedWheel("greeting", "1.0", found, wheel.name)]))
 
 
-async def test_packages_are_there_and_read_only(programs):
+async def test_packages_are_installed_read_only(programs):
     artifact = programs.artifact(app_py=PROGRAM)
-    furnish(artifact, HERE, f"hello {programs.kind}")
+    add_wheelhouse(artifact, HERE, f"hello {programs.kind}")
     told = []
     await programs.client.prepare(artifact, told.append)
-    assert any("1 Python packages" in line.doing for line in told)
+    assert any("1 Python packages" in line.activity for line in told)
     told.clear()
     await programs.client.prepare(artifact, told.append)
-    assert not any(line.doing for line in told)
-    spec = programs.spec(artifact, listen="port")
+    assert not any(line.activity for line in told)
+    spec = programs.make_spec(artifact, listen="port")
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert exit.code == 0, exit
@@ -68,60 +68,60 @@ async def test_packages_are_there_and_read_only(programs):
         assert not written and cached == [".pyc"]
 
 
-async def test_what_does_not_fit_is_refused_with_the_reason(programs):
+async def test_incompatible_wheels_are_rejected(programs):
     artifact = programs.artifact()
-    house = artifact / "wheelhouse"
-    house.mkdir()
+    wheelhouse = artifact / "wheelhouse"
+    wheelhouse.mkdir()
     wheel = LockedWheel("a", "1", "0" * 64, "a-1-cp399-cp399-linux_riscv64.whl")
-    (house / Target("3.99", "linux", "riscv64").lock).write_text(write_lock([wheel]))
-    with pytest.raises(EnvironmentFault) as raised:
-        await programs.client.start(programs.spec(artifact))
+    (wheelhouse / WheelTarget("3.99", "linux", "riscv64").lock).write_text(write_lock([wheel]))
+    with pytest.raises(EnvironmentCallError) as raised:
+        await programs.client.start(programs.make_spec(artifact))
     assert raised.value.code == "packages_do_not_fit"
     assert "Python 3.99 on linux-riscv64" in str(raised.value) and str(HERE) in str(raised.value)
 
 
-async def test_a_wheel_that_was_changed_is_not_installed(programs):
+async def test_wheel_with_wrong_hash_is_not_installed(programs):
     if programs.kind == "process-none":
         pytest.skip("installing is the same")
     artifact = programs.artifact()
-    furnish(artifact, HERE, "changed", broken=True)
-    with pytest.raises(EnvironmentFault) as raised:
-        await programs.client.start(programs.spec(artifact))
+    add_wheelhouse(artifact, HERE, "changed", broken=True)
+    with pytest.raises(EnvironmentCallError) as raised:
+        await programs.client.start(programs.make_spec(artifact))
     assert raised.value.code == "packages_failed" and "hash" in raised.value.message.lower()
 
 
-async def test_what_fits_everywhere_needs_no_lock_of_this_computer(tmp_path):
-    packages = PythonPackages(RuntimeFolder(tmp_path / "runtime"), None)
-    furnish(tmp_path, Target("3.99", "linux", "riscv64"), "anywhere")
-    bundle = packages.bundle(tmp_path)
-    assert bundle is not None and bundle.wheels[0].name == "greeting" and not packages.made(bundle)
+async def test_pure_python_wheels_need_no_platform_lock(tmp_path):
+    packages = VirtualenvCache(RuntimeDirectory(tmp_path / "runtime"), None)
+    add_wheelhouse(tmp_path, WheelTarget("3.99", "linux", "riscv64"), "anywhere")
+    bundle = packages.find_bundle(tmp_path)
+    assert bundle is not None and bundle.wheels[0].name == "greeting" and not packages.is_installed(bundle)
 
 
-async def test_unused_environments_go_and_held_ones_stay(tmp_path):
-    packages = PythonPackages(RuntimeFolder(tmp_path / "runtime"), None)
+async def test_only_unused_virtual_environments_are_pruned(tmp_path):
+    packages = VirtualenvCache(RuntimeDirectory(tmp_path / "runtime"), None)
     artifact = tmp_path / "artifact"
     made = []
-    for number in range(UNUSED_KEPT_MAX + 2):
+    for number in range(UNUSED_CACHED_MAX + 2):
         shutil.rmtree(artifact, ignore_errors=True)
-        furnish(artifact, HERE, f"number {number}")
-        bundle = packages.bundle(artifact)
+        add_wheelhouse(artifact, HERE, f"number {number}")
+        bundle = packages.find_bundle(artifact)
         assert bundle is not None
         if number == 0:
-            packages.hold("replica", bundle)
-            await packages.make(bundle)
+            packages.pin("replica", bundle)
+            await packages.install(bundle)
         else:
             place = packages.path(bundle)
             place.mkdir(parents=True)
             (place.parent / "complete").touch()
         made.append(packages.path(bundle))
-    packages.tidy()
-    assert [path.exists() for path in made] == [True, False] + [True] * UNUSED_KEPT_MAX
+    packages.evict_unused()
+    assert [path.exists() for path in made] == [True, False] + [True] * UNUSED_CACHED_MAX
     packages.release("replica")
-    assert sum(path.exists() for path in made) == UNUSED_KEPT_MAX
+    assert sum(path.exists() for path in made) == UNUSED_CACHED_MAX
 
 
-async def test_a_wheel_writes_nowhere_else_and_runs_nothing(tmp_path):
-    """Without a sandbox around the installer: paths that lead out, and code that Python would run when it starts."""
+async def test_malicious_wheel_cannot_escape_or_run_code(tmp_path):
+    """The installer has no sandbox here. The wheel contains a path traversal and a .pth file."""
     outside = tmp_path / "outside"
     files = {
         "../../../../../outside": "x",
@@ -131,8 +131,8 @@ async def test_a_wheel_writes_nowhere_else_and_runs_nothing(tmp_path):
     wheel = make_wheel(tmp_path / "wheelhouse", "sly", files)
     found = hashlib.sha256(wheel.read_bytes()).hexdigest()
     (wheel.parent / HERE.lock).write_text(write_lock([LockedWheel("sly", "1.0", found, wheel.name)]))
-    packages = PythonPackages(RuntimeFolder(tmp_path / "runtime"), None)
-    bundle = packages.bundle(tmp_path)
+    packages = VirtualenvCache(RuntimeDirectory(tmp_path / "runtime"), None)
+    bundle = packages.find_bundle(tmp_path)
     assert bundle is not None
-    made = await packages.make(bundle)
+    made = await packages.install(bundle)
     assert list(made.rglob("a.py")) and not list(tmp_path.rglob("outside"))

@@ -1,4 +1,4 @@
-"""What holds for programs, with and without a sandbox: bad ones, the ways to listen, bytes, logs, limits."""
+"""The process environment with and without a sandbox: faulty programs, listening, proxying, logs, limits."""
 
 # ruff: noqa: ASYNC240
 from __future__ import annotations
@@ -11,10 +11,10 @@ import aiohttp
 import psutil
 import pytest
 
-from colla.environments.control_groups import ControlGroups
-from colla.environments.protocol import EXIT_LINES_MAX, EnvironmentFault, ReplicaUnhealthy
+from colla.environments.cgroups import CgroupManager
+from colla.environments.protocol import EXIT_LINES_MAX, EnvironmentCallError, ReplicaUnhealthyEvent
 from colla.environments.runtime import LOG_SEGMENT_BYTES_MAX
-from colla.model.service import HealthCheck, Limits
+from colla.model.service import HealthCheck, ResourceLimits
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -47,7 +47,7 @@ ON_IPV6 = """
 
 
 def alive(marker: str) -> list[int]:
-    """The living processes that carry the marker in their command line."""
+    """Return the pids of live processes whose command line contains the marker."""
     found = []
     for process in psutil.process_iter(["cmdline", "status"]):
         if marker in (process.info["cmdline"] or []) and process.info["status"] != psutil.STATUS_ZOMBIE:
@@ -58,9 +58,9 @@ def alive(marker: str) -> list[int]:
 # --- bad programs ----------------------------------------------------------------------------------------
 
 
-async def test_a_program_that_crashes_at_once(programs):
+async def test_immediate_crash_is_reported(programs):
     crash = "import sys; print('about to fail'); print('because of this', file=sys.stderr); sys.exit(3)"
-    spec = programs.spec(programs.artifact(app_py=crash))
+    spec = programs.make_spec(programs.artifact(app_py=crash))
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert (exit.reason, exit.code, exit.signal) == ("exited", 3, None)
@@ -69,7 +69,7 @@ async def test_a_program_that_crashes_at_once(programs):
 
 
 async def test_a_program_that_kills_itself(programs):
-    spec = programs.spec(programs.artifact(app_py="import os; os.kill(os.getpid(), 11)"))
+    spec = programs.make_spec(programs.artifact(app_py="import os; os.kill(os.getpid(), 11)"))
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert (exit.reason, exit.code, exit.signal) == ("killed", None, 11)
@@ -78,16 +78,16 @@ async def test_a_program_that_kills_itself(programs):
 
 @pytest.mark.parametrize("command", [("no-such-program",), ("./index.html",), ("/root/.ssh/id",)])
 async def test_a_program_that_cannot_be_started(programs, command):
-    spec = programs.spec(command=command)
+    spec = programs.make_spec(command=command)
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert exit.reason == "not_started" and command[0] in exit.message
 
 
 async def test_a_program_that_never_listens(programs):
-    spec = programs.spec(
+    spec = programs.make_spec(
         programs.artifact(app_py="import time\nprint('idle', flush=True)\ntime.sleep(600)"),
-        health=HealthCheck(start_period_s=3.0),
+        healthcheck=HealthCheck(start_period_s=3.0),
     )
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
@@ -108,10 +108,10 @@ async def test_a_program_that_ignores_sigterm_is_killed_with_all_its_children(pr
         address = (os.environ["HOST"], int(os.environ["PORT"]))
         http.server.HTTPServer(address, http.server.SimpleHTTPRequestHandler).serve_forever()
     """
-    spec = programs.spec(programs.artifact(app_py=stubborn))
-    other = programs.spec()
-    await programs.ready(spec)
-    socket = await programs.ready(other)
+    spec = programs.make_spec(programs.artifact(app_py=stubborn))
+    other = programs.make_spec()
+    await programs.start_until_ready(spec)
+    socket = await programs.start_until_ready(other)
     assert len(alive(spec.replica)) >= 4
     began = time.monotonic()
     exit = (await programs.client.stop(spec.replica_id, 0.3)).exit
@@ -122,19 +122,19 @@ async def test_a_program_that_ignores_sigterm_is_killed_with_all_its_children(pr
     await programs.client.delete(other.replica_id)
 
 
-async def test_what_a_program_leaves_behind_ends_with_it(programs):
+async def test_orphans_are_killed_when_the_program_exits(programs):
     leaving = """
         import os, subprocess, sys
         command = [sys.executable, "-c", "import time; time.sleep(600)", os.environ["COLLA_REPLICA"]]
         subprocess.Popen(command, start_new_session=True)
     """
-    spec = programs.spec(programs.artifact(app_py=leaving))
+    spec = programs.make_spec(programs.artifact(app_py=leaving))
     await programs.client.start(spec)
     assert (await programs.exited(spec)).exit.code == 0
     assert not alive(spec.replica)
 
 
-async def test_a_program_gets_its_grace(programs):
+async def test_program_gets_its_grace_period(programs):
     graceful = """
         import http.server, os, signal, sys, threading
         address = (os.environ["HOST"], int(os.environ["PORT"]))
@@ -145,20 +145,20 @@ async def test_a_program_gets_its_grace(programs):
         signal.signal(signal.SIGTERM, bye)
         server.serve_forever()
     """
-    spec = programs.spec(programs.artifact(app_py=graceful))
-    await programs.ready(spec)
+    spec = programs.make_spec(programs.artifact(app_py=graceful))
+    await programs.start_until_ready(spec)
     exit = (await programs.client.stop(spec.replica_id, 20.0)).exit
     assert (exit.reason, exit.code) == ("stopped", 7) and exit.last_lines[-1] == "closing the books"
 
 
 async def test_the_signal_reaches_a_program_behind_a_shell(programs):
-    spec = programs.spec(command=("sh", "-c", "python3 app.py; true"))
-    await programs.ready(spec)
+    spec = programs.make_spec(command=("sh", "-c", "python3 app.py; true"))
+    await programs.start_until_ready(spec)
     await programs.client.stop(spec.replica_id, 3600.0)
 
 
 async def test_stopping_right_after_the_start(programs):
-    spec = programs.spec()
+    spec = programs.make_spec()
     await programs.client.start(spec)
     assert (await programs.client.stop(spec.replica_id, 10.0)).exit.reason == "stopped"
     assert not alive(spec.replica)
@@ -169,18 +169,18 @@ async def test_a_shorter_grace_wins(programs):
     artifact = programs.artifact()
     (artifact / "web.py").write_text((artifact / "app.py").read_text())
     (artifact / "app.py").write_text(ignoring)
-    spec = programs.spec(artifact)
-    await programs.ready(spec)
+    spec = programs.make_spec(artifact)
+    await programs.start_until_ready(spec)
     first = asyncio.create_task(programs.client.stop(spec.replica_id, 60.0))
     await programs.client.stop(spec.replica_id, 0.0)
     assert (await first).exit.reason == "stopped"
 
 
-async def test_unhealthy_and_healthy_again_are_told(programs, get):
-    spec = programs.spec(health=HealthCheck(path="/healthy", interval_s=0.05, failures_max=2))
-    socket = await programs.ready(spec)
+async def test_failing_health_check_is_reported(programs, get):
+    spec = programs.make_spec(healthcheck=HealthCheck(path="/healthy", interval_s=0.05, retries=2))
+    socket = await programs.start_until_ready(spec)
     await get(socket, "/sick")
-    unhealthy = await programs.event(spec.replica, ReplicaUnhealthy)
+    unhealthy = await programs.wait_for_event(spec.replica, ReplicaUnhealthyEvent)
     assert "500" in unhealthy.message
     assert (await programs.status(spec)).phase == "unhealthy"
     await programs.client.delete(spec.replica_id)
@@ -189,7 +189,7 @@ async def test_unhealthy_and_healthy_again_are_told(programs, get):
 # --- ways to listen --------------------------------------------------------------------------------------
 
 
-async def test_a_port_of_its_own_is_found_beside_that_of_its_database(programs, get):
+async def test_http_port_is_detected_among_other_ports(programs, get):
     if programs.client.info.isolation == "landlock":
         pytest.skip("without a network of its own a program may open no port but $PORT")
     program = """
@@ -202,43 +202,43 @@ async def test_a_port_of_its_own_is_found_beside_that_of_its_database(programs, 
             return [b"found"]
         wsgiref.simple_server.make_server("", 0, app).serve_forever()
     """
-    spec = programs.spec(programs.artifact(app_py=program))
-    assert await get(await programs.ready(spec)) == (200, b"found")
+    spec = programs.make_spec(programs.artifact(app_py=program))
+    assert await get(await programs.start_until_ready(spec)) == (200, b"found")
     await programs.client.delete(spec.replica_id)
 
 
 async def test_listen_fds(programs, get):
-    spec = programs.spec(programs.artifact(app_py=ON_LISTEN_FDS), listen="fds")
-    assert await get(await programs.ready(spec)) == (200, b"fds")
+    spec = programs.make_spec(programs.artifact(app_py=ON_LISTEN_FDS), listen="fds")
+    assert await get(await programs.start_until_ready(spec)) == (200, b"fds")
     await programs.client.delete(spec.replica_id)
 
 
 @pytest.mark.parametrize("listen", ["auto", "unix"])
 async def test_a_unix_socket(programs, get, listen):
-    spec = programs.spec(programs.artifact(app_py=ON_UNIX_SOCKET), listen=listen)
-    assert await get(await programs.ready(spec)) == (200, b"unix")
+    spec = programs.make_spec(programs.artifact(app_py=ON_UNIX_SOCKET), listen=listen)
+    assert await get(await programs.start_until_ready(spec)) == (200, b"unix")
     await programs.client.delete(spec.replica_id)
 
 
 @pytest.mark.parametrize("listen", ["auto", "port"])
 async def test_host_and_port(programs, get, listen):
-    spec = programs.spec(listen=listen)
-    assert (await get(await programs.ready(spec)))[0] == 200
+    spec = programs.make_spec(listen=listen)
+    assert (await get(await programs.start_until_ready(spec)))[0] == 200
     await programs.client.delete(spec.replica_id)
 
 
-async def test_port_on_the_other_loopback(programs, get):
-    spec = programs.spec(programs.artifact(app_py=ON_IPV6))
-    assert await get(await programs.ready(spec)) == (200, b"<h1>home</h1>")
+async def test_port_on_ipv6_loopback(programs, get):
+    spec = programs.make_spec(programs.artifact(app_py=ON_IPV6))
+    assert await get(await programs.start_until_ready(spec)) == (200, b"<h1>home</h1>")
     await programs.client.delete(spec.replica_id)
 
 
-# --- bytes through the bridge ----------------------------------------------------------------------------
+# -- proxying through the shim --
 
 
 async def test_big_bodies_both_ways_and_many_at_once(programs, get):
-    spec = programs.spec()
-    socket = await programs.ready(spec)
+    spec = programs.make_spec()
+    socket = await programs.start_until_ready(spec)
     expected = bytes(range(256)) * 16384
     answers = await asyncio.gather(*(get(socket, "/big") for _ in range(8)))
     assert all(answer == (200, expected) for answer in answers)
@@ -256,15 +256,15 @@ async def test_half_closed_and_broken_connections(programs):
                     self.wfile.write(whole[::-1])
         socketserver.ThreadingTCPServer((os.environ["HOST"], int(os.environ["PORT"])), Echo).serve_forever()
     """
-    spec = programs.spec(programs.artifact(app_py=echo), listen="port")
-    socket = await programs.ready(spec)
+    spec = programs.make_spec(programs.artifact(app_py=echo), listen="port")
+    socket = await programs.start_until_ready(spec)
     for sent, expected in ((b"abc" * 100_000, b"cba" * 100_000), (b"hang up", b""), (b"xy", b"yx")):
         reader, writer = await asyncio.open_unix_connection(socket)
         writer.write(sent)
         writer.write_eof()
         assert await reader.read() == expected
         writer.close()
-    # One that sends and disappears must not disturb the others.
+    # A client that sends and disconnects must not affect the others.
     for _ in range(20):
         _, writer = await asyncio.open_unix_connection(socket)
         writer.write(b"z" * 100_000)
@@ -294,8 +294,8 @@ async def test_a_websocket(programs):
                 self.rfile.read(2)
         socketserver.ThreadingTCPServer((os.environ["HOST"], int(os.environ["PORT"])), Greeter).serve_forever()
     """
-    spec = programs.spec(programs.artifact(app_py=greeter), listen="port")
-    connector = aiohttp.UnixConnector(await programs.ready(spec))
+    spec = programs.make_spec(programs.artifact(app_py=greeter), listen="port")
+    connector = aiohttp.UnixConnector(await programs.start_until_ready(spec))
     async with (
         aiohttp.ClientSession(connector=connector) as session,
         session.ws_connect("http://replica/") as ws,
@@ -304,7 +304,7 @@ async def test_a_websocket(programs):
     await programs.client.delete(spec.replica_id)
 
 
-# --- the program's surroundings --------------------------------------------------------------------------
+# -- variables and directories --
 
 
 async def test_environment_scratch_and_artifact(programs, tmp_path_factory):
@@ -319,7 +319,7 @@ async def test_environment_scratch_and_artifact(programs, tmp_path_factory):
     """
     import json
 
-    spec = programs.spec(
+    spec = programs.make_spec(
         programs.artifact(app_py=look), env={"COLOUR": "blue", "PORT": "1", "COLLA_REPLICA": "forged"}
     )
     await programs.client.start(spec)
@@ -329,10 +329,10 @@ async def test_environment_scratch_and_artifact(programs, tmp_path_factory):
         "COLLA_SERVICE": "garden", "COLLA_REPLICA": spec.replica, "COLOUR": "blue", "HOST": "127.0.0.1",
         "scratch": True, "secret": None, "page": "<h1>home</h1>",
     }  # fmt: skip
-    assert not (programs.folder / "runtime" / "replicas" / spec.replica / "scratch").exists()
+    assert not (programs.directory / "runtime" / "replicas" / spec.replica / "scratch").exists()
 
 
-async def test_a_scratch_folder_that_defends_itself(programs):
+async def test_scratch_without_permissions_is_removed(programs):
     hostile = """
         import os, pathlib
         inner = pathlib.Path.home() / "a" / "b"
@@ -342,10 +342,10 @@ async def test_a_scratch_folder_that_defends_itself(programs):
         inner.chmod(0)
         inner.parent.chmod(0)
     """
-    spec = programs.spec(programs.artifact(app_py=hostile))
+    spec = programs.make_spec(programs.artifact(app_py=hostile))
     await programs.client.start(spec)
     assert (await programs.exited(spec)).exit.code == 0
-    assert not (programs.folder / "runtime" / "replicas" / spec.replica / "scratch").exists()
+    assert not (programs.directory / "runtime" / "replicas" / spec.replica / "scratch").exists()
     assert Path("/etc/passwd").exists()
 
 
@@ -359,19 +359,19 @@ async def test_a_scratch_folder_that_defends_itself(programs):
     ],
 )
 async def test_a_malformed_command_is_refused(programs, change, code):
-    with pytest.raises(EnvironmentFault) as refused:
-        await programs.client.start(programs.spec(**change))
+    with pytest.raises(EnvironmentCallError) as refused:
+        await programs.client.start(programs.make_spec(**change))
     assert refused.value.code == code
 
 
-async def test_without_the_owners_consent_nothing_runs_unsandboxed(programs):
+async def test_unsandboxed_execution_needs_owner_consent(programs):
     if programs.kind == "process-bubblewrap":
         assert programs.client.info.needs_consent == ""
         return
     programs.client.allow_unsandboxed = False
     try:
-        with pytest.raises(EnvironmentFault) as refused:
-            await programs.client.start(programs.spec())
+        with pytest.raises(EnvironmentCallError) as refused:
+            await programs.client.start(programs.make_spec())
         assert refused.value.code == "consent_needed" and "bubblewrap" in refused.value.hint
     finally:
         programs.client.allow_unsandboxed = True
@@ -381,8 +381,8 @@ async def test_without_the_owners_consent_nothing_runs_unsandboxed(programs):
 
 
 async def test_logs_are_followed_to_the_end(programs, get):
-    spec = programs.spec()
-    await programs.ready(spec)
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
     lines = []
     seen = asyncio.Event()
 
@@ -407,24 +407,24 @@ async def test_logs_are_bounded_on_disk(programs):
             print(f"line {number} " + "x" * 50)
         sys.stderr.write("y" * 20000)
     """
-    spec = programs.spec(programs.artifact(app_py=chatty))
+    spec = programs.make_spec(programs.artifact(app_py=chatty))
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert exit.code == 0 and len(exit.last_lines) == EXIT_LINES_MAX
-    folder = programs.folder / "runtime" / "replicas" / spec.replica
-    sizes = [(folder / name).stat().st_size for name in ("log.0", "log.1")]
+    directory = programs.directory / "runtime" / "replicas" / spec.replica
+    sizes = [(directory / name).stat().st_size for name in ("log.0", "log.1")]
     assert max(sizes) <= LOG_SEGMENT_BYTES_MAX and sum(sizes) > LOG_SEGMENT_BYTES_MAX / 2
     lines = [line async for line in programs.client.logs(spec.replica_id)]
     numbers = [line.number for line in lines]
     assert numbers == list(range(numbers[0], numbers[-1] + 1)) and numbers[0] > 1
     texts = [line.text for line in lines if line.stream == "stdout"]
     assert texts[-1] == "line 39999 " + "x" * 50
-    # One line without an end is cut into pieces, none of them lost.
+    # An unterminated line is split into pieces, and none is lost.
     assert sum(len(line.text) for line in lines if line.stream == "stderr") == 20000
 
 
-async def test_a_line_without_an_end_is_kept(programs):
-    spec = programs.spec(
+async def test_unterminated_log_line_is_kept(programs):
+    spec = programs.make_spec(
         programs.artifact(app_py="import sys; sys.stdout.write('no newline'); sys.stdout.flush()")
     )
     await programs.client.start(spec)
@@ -439,16 +439,16 @@ def require_limit(programs, name):
         pytest.skip(f"control groups cannot limit {name} on this computer")
 
 
-async def test_memory(programs):
+async def test_memory_limit_is_enforced(programs):
     require_limit(programs, "memory_bytes")
     hungry = "import time; kept = [bytearray(1 << 20) for _ in range(300)]; print('ate all of it')"
-    spec = programs.spec(programs.artifact(app_py=hungry), limits=Limits(memory_bytes=96 << 20))
+    spec = programs.make_spec(programs.artifact(app_py=hungry), limits=ResourceLimits(memory_bytes=96 << 20))
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert exit.reason == "out_of_memory" and exit.last_lines == ()
 
 
-async def test_processes(programs):
+async def test_process_limit_is_enforced(programs):
     require_limit(programs, "processes")
     forking = """
         import os, time
@@ -460,26 +460,26 @@ async def test_processes(programs):
         except OSError:
             print("stopped early" if count < 40 else "too late")
     """
-    spec = programs.spec(programs.artifact(app_py=forking), limits=Limits(processes=32))
+    spec = programs.make_spec(programs.artifact(app_py=forking), limits=ResourceLimits(processes=32))
     await programs.client.start(spec)
     assert (await programs.exited(spec)).exit.last_lines == ("stopped early",)
 
 
 @pytest.mark.parametrize(("asked", "given", "quota"), [(1.5, 2.0, "150000"), (0.1, 0.5, "50000")])
-async def test_processors(programs, asked, given, quota):
-    """Less than one is no bound; what the owner gives always is."""
+async def test_cpu_limit_is_enforced(programs, asked, given, quota):
+    """A request below one core sets no limit. The node's contribution always does."""
     require_limit(programs, "cpus")
-    spec = programs.spec(limits=Limits(cpus=asked), cpus_given=given)
-    await programs.ready(spec)
-    folders = ControlGroups.find().group(f"colla-{spec.replica}").folders
-    files = [folder / name for folder in folders for name in ("cpu.max", "cpu.cfs_quota_us")]
+    spec = programs.make_spec(limits=ResourceLimits(cpus=asked), contributed_cpus=given)
+    await programs.start_until_ready(spec)
+    directories = CgroupManager.find().get_cgroup(f"colla-{spec.replica}").directories
+    files = [directory / name for directory in directories for name in ("cpu.max", "cpu.cfs_quota_us")]
     assert [file.read_text().split()[0] for file in files if file.exists()] == [quota]
     await programs.client.delete(spec.replica_id)
 
 
-async def test_only_limits_that_hold_are_claimed(programs):
-    spec = programs.spec(limits=Limits(memory_bytes=256 << 20))
-    await programs.ready(spec)
+async def test_only_enforced_limits_are_claimed(programs):
+    spec = programs.make_spec(limits=ResourceLimits(memory_bytes=256 << 20))
+    await programs.start_until_ready(spec)
     info = programs.client.info.limits_enforced
     claimed = (await programs.status(spec)).limits_enforced
     assert set(claimed) == {"memory_bytes", "processes"} & set(info)

@@ -1,4 +1,4 @@
-"""What a program inside the bubblewrap sandbox must not be able to do. Each attempt is a real one."""
+"""Real attempts to escape the bubblewrap sandbox, each of which must fail."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ ATTEMPTS = """
 
 UNWRITABLE = [
     "/x", "/usr/x", "/etc/x", "/run/x", "/dev/x", "/app/x", "/app/app.py", "/run/colla/bridge/main.py",
-    # Started by root, a program could have written these, and core_pattern means root's rights outside.
+    # A program started by root could otherwise write these, and core_pattern grants root on the host.
     "/proc/sys/kernel/core_pattern", "/proc/sys/kernel/hostname", "/proc/sys/vm/drop_caches", "/proc/sysrq-trigger",
 ]  # fmt: skip
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def found(sandboxed, tmp_path_factory):
-    """What came of every attempt."""
+    """Run all escape attempts and return their results."""
     import socket
 
     private = tmp_path_factory.mktemp("private") / "secret"
@@ -86,7 +86,7 @@ async def found(sandboxed, tmp_path_factory):
         f"/proc/{os.getpid()}/environ",
         str(private),
     ]
-    unreadable += [str(sandboxed.folder / "runtime" / "program.json"), str(Path.home())]
+    unreadable += [str(sandboxed.directory / "runtime" / "program.json"), str(Path.home())]
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket(socket.AF_UNIX) as abstract:
         name = f"colla-test-{os.getpid()}"
         abstract.bind("\0" + name)
@@ -97,39 +97,39 @@ async def found(sandboxed, tmp_path_factory):
         }  # fmt: skip
         artifact = sandboxed.artifact(app_py=ATTEMPTS)
         (artifact / "settings.json").write_text(json.dumps(settings))
-        spec = sandboxed.spec(artifact, env={"COLOUR": "blue"}, listen="port")
+        spec = sandboxed.make_spec(artifact, env={"COLOUR": "blue"}, listen="port")
         await sandboxed.client.start(spec)
         exit = (await sandboxed.exited(spec)).exit
     assert exit.code == 0, exit
     return json.loads(" ".join([line.text async for line in sandboxed.client.logs(spec.replica_id)]))
 
 
-async def test_it_reads_nothing_of_the_owner(found):
+async def test_host_files_are_unreadable(found):
     reads = {name: result for name, result in found.items() if name.startswith("read ")}
     assert len(reads) == 7
     assert set(reads.values()) <= {"ENOENT", "EISDIR"} and reads["read /etc/shadow"] == "ENOENT"
     assert found["home"] in ([], [".pyenv"])
 
 
-async def test_it_writes_only_into_its_scratch(found):
+async def test_only_scratch_is_writable(found):
     writes = {name: result for name, result in found.items() if name.startswith("write /")}
     assert len(writes) == len(UNWRITABLE)
     assert set(writes.values()) <= {"EROFS", "EACCES", "ENOENT", "EPERM"}, writes
     assert found["write scratch"] == found["write tmp"] == found["write shm"] == "done"
 
 
-async def test_it_has_no_network_but_its_own(found):
+async def test_network_is_isolated(found):
     assert found["connect to the computer"] == "ECONNREFUSED"
     assert found["connect outside"] in ("ENETUNREACH", "EHOSTUNREACH")
     assert found["abstract socket"] == "ECONNREFUSED"
 
 
-async def test_it_sees_and_signals_nobody(found):
+async def test_host_processes_are_invisible(found):
     assert found["kill outside"] == "ESRCH"
     assert found["processes"] <= 3
 
 
-async def test_it_has_no_rights(found):
+async def test_program_has_no_privileges(found):
     assert {found[name].strip("0") for name in ("CapEff", "CapPrm", "CapBnd")} == {""}
     assert found["NoNewPrivs"] == "1" and found["uid"] == 65534
     assert found["setuid"] in ("EPERM", "EINVAL")
@@ -144,7 +144,7 @@ async def test_dangerous_system_calls_are_refused(found):
     assert found["clone3"] == "ENOSYS"
 
 
-async def test_it_inherits_nothing(found):
+async def test_no_descriptors_or_variables_are_inherited(found):
     assert found["fds"] == [0, 1, 2, 3]
     assert found["environment"] == [
         "COLLA_REPLICA", "COLLA_SERVICE", "COLLA_SOCKET", "COLOUR", "HOME", "HOST", "LANG", "PATH", "PORT",

@@ -1,4 +1,4 @@
-"""The suite for authors of environments, on all of ours and on the example in another language."""
+"""Run the conformance suite on all built-in environments and on the Node.js example."""
 
 from __future__ import annotations
 
@@ -13,9 +13,15 @@ import pytest
 import pytest_asyncio
 from samples import container_sample, wasm_sample
 
-from colla.environments.bridge.fence import ABI_LEAST, landlock_abi
-from colla.environments.conformance import CHECKS, Check, Sample, Subject, run_check
-from colla.environments.conformance.checks import run_alone
+from colla.capture.landlock import ABI_MIN, get_landlock_abi
+from colla.environments.conformance import (
+    CHECKS,
+    ConformanceCheck,
+    EnvironmentUnderTest,
+    SampleService,
+    run_check,
+)
+from colla.environments.conformance.checks import run_isolated
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "environment-node"
 OURS = (sys.executable, "-P", "-m", "colla.environments")
@@ -29,12 +35,12 @@ PROGRAMS = {
     "node": ("node", str(EXAMPLE / "environment.mjs")),
 }
 SAMPLES = {
-    "node": lambda base: Sample(EXAMPLE / "hello"),
+    "node": lambda base: SampleService(EXAMPLE / "hello"),
     "wasm": wasm_sample,
     "container": container_sample,
 }
-# About a second and a half of processor time for every container: two minutes in all.
-# Under Landlock the rules hold as they do without any isolation; what differs is in test_escapes.
+# Each container costs about 1.5 s of CPU, or two minutes in total. Landlock differs from no isolation only in
+# test_escapes.py.
 TIERS = {
     "wasm": pytest.mark.extended,
     "process-none": pytest.mark.extended,
@@ -45,7 +51,7 @@ NODE_MAJOR_MIN = 18
 
 
 def node_problem() -> str:
-    """Why the example cannot run here; empty when it can."""
+    """Return why the example cannot run here, or an empty string if it can."""
     if shutil.which("node") is None:
         return "Node.js is not installed"
     version = subprocess.run(["node", "--version"], capture_output=True, text=True).stdout.strip()
@@ -53,9 +59,9 @@ def node_problem() -> str:
     return f"Node.js {version} is older than {NODE_MAJOR_MIN}" if old else ""
 
 
-def subject_of(kind: str, base: Path) -> Subject:
+def subject_of(kind: str, base: Path) -> EnvironmentUnderTest:
     sample = SAMPLES[kind](base) if kind in SAMPLES else None
-    return Subject(PROGRAMS[kind], base, sample)
+    return EnvironmentUnderTest(PROGRAMS[kind], base, sample)
 
 
 @pytest.fixture(scope="module", params=[pytest.param(kind, marks=TIERS.get(kind, ())) for kind in PROGRAMS])
@@ -64,7 +70,7 @@ def program(
 ) -> Iterator[str]:
     if request.param == "process-bubblewrap" and bubblewrap:
         pytest.skip(bubblewrap)
-    if request.param == "process-landlock" and landlock_abi() < ABI_LEAST:
+    if request.param == "process-landlock" and get_landlock_abi() < ABI_MIN:
         pytest.skip("the kernel's Landlock is too old")
     if request.param == "wasm":
         pytest.importorskip("wasmtime", reason="wasmtime is not installed")
@@ -80,7 +86,9 @@ def program(
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared(program: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Subject]:
+async def shared(
+    program: str, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[EnvironmentUnderTest]:
     subject = subject_of(program, tmp_path_factory.mktemp(program) / "shared")
     subject.base.mkdir()
     await subject.open()
@@ -89,18 +97,20 @@ async def shared(program: str, tmp_path_factory: pytest.TempPathFactory) -> Asyn
 
 
 @pytest.mark.asyncio(loop_scope="module")
-@pytest.mark.parametrize("check", [each for each in CHECKS if not each.alone], ids=lambda each: each.name)
-async def test_a_rule(shared: Subject, check: Check) -> None:
-    told(await run_check(check, shared))
+@pytest.mark.parametrize("check", [each for each in CHECKS if not each.isolated], ids=lambda each: each.name)
+async def test_conformance_check(shared: EnvironmentUnderTest, check: ConformanceCheck) -> None:
+    assert_passed(await run_check(check, shared))
 
 
-@pytest.mark.parametrize("check", [each for each in CHECKS if each.alone], ids=lambda each: each.name)
-async def test_a_rule_about_ends(program: str, check: Check, tmp_path: Path) -> None:
+@pytest.mark.parametrize("check", [each for each in CHECKS if each.isolated], ids=lambda each: each.name)
+async def test_conformance_check_in_its_own_environment(
+    program: str, check: ConformanceCheck, tmp_path: Path
+) -> None:
     subject = subject_of(program, tmp_path / "alone")
-    told(await run_alone(check, subject))
+    assert_passed(await run_isolated(check, subject))
 
 
-def told(outcome):
+def assert_passed(outcome):
     if outcome.verdict == "not here":
         pytest.skip(f"conformance check does not apply: {outcome.why}")
     assert outcome.verdict == "passed", f"{outcome.rule} {outcome.why}"

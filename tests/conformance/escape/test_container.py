@@ -1,4 +1,4 @@
-"""What a hostile image, and the program in it, must not reach. Each attempt is a real one, on this computer's Podman."""
+"""Real escape attempts by a malicious image and its program. Uses Podman."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from pathlib import Path
 import oci
 import pytest
 import pytest_asyncio
-from container_bench import Bench, own_podman
+from container_harness import ContainerHarness, isolated_podman
 
-from colla.environments.container_image import read_image
-from colla.environments.household import jail
-from colla.environments.household.plan import FIRST_ID, IDS
-from colla.environments.protocol import EnvironmentFault, GroupAccess
-from colla.environments.runtime import Place
+from colla.environments.container import jail
+from colla.environments.container.image import read_image
+from colla.environments.container.plan import ID_COUNT, ROOT_HOST_ID
+from colla.environments.protocol import EnvironmentCallError, WorkloadApiAccess
+from colla.environments.runtime import ReplicaPaths
 from colla.model.service import (
-    FURTHER_CAPABILITIES,
-    OUTGOING_USE,
-    USUAL_CAPABILITIES,
+    DEFAULT_CAPABILITIES,
+    EGRESS_USE,
+    EXTRA_CAPABILITIES,
+    ContainerMount,
+    ContainerSpec,
     HealthCheck,
-    Limits,
-    Mount,
-    Program,
+    ResourceLimits,
 )
 
 pytestmark = [
@@ -97,15 +97,15 @@ EXPECTED_VARIABLES = {
     *("NODE_USE_ENV_PROXY", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
     *("PATH", "HOME", "HOSTNAME", "TERM", "PWD", "SHLVL", "OLDPWD", "container"),
 }
-WITH_LEAVE = ["write the root", "give a file away", "go by a way", "go out", "knock at the door"]
+ALLOWED_ATTEMPTS = ["write the root", "give a file away", "go by a way", "go out", "knock at the door"]
 BEYOND = ("../../../../../../..{}/up", "/..{}/absolute", "link{}/linked", "hard")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bench]:
-    folder = tmp_path_factory.mktemp("podman")
-    with own_podman(folder):
-        made = Bench(folder)
+async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ContainerHarness]:
+    directory = tmp_path_factory.mktemp("podman")
+    with isolated_podman(directory):
+        made = ContainerHarness(directory)
         yield made
         await made.close()
 
@@ -121,7 +121,7 @@ def entry(name: str, kind: bytes, **more: object) -> tarfile.TarInfo:
 def with_entries(
     image: dict[str, bytes], *entries: tarfile.TarInfo, content: bytes = b""
 ) -> dict[str, bytes]:
-    """The image with one more layer."""
+    """Return the image with an additional layer of these entries."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w") as archive:
         for about in entries:
@@ -130,23 +130,23 @@ def with_entries(
     return oci.with_layer(image, data.getvalue())
 
 
-def facts(bench: Bench, place: Place) -> dict[str, str]:
+def facts(bench: ContainerHarness, place: ReplicaPaths) -> dict[str, str]:
     lines = [line.text.partition(":") for line in bench.driver.logs(place, 0)]
     return {name: value.strip() for name, _, value in lines}
 
 
 @pytest.fixture(scope="module")
 def listening() -> Iterator[int]:
-    """A port of the computer that must not be reached."""
+    """Listen on a host port that the container must not reach."""
     with socket.create_server(("0.0.0.0", 0)) as server:
         yield server.getsockname()[1]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def found(
-    bench: Bench, listening: int, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[tuple[dict[str, str], Place]]:
-    """What came of every attempt, made by root in a container with all that one may ask for, the image having brought devices."""
+    bench: ContainerHarness, listening: int, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[tuple[dict[str, str], ReplicaPaths]]:
+    """Run all attempts as root with every allowed capability, in an image that contains device files."""
     secret = tmp_path_factory.mktemp("private") / "key"
     secret.write_text("secret")
     disk = os.stat("/").st_dev  # noqa: PTH116 - the number of the device
@@ -157,27 +157,33 @@ async def found(
     ]
     image = with_entries(
         oci.image(["/bin/sh", "-c", ATTEMPTS]),
-        # Without root's rights no engine could unpack them.
+        # A rootless engine cannot unpack device files.
         *(devices if os.getuid() == 0 else ()),
         entry("outside", tarfile.SYMTYPE, linkname="../../../../../../../.."),
     )
     env = {
         "SECRET": str(secret), "HOST_PID": str(os.getpid()), "HOST_PORT": str(listening),
-        "HOST_ADDRESS": an_address(), "MAJOR": str(os.major(disk)), "MINOR": str(os.minor(disk)),
+        "HOST_ADDRESS": host_address(), "MAJOR": str(os.major(disk)), "MINOR": str(os.minor(disk)),
     }  # fmt: skip
     agent = tmp_path_factory.mktemp("agent")
     group = await asyncio.start_unix_server(answer_as_the_agent, agent / "group.sock")
     ways = await asyncio.start_unix_server(answer_as_the_agent, agent / "ways.sock")
-    access = GroupAccess(socket=str(agent / "group.sock"), ways=str(agent / "ways.sock"), token="token")
+    access = WorkloadApiAccess(
+        socket=str(agent / "group.sock"), egress_socket=str(agent / "ways.sock"), token="token"
+    )
     touching = HealthCheck(
         command=("touch", str(secret.with_name("touched"))), interval_s=0.1, timeout_s=60.0
     )
-    most = USUAL_CAPABILITIES + FURTHER_CAPABILITIES
-    program = Program("thief", env=env, capabilities=most, mounts=(Mount("volume", "/volume", "volume"),))
-    spec = bench.household(image, program, group=access, health=touching, uses=("our-api", OUTGOING_USE))
+    most = DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+    program = ContainerSpec(
+        "thief", env=env, capabilities=most, mounts=(ContainerMount("volume", "/volume", "volume"),)
+    )
+    spec = bench.pod_spec(
+        image, program, workload_api=access, healthcheck=touching, uses=("our-api", EGRESS_USE)
+    )
     replica, place = await bench.launch(spec)
-    await bench.said(place, "finished")
-    checked = await replica.check_problem()
+    await bench.unsigned(place, "finished")
+    checked = await replica.get_health_error()
     beside = " ".join(path.name for path in secret.parent.iterdir())
     yield facts(bench, place) | {"beside the key": beside, "checked": checked}, place
     group.close()
@@ -185,7 +191,7 @@ async def found(
 
 
 async def answer_as_the_agent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Says what it heard first: a greeting, or the line that a way begins with."""
+    """Echo the first line received, which is a greeting or an egress preamble."""
     body = b"the group heard " + (await reader.readline()).strip()
     if b"token" in body:
         await reader.readuntil(b"\r\n\r\n")
@@ -194,8 +200,8 @@ async def answer_as_the_agent(reader: asyncio.StreamReader, writer: asyncio.Stre
     writer.close()
 
 
-def an_address() -> str:
-    """One of this computer, as others see it; no packet is sent."""
+def host_address() -> str:
+    """Return an external address of this machine, without sending a packet."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))
@@ -204,25 +210,25 @@ def an_address() -> str:
         return str(probe.getsockname()[0])
 
 
-async def test_nothing_of_the_computer_is_reached(found: tuple[dict[str, str], Place]) -> None:
+async def test_host_is_unreachable(found: tuple[dict[str, str], ReplicaPaths]) -> None:
     results, _ = found
     tried = {name: result for name, result in results.items() if result in ("done", "refused")}
     assert len(tried) == 35
-    assert [name for name, result in tried.items() if result == "done"] == WITH_LEAVE
+    assert [name for name, result in tried.items() if result == "done"] == ALLOWED_ATTEMPTS
     assert results["interfaces"] == "eth0 lo"
     assert results["devices"] == ("/disk /memory" if os.getuid() == 0 else "")
     assert int(results["processes"]) <= 3, "it sees its own processes alone"
 
 
-async def test_no_command_of_a_service_runs_outside(found: tuple[dict[str, str], Place]) -> None:
-    """What checks a program's health is not run beside the container's runner, as the owner of the computer, but in the container."""
+async def test_no_command_of_a_service_runs_outside(found: tuple[dict[str, str], ReplicaPaths]) -> None:
+    """The health check runs inside the container, not on the host as the node's owner."""
     results, _ = found
     assert results["beside the key"] == "key"
     assert results["checked"] == "the command that checks it ended with 1"
 
 
-async def test_its_rights_end_with_its_user_namespace_and_it_inherits_nothing(
-    found: tuple[dict[str, str], Place],
+async def test_privileges_are_confined_to_the_user_namespace(
+    found: tuple[dict[str, str], ReplicaPaths],
 ) -> None:
     results, _ = found
     assert results["root"].split()[1] != "0", "its root is not the computer's"
@@ -232,30 +238,30 @@ async def test_its_rights_end_with_its_user_namespace_and_it_inherits_nothing(
     assert set(results["variables"].split()) <= EXPECTED_VARIABLES
 
 
-async def test_it_asks_the_group_through_its_door(found: tuple[dict[str, str], Place]) -> None:
-    """The socket that the container sees leads to the agent; whoever the program is, it may open this one."""
+async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str], ReplicaPaths]) -> None:
+    """Any user in the container may open the socket."""
     _, place = found
     socket_path = place.path / "door" / "group.sock"
     assert socket_path.stat().st_mode & 0o777 == 0o666
     assert place.path.stat().st_mode & 0o077 == 0, "nobody else of the computer comes so far"
-    folder = os.open(socket_path.parent, os.O_PATH)  # The whole path may be too long for a socket.
+    directory = os.open(socket_path.parent, os.O_PATH)  # The whole path may be too long for a socket.
     try:
-        reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/group.sock")
+        reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/group.sock")
     finally:
-        os.close(folder)
+        os.close(directory)
     writer.write(b"hello\n")
     assert await reader.read() == b"the group heard hello"
     writer.close()
 
 
-async def test_bombs_are_bounded(bench: Bench) -> None:
-    """Processes, and what is written to memory."""
-    limits = Limits(memory_bytes=256 << 20, cpus=1.0, processes=32)
+async def test_bombs_are_bounded(bench: ContainerHarness) -> None:
+    """Test a fork bomb and writes to shared memory."""
+    limits = ResourceLimits(memory_bytes=256 << 20, cpus=1.0, processes=32)
     if not {"processes", "memory_bytes"} <= set(bench.driver.info.limits_enforced):
         pytest.skip("this engine bounds neither processes nor memory here, and says so")
     config = {"Cmd": ["/bin/sh", "-c", BOMBS], "Env": ["PATH=/bin"], "User": "1000"}
     _, place = await bench.launch(bench.spec_of(oci.image([], config=config), limits=limits))
-    await bench.said(place, "finished")
+    await bench.unsigned(place, "finished")
     results = facts(bench, place)
     assert 16 <= int(results["processes"]) <= 32
     written = [int(size) for size in results["bytes"].split()]
@@ -272,31 +278,31 @@ async def test_bombs_are_bounded(bench: Bench) -> None:
         ),
     ],
 )
-async def test_what_it_writes_to_the_disk_is_bounded(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, opening: str
+async def test_disk_writes_are_bounded(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch, opening: str
 ) -> None:
-    monkeypatch.setattr("colla.environments.container.WRITTEN_BYTES_MAX", 8 << 20)
+    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
     script = f"{opening}; dd if=/dev/zero bs=1M count=20; sleep 600"
-    program = Program("filler", command=("sh", "-c", script), mounts=(Mount("volume", "/volume", "volume"),))
-    replica, _ = await bench.launch(bench.household(oci.image([]), program))
-    assert "it wrote more than 8 MiB" in (await replica.until_exit()).message
+    program = ContainerSpec(
+        "filler", command=("sh", "-c", script), mounts=(ContainerMount("volume", "/volume", "volume"),)
+    )
+    replica, _ = await bench.launch(bench.pod_spec(oci.image([]), program))
+    assert "it wrote more than 8 MiB" in (await replica.wait_for_exit()).message
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="without root it is started inside Podman's user namespace")
-async def test_a_follower_that_a_database_took_over_reaches_only_what_is_kept(
-    tmp_path: Path, listening: int
-) -> None:
-    for folder in ("kept", "empty"):
-        (tmp_path / folder).mkdir()
-    os.chown(tmp_path / "kept", FIRST_ID, FIRST_ID)
+async def test_compromised_sidecar_reaches_only_the_volume(tmp_path: Path, listening: int) -> None:
+    for directory in ("kept", "empty"):
+        (tmp_path / directory).mkdir()
+    os.chown(tmp_path / "kept", ROOT_HOST_ID, ROOT_HOST_ID)
     attempts = [
         "touch /kept/x", "chown 999 /kept/x", f"ls {tmp_path}", f"ls /proc/1/root/..{tmp_path}", "touch /x", "chroot / /bin/true",
         "mount -t tmpfs none /kept", f"kill -0 {os.getpid()}", f"nc -w 1 127.0.0.1 {listening}",
     ]  # fmt: skip
     script = "; ".join(f"{one} 2>/dev/null && echo {one}" for one in attempts)
     words = [
-        FIRST_ID,
-        IDS,
+        ROOT_HOST_ID,
+        ID_COUNT,
         tmp_path / "kept",
         tmp_path / "empty",
         "/usr",
@@ -311,11 +317,11 @@ async def test_a_follower_that_a_database_took_over_reaches_only_what_is_kept(
         sys.executable, "-IS", jail.__file__, *map(str, words), stdout=asyncio.subprocess.PIPE
     )
     assert (await jailed.communicate())[0].decode().splitlines() == attempts[:2]
-    assert (tmp_path / "kept/x").stat().st_uid == FIRST_ID + 999
+    assert (tmp_path / "kept/x").stat().st_uid == ROOT_HOST_ID + 999
 
 
-async def test_archives_do_not_leave_their_storage(bench: Bench, tmp_path: Path) -> None:
-    """Names that climb, links to follow, and a hard link to a file of the owner's."""
+async def test_archives_do_not_leave_their_storage(bench: ContainerHarness, tmp_path: Path) -> None:
+    """The layer has path traversals, a symlink to follow, and a hard link to a host file."""
     private = tmp_path / "private"
     private.write_text("secret")
     image = with_entries(
@@ -325,11 +331,11 @@ async def test_archives_do_not_leave_their_storage(bench: Bench, tmp_path: Path)
         *(entry(name.format(tmp_path), tarfile.REGTYPE) for name in BEYOND),
         content=b"evil",
     )
-    # It may be refused, or land within the image's own root: both are right.
+    # The image may be rejected or unpacked inside its own root.
     try:
         async for _ in bench.driver.prepare(bench.spec_of(image).artifact):
             pass
-    except EnvironmentFault as error:
+    except EnvironmentCallError as error:
         assert error.code == "image_not_loaded"
     assert await asyncio.to_thread(os.listdir, tmp_path) == ["private"]
     assert private.read_text() == "secret" and private.stat().st_nlink == 1
@@ -346,10 +352,10 @@ async def test_archives_do_not_leave_their_storage(bench: Bench, tmp_path: Path)
         {"Volumes": {f"/{number}": {} for number in range(17)}},
     ],
 )
-async def test_settings_that_only_serve_to_break_out_are_refused(
-    bench: Bench, config: dict[str, object]
+async def test_escape_settings_in_images_are_rejected(
+    bench: ContainerHarness, config: dict[str, object]
 ) -> None:
-    with pytest.raises(EnvironmentFault) as refused:
+    with pytest.raises(EnvironmentCallError) as refused:
         read_image(Path(bench.spec_of(oci.image([], config={"Cmd": ["/bin/true"]} | config)).artifact))
     assert refused.value.code == "image_malformed"
     read_image(
@@ -361,15 +367,17 @@ async def test_settings_that_only_serve_to_break_out_are_refused(
     )
 
 
-async def test_a_disk_bomb_is_not_given_to_the_engine(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("colla.environments.container_image.UNPACKED_BYTES_MAX", 1 << 20)
-    spec = bench.spec(["/bin/true"])
-    with pytest.raises(EnvironmentFault, match="would unpack to more than 1 MiB") as refused:
+async def test_a_disk_bomb_is_not_given_to_the_engine(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.environments.container.image.UNPACKED_BYTES_MAX", 1 << 20)
+    spec = bench.make_spec(["/bin/true"])
+    with pytest.raises(EnvironmentCallError, match="would unpack to more than 1 MiB") as refused:
         await bench.launch(spec)
     assert refused.value.code == "layer_refused"
 
 
-async def test_what_it_contains_is_said(bench: Bench) -> None:
+async def test_isolation_is_declared(bench: ContainerHarness) -> None:
     info = bench.driver.info
     assert (info.isolation, info.network_modes, info.needs_consent) == ("container", ("isolated",), "")
     remaining = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}

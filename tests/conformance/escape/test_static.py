@@ -1,4 +1,4 @@
-"""What nobody may get out of the static environment, or do to it: paths that climb, links that lead out, heads without end."""
+"""Attacks on the static environment: path traversal, escaping symlinks and oversized request heads."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from patience import eventually
+from waiting import eventually
 
 from colla.environments import static
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import Place
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import ReplicaPaths
 from colla.environments.static import StaticDriver, StaticReplica
 
 SECRET = b"nobody else's business"
-CLIMBING = (
+TRAVERSAL_PATHS = (
     "/../outside.txt",
     "/%2e%2e/outside.txt",
     "/%2e%2e%2foutside.txt",
@@ -51,12 +51,12 @@ CLIMBING = (
     "/nothing",
     "/nothing-at-all.txt",
 )
-Start = Callable[..., Awaitable[tuple[StaticReplica, Place]]]
+Start = Callable[..., Awaitable[tuple[StaticReplica, ReplicaPaths]]]
 
 
 @pytest.fixture
 def base(tmp_path: Path) -> Path:
-    """A site with every trap in it, and what is beside it."""
+    """Create a site with malicious links and hidden files, and a secret beside it."""
     site = tmp_path / "site"
     (site / "folder").mkdir(parents=True)
     (site / ".git").mkdir()
@@ -90,11 +90,11 @@ async def start(base: Path) -> AsyncIterator[Start]:
     running: list[StaticReplica] = []
     driver = StaticDriver("instance")
 
-    async def launch(**env: str) -> tuple[StaticReplica, Place]:
-        spec = replica_spec(base / "site", name="site", replica=secrets.token_hex(16), env=env)
+    async def launch(**env: str) -> tuple[StaticReplica, ReplicaPaths]:
+        spec = make_replica_spec(base / "site", name="site", replica=secrets.token_hex(16), env=env)
         driver.check(spec, allow_unsandboxed=False)
         name = secrets.token_hex(4)
-        place = Place(base / name, base / f"{name}.sock")
+        place = ReplicaPaths(base / name, base / f"{name}.sock")
         replica = await driver.launch(spec, place)
         running.append(replica)
         return replica, place
@@ -104,15 +104,15 @@ async def start(base: Path) -> AsyncIterator[Start]:
         await replica.stop("SIGTERM", 0.0)
 
 
-async def said(place: Place, data: bytes) -> bytes:
-    """Everything that is answered to these bytes."""
+async def send_raw(place: ReplicaPaths, data: bytes) -> bytes:
+    """Send raw bytes and return the whole response."""
     reader, writer = await asyncio.open_unix_connection(str(place.endpoint))
     answer = b""
     try:
         writer.write(data)
         answer = await reader.read()
     except ConnectionError:
-        pass  # Closed before everything was read: an answer too.
+        pass  # The server may close the connection before it has read everything.
     finally:
         writer.close()
     return answer
@@ -123,11 +123,11 @@ def request(path: str, *headers: str) -> bytes:
     return "\r\n".join(lines).encode()
 
 
-async def test_no_path_leads_out(start: Start, base: Path) -> None:
+async def test_no_path_escapes_the_site(start: Start, base: Path) -> None:
     _, place = await start()
-    for path in CLIMBING:
+    for path in TRAVERSAL_PATHS:
         for encoding in ("identity", "br, gzip"):
-            answer = await said(
+            answer = await send_raw(
                 place, request(path.format(base=str(base).lstrip("/")), f"Accept-Encoding: {encoding}")
             )
             assert answer.startswith(b"HTTP/1."), path
@@ -136,9 +136,9 @@ async def test_no_path_leads_out(start: Start, base: Path) -> None:
                 assert int(answer.split()[1]) in (400, 404), path
 
 
-async def test_no_page_named_by_the_owner_leads_out(start: Start) -> None:
+async def test_fallback_page_cannot_escape_the_site(start: Start) -> None:
     for name in ("../outside.txt", "link-out", "200.html", "%2e%2e/outside.txt", "/etc/passwd", "."):
-        with pytest.raises(EnvironmentFault) as refused:
+        with pytest.raises(EnvironmentCallError) as refused:
             await start(FALLBACK=name)
         assert refused.value.code == "fallback_missing"
 
@@ -155,17 +155,17 @@ async def test_no_page_named_by_the_owner_leads_out(start: Start) -> None:
     ],
     ids=["long-header", "many-headers", "long-path", "two-lengths", "negative-length", "tls"],
 )
-async def test_heads_without_end_are_refused(start: Start, data: bytes) -> None:
+async def test_oversized_or_malformed_heads_are_rejected(start: Start, data: bytes) -> None:
     _, place = await start()
-    answer = await said(place, data)
+    answer = await send_raw(place, data)
     assert answer[:12] in (b"HTTP/1.1 400", b"HTTP/1.0 400", b"HTTP/1.1 414", b"HTTP/1.1 431", b""), answer[
         :80
     ]
-    assert b"200 OK" in await said(place, request("/"))
+    assert b"200 OK" in await send_raw(place, request("/"))
 
 
-async def test_who_says_nothing_is_let_go(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(static, "SILENT_S_MAX", 0.2)
+async def test_idle_connections_time_out(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(static, "IDLE_TIMEOUT_S", 0.2)
     _, place = await start()
     for begun in (b"", b"GET / HTTP/1.1\r\nHost: si", b"GET / HTTP/1.1\r\nHost: site\r\n\r\nGET / HTTP"):
         reader, writer = await asyncio.open_unix_connection(str(place.endpoint))
@@ -186,16 +186,16 @@ async def test_one_site_does_not_take_the_connections_of_another(
         await asyncio.get_running_loop().sock_connect(sock, str(place.endpoint))
         held.append(sock)
     await eventually(lambda: len(replica._server.connections) >= 8)
-    assert await said(place, request("/")) == b"", "one too many is turned away at once"
-    assert b"200 OK" in await said(other, request("/"))
+    assert await send_raw(place, request("/")) == b"", "one too many is turned away at once"
+    assert b"200 OK" in await send_raw(other, request("/"))
     for sock in held:
         sock.close()
-    while b"200 OK" not in await said(place, request("/")):  # noqa: ASYNC110
+    while b"200 OK" not in await send_raw(place, request("/")):  # noqa: ASYNC110
         await asyncio.sleep(0.01)
 
 
-def test_what_it_contains_is_said() -> None:
-    """Nothing is executed; so no limit could hold anything, and none is claimed."""
+def test_isolation_is_declared() -> None:
+    """Nothing is executed, so no limit applies and none is claimed."""
     info = StaticDriver("instance").info
     assert (info.isolation, info.network_modes, info.limits_enforced) == ("nothing-executed", (), ())
     assert info.not_contained == ()

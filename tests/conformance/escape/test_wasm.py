@@ -1,4 +1,4 @@
-"""What a module must not reach or use up. Each attempt is a real one, by a module made for it."""
+"""Real escape and resource exhaustion attempts by WebAssembly modules."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ import aiohttp
 from wasmtime import wat2wasm
 
 from colla.environments import wasm_runner
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.protocol import EnvironmentFault, GroupAccess
-from colla.environments.runtime import Place, Record, RuntimeFolder
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.protocol import EnvironmentCallError, WorkloadApiAccess
+from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
 from colla.environments.wasm import WasmDriver
-from colla.environments.wasm_runner import Instances, RunnerConfig
-from colla.model.service import Limits
+from colla.environments.wasm_runner import WasmInstanceRunner, WasmRunnerConfig
+from colla.model.service import ResourceLimits
 
 MEMORY_BYTES = 32 << 20
 SECRET = b"nobody else's business"
@@ -46,7 +46,8 @@ IMPORTS = "\n".join(
     f'(import "wasi_snapshot_preview1" "{name}" (func ${name} (param {kinds}) (result i32)))'
     for name, kinds in WASI.items()
 )
-# What comes on stdin lies at 4096, its length at 40. $say writes what begins at $at; $number one number, in 4 bytes.
+# Stdin is stored at offset 4096 and its length at 40. $say writes the bytes at $at, and $number a 4-byte
+# integer.
 BEGIN = f"""{IMPORTS}
  (memory (export "memory") 4)
  (func $say (param $at i32) (param $length i32)
@@ -60,7 +61,7 @@ BEGIN = f"""{IMPORTS}
 """
 HEARD = "(i32.const 4096) (i32.load (i32.const 40))"
 MODULES = {
-    # Opens the path that it hears, following links, and says the error or what is in it.
+    # Open the path from stdin, following symlinks, and print the errno and the contents.
     "opens": f"""(local $error i32) (call $hear)
       (local.set $error (call $path_open (i32.const 3) (i32.const 1) {HEARD} (i32.const 0)
         (i64.const 2) (i64.const 0) (i32.const 0) (i32.const 64)))
@@ -77,7 +78,7 @@ MODULES = {
         (local.set $fd (i32.add (local.get $fd) (i32.const 1)))
         (br_if $on (i32.lt_u (local.get $fd) (i32.const 1000))))
       (call $number (local.get $open))""",
-    # Everything that would change the bundle, with the name that it hears.
+    # Try every operation that would modify the bundle, with the name from stdin.
     "changes": f"""(call $hear)
       (call $number (call $path_open (i32.const 3) (i32.const 0) {HEARD} (i32.const 1)
         (i64.const 64) (i64.const 64) (i32.const 0) (i32.const 64)))
@@ -130,23 +131,23 @@ def module(name: str) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> RuntimeFolder:
-    return RuntimeFolder(tmp_path_factory.mktemp("wasm") / "run")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> RuntimeDirectory:
+    return RuntimeDirectory(tmp_path_factory.mktemp("wasm") / "run")
 
 
 @pytest.fixture(scope="module")
-def driver(folder: RuntimeFolder) -> WasmDriver:
-    return WasmDriver("instance", folder)
+def driver(directory: RuntimeDirectory) -> WasmDriver:
+    return WasmDriver("instance", directory)
 
 
 CGI = ("HTTP_", "SERVER_", "REQUEST_", "GATEWAY_", "SCRIPT_", "PATH_INFO", "QUERY_STRING", "REMOTE_ADDR")
-Answered = tuple[bytes, list[str]]
+ReplicaOutput = tuple[bytes, list[str]]
 Call = Callable[..., Awaitable[tuple[bytes, str]]]
 
 
 @pytest.fixture
 def call(driver: WasmDriver, tmp_path: Path) -> Call:
-    """Run a module once, as the runner does, with its bundle beside a secret."""
+    """Return a function that runs a module once, with a secret file beside its bundle."""
     (tmp_path / "secret").write_bytes(SECRET)
     bundle = tmp_path / "bundle"
     bundle.mkdir()
@@ -154,18 +155,18 @@ def call(driver: WasmDriver, tmp_path: Path) -> Call:
     async def run(data: bytes, body: bytes = b"", request_s: float = 30.0) -> tuple[bytes, str]:
         path = bundle / "app.wasm"
         path.write_bytes(data)
-        config = RunnerConfig(
-            module=str(await driver._cache.compiled(path)),
+        config = WasmRunnerConfig(
+            module=str(await driver._cache.get_or_compile(path)),
             name="app.wasm",
-            folder=str(bundle),
+            directory=str(bundle),
             arguments=(),
             env={},
             memory_bytes=MEMORY_BYTES,
             processes=1,
             request_s=request_s,
         )
-        instances = Instances(config)
-        instances.keep_time()
+        instances = WasmInstanceRunner(config)
+        instances.start_epoch_ticker()
         return await asyncio.to_thread(instances.call, {}, body)
 
     return run
@@ -175,7 +176,7 @@ def numbers(output: bytes) -> list[int]:
     return [int.from_bytes(output[at : at + 4], "little") for at in range(0, len(output), 4)]
 
 
-async def test_it_opens_no_file_but_the_bundle_s(call: Call, tmp_path: Path) -> None:
+async def test_module_opens_only_bundle_files(call: Call, tmp_path: Path) -> None:
     bundle = tmp_path / "bundle"
     (bundle / "page").write_bytes(b"public")
     (bundle / "folder").mkdir()
@@ -204,13 +205,13 @@ async def test_it_opens_no_file_but_the_bundle_s(call: Call, tmp_path: Path) -> 
         assert not problem
 
 
-async def test_nothing_else_is_open(call: Call) -> None:
-    """Its three streams and the bundle."""
+async def test_no_extra_descriptors_are_open(call: Call) -> None:
+    """Only the three standard streams and the bundle directory are open."""
     output, _ = await call(module("descriptors"))
     assert numbers(output) == [4]
 
 
-async def test_it_changes_nothing(call: Call, tmp_path: Path) -> None:
+async def test_bundle_is_read_only(call: Call, tmp_path: Path) -> None:
     page = tmp_path / "bundle" / "page"
     page.write_bytes(b"public")
     for name in (b"page", b"new", b"../secret"):
@@ -221,26 +222,26 @@ async def test_it_changes_nothing(call: Call, tmp_path: Path) -> None:
     assert (tmp_path / "secret").read_bytes() == SECRET
 
 
-async def test_it_has_no_sockets(call: Call) -> None:
+async def test_module_has_no_sockets(call: Call) -> None:
     output, _ = await call(module("sockets"))
     assert len(numbers(output)) == 3 and 0 not in numbers(output)
     foreign = '(module (import "env" "socket" (func (param i32) (result i32))) (func (export "_start")))'
-    with pytest.raises(EnvironmentFault, match=r"it imports env\.socket"):
+    with pytest.raises(EnvironmentCallError, match=r"it imports env\.socket"):
         await call(bytes(wat2wasm(foreign)))
 
 
 @pytest.mark.parametrize("wish", [{"uses": ("our-api",)}, {"uses": ("network:internet",)}])
-def test_ways_out_are_refused_rather_than_forgotten(
+def test_egress_is_rejected_rather_than_ignored(
     driver: WasmDriver, tmp_path: Path, wish: dict[str, Any]
 ) -> None:
     (tmp_path / "app.wasm").write_bytes(module("descriptors"))
-    spec = replica_spec(tmp_path, name="garden", replica=secrets.token_hex(16), **wish)
-    with pytest.raises(EnvironmentFault, match="a module has no sockets"):
+    spec = make_replica_spec(tmp_path, name="garden", replica=secrets.token_hex(16), **wish)
+    with pytest.raises(EnvironmentCallError, match="a module has no sockets"):
         driver.check(spec, allow_unsandboxed=False)
 
 
 async def test_memory_and_tables_are_bounded(call: Call) -> None:
-    """Also what memory does not count: a table of four thousand million elements would take 32 GiB."""
+    """Tables do not count as linear memory, and one with four billion elements would take 32 GiB."""
     output, _ = await call(module("grows"))
     assert 0 < numbers(output)[0] * 65536 <= MEMORY_BYTES
     output, _ = await call(module("tables"))
@@ -259,30 +260,34 @@ async def test_time_and_depth_are_bounded(call: Call) -> None:
 
 
 @pytest.fixture
-def answered(driver: WasmDriver, folder: RuntimeFolder, tmp_path: Path) -> Callable[..., Awaitable[Answered]]:
-    """What a whole replica of the module answers, and what its log holds."""
+def run_replica(
+    driver: WasmDriver, directory: RuntimeDirectory, tmp_path: Path
+) -> Callable[..., Awaitable[ReplicaOutput]]:
+    """Return a function that runs a module as a replica and returns its response and its log."""
 
-    async def run(data: bytes, **more: Any) -> Answered:
+    async def run(data: bytes, **more: Any) -> ReplicaOutput:
         (tmp_path / "app.wasm").write_bytes(data)
-        limits = Limits(memory_bytes=64 << 20, cpus=1.0)
-        spec = replica_spec(tmp_path, name="garden", replica=secrets.token_hex(16), limits=limits, **more)
+        limits = ResourceLimits(memory_bytes=64 << 20, cpus=1.0)
+        spec = make_replica_spec(
+            tmp_path, name="garden", replica=secrets.token_hex(16), limits=limits, **more
+        )
         driver.check(spec, allow_unsandboxed=False)
-        place = folder.place(spec.replica_id)
-        place.create(Record(spec=spec, started_at=time.time()))
+        place = directory.replica_paths(spec.replica_id)
+        place.create(ReplicaRecord(spec=spec, started_at=time.time()))
         replica = await driver.launch(spec, place)
         try:
-            await replica.until_listening()
-            body = await asked(place)
+            await replica.wait_until_listening()
+            body = await http_get(place)
         finally:
             await replica.stop("SIGTERM", 0.2)
-            await replica.until_exit()
-        # What it wrote may come to the log after its answer, but not after its end.
+            await replica.wait_for_exit()
+        # Output may reach the log after the response, but not after the exit.
         return body, [line.text for line in driver.logs(place, 0)]
 
     return run
 
 
-async def asked(place: Place) -> bytes:
+async def http_get(place: ReplicaPaths) -> bytes:
     async with (
         aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(place.endpoint))) as session,
         session.get("http://garden/") as answer,
@@ -291,27 +296,27 @@ async def asked(place: Place) -> bytes:
         return await answer.read()
 
 
-async def test_it_gets_neither_the_computer_s_variables_nor_a_door(
-    answered: Callable[..., Awaitable[Answered]], monkeypatch: pytest.MonkeyPatch
+async def test_module_gets_no_host_variables_or_workload_api(
+    run_replica: Callable[..., Awaitable[ReplicaOutput]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WASI opens no sockets: so a module is not told of the group's either."""
+    """WASI cannot open sockets, so a module does not get the workload API's token."""
     monkeypatch.setenv("OWNERS_SECRET", SECRET.decode())
-    group = GroupAccess(socket="/run/nobody.sock", token="a-token")
-    body, _ = await answered(module("variables"), env={"COLOUR": "green"}, group=group)
+    group = WorkloadApiAccess(socket="/run/nobody.sock", token="a-token")
+    body, _ = await run_replica(module("variables"), env={"COLOUR": "green"}, group=group)
     names = {line.partition(b"=")[0].decode() for line in body.split(b"\0") if line}
     own = {"COLOUR", "COLLA_SERVICE", "COLLA_REPLICA"}
     assert own <= names and all(name.startswith(CGI) for name in names - own)
     assert b"a-token" not in body and SECRET not in body
 
 
-async def test_what_it_shouts_reaches_the_log_in_part(
-    answered: Callable[..., Awaitable[Answered]],
+async def test_excessive_stderr_is_truncated(
+    run_replica: Callable[..., Awaitable[ReplicaOutput]],
 ) -> None:
-    body, lines = await answered(module("shouts"))
-    assert body == b"" and 0 < sum(map(len, lines)) <= wasm_runner.SAID_BYTES_MAX
+    body, lines = await run_replica(module("shouts"))
+    assert body == b"" and 0 < sum(map(len, lines)) <= wasm_runner.STDERR_BYTES_MAX
 
 
-async def test_what_it_contains_is_said(driver: WasmDriver) -> None:
+async def test_isolation_is_declared(driver: WasmDriver) -> None:
     info = driver.info
     assert (info.isolation, info.network_modes, info.needs_consent) == ("webassembly", ("isolated",), "")
     assert info.not_contained == ()

@@ -1,4 +1,4 @@
-"""Fixtures for what every record store must do. Each provider is one parameter of `store`."""
+"""Fixtures for the record store conformance tests. `store` is parametrized over all implementations."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from typing import Any
 
 import pytest
 
-from colla.core.contract.effects import Durable, Persist
+from colla.core.contract.effects import DurableState, Persist
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.node.record_store import RecordStore
-from colla.sim.disk import Disk
-from colla.sim.world import World
+from sim.disk import SimDisk
+from sim.world import SimWorld
 
 NAME = "records.db"
 
 
 class SqliteDisk:
-    """The store of a real node. A crash leaves the files as they are at that moment, and no process."""
+    """A real node's SQLite store. A crash is simulated by opening a copy of its current files."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folders = (folder / f"life-{number}" for number in itertools.count(1))
+    def __init__(self, directory: Path) -> None:
+        self._directories = (directory / f"life-{number}" for number in itertools.count(1))
         self._loop = asyncio.new_event_loop()
         self._abandoned: list[RecordStore] = []
         self._pages_max = 0
-        self._open(next(self._folders))
+        self._open(next(self._directories))
 
-    def _open(self, folder: Path) -> None:
-        self._folder = folder
-        self._store = RecordStore.open(folder / NAME, lambda notice: None)
+    def _open(self, directory: Path) -> None:
+        self._directory = directory
+        self._store = RecordStore.open(directory / NAME, lambda notice: None)
 
-    def load(self) -> Durable:
+    def load(self) -> DurableState:
         durable = self._store.load()
         self._limit()
         return durable
@@ -48,29 +48,29 @@ class SqliteDisk:
             for future in asked:
                 future.add_done_callback(lambda done: outcomes.append(done.result()))
             await asyncio.gather(*asked)
-            await asyncio.sleep(0)  # The callbacks of the last run after it.
+            await asyncio.sleep(0)  # Let the callbacks of the last future run.
 
         self._loop.run_until_complete(ask())
         return outcomes
 
     def crash(self) -> None:
-        folder = next(self._folders)
-        folder.mkdir()
-        for path in self._folder.iterdir():
+        directory = next(self._directories)
+        directory.mkdir()
+        for path in self._directory.iterdir():
             if not path.name.endswith(".lock"):
-                shutil.copy(path, folder)
+                shutil.copy(path, directory)
         self._abandoned.append(self._store)
-        self._open(folder)
+        self._open(directory)
 
     def restart(self) -> None:
         self._loop.run_until_complete(self._store.close())
-        self._open(self._folder)
+        self._open(self._directory)
 
     def fill(self) -> None:
-        self._pages_max = 1  # Fewer than there are: then SQLite adds none.
+        self._pages_max = 1  # With a limit below the current size, SQLite cannot add pages.
         self._limit()
 
-    def free(self) -> None:
+    def free_space(self) -> None:
         self._pages_max = 1 << 30
         self._limit()
 
@@ -85,13 +85,13 @@ class SqliteDisk:
 
 
 class SimulatedDisk:
-    """The simulator's twin, in virtual time."""
+    """The simulator's disk, in virtual time."""
 
-    def __init__(self, folder: Path) -> None:
-        self._world = World(1)
-        self._disk = Disk(self._world, Random(1))
+    def __init__(self, directory: Path) -> None:
+        self._world = SimWorld(1)
+        self._disk = SimDisk(self._world, Random(1))
 
-    def load(self) -> Durable:
+    def load(self) -> DurableState:
         return self._disk.load()
 
     def persist(self, *effects: Persist) -> list[Persisted | PersistFailed]:
@@ -105,13 +105,13 @@ class SimulatedDisk:
         self._disk.crash()
 
     def restart(self) -> None:
-        self._disk.crash()  # Everything that was asked for had its outcome: an end in order loses no more.
+        self._disk.crash()  # All writes have completed, so a crash is equivalent to a clean shutdown.
 
     def fill(self) -> None:
         self._disk.fill()
 
-    def free(self) -> None:
-        self._disk.free()
+    def free_space(self) -> None:
+        self._disk.free_space()
 
     def close(self) -> None:
         pass
@@ -122,7 +122,7 @@ PROVIDERS: dict[str, Callable[[Path], Any]] = {"simulated": SimulatedDisk, "sqli
 
 @pytest.fixture(params=sorted(PROVIDERS))
 def new_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[], Any]]:
-    """`new_store()` gives an empty disk with a `StoreUnderTest` on it; all are closed at the end."""
+    """Return a function that creates an empty `StoreUnderTest`. All are closed afterward."""
     made: list[Any] = []
     numbers = itertools.count()
 

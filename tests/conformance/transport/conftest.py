@@ -1,4 +1,4 @@
-"""Fixtures for what every provider of links must do. Each provider is one parameter of `provider`."""
+"""Fixtures for the link conformance tests. `bind` is parametrized over all implementations."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
 import pytest
-from link_recorder import Recorder
+from link_recorder import LinkRecorder
 
 from colla.model.keys import SecretKey
 from colla.node.links import Links
 from colla.node.links.iroh_links import IrohLinks
 
 
-class Node(NamedTuple):
-    """The links of one node under test and what they reported."""
+class LinkEndpoint(NamedTuple):
+    """One node's links and the events that they reported."""
 
     links: Links
     heard: Any
@@ -25,15 +25,15 @@ class Node(NamedTuple):
         return self.links.node_id
 
 
-Bind = Callable[..., Awaitable[Node]]
+Bind = Callable[..., Awaitable[LinkEndpoint]]
 
 
-async def bind_iroh(seed: int, port: int = 0) -> Node:
-    heard = Recorder()
+async def bind_iroh(seed: int, port: int = 0) -> LinkEndpoint:
+    heard = LinkRecorder()
     links = await IrohLinks.bind(
         SecretKey(bytes([seed]) * 32), port, b"colla/test", heard, bind_host="127.0.0.1"
     )
-    return Node(links, heard, (f"127.0.0.1:{links.port}",))
+    return LinkEndpoint(links, heard, (f"127.0.0.1:{links.port}",))
 
 
 PROVIDERS: dict[str, Bind] = {"iroh": bind_iroh}
@@ -41,17 +41,17 @@ PROVIDERS: dict[str, Bind] = {"iroh": bind_iroh}
 
 @pytest.fixture(autouse=True)
 def patient_dials(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A dial between two living nodes gets through, however busy the computer is."""
+    """Extend the dial timeout so that dials succeed on a busy machine."""
     monkeypatch.setattr(IrohLinks.dial, "__defaults__", (600.0,))
 
 
 @pytest.fixture(params=sorted(PROVIDERS))
 async def bind(request: pytest.FixtureRequest) -> AsyncIterator[Bind]:
-    """`await bind(seed, port=0)` makes a node; all are closed at the end."""
+    """Provide `await bind(seed, port=0)`, which creates a node. All are closed afterward."""
     provider = PROVIDERS[request.param]
-    nodes: list[Node] = []
+    nodes: list[LinkEndpoint] = []
 
-    async def make(seed: int, port: int = 0) -> Node:
+    async def make(seed: int, port: int = 0) -> LinkEndpoint:
         nodes.append(await provider(seed, port))
         return nodes[-1]
 
@@ -61,8 +61,8 @@ async def bind(request: pytest.FixtureRequest) -> AsyncIterator[Bind]:
 
 
 @pytest.fixture
-async def pair(bind: Bind) -> tuple[Node, Node]:
-    """Two nodes that accept each other and are linked."""
+async def pair(bind: Bind) -> tuple[LinkEndpoint, LinkEndpoint]:
+    """Return two linked nodes that accept each other."""
     a, b = await bind(1), await bind(2)
     befriend(a, b)
     assert await a.links.dial(b.id, b.address)
@@ -70,7 +70,7 @@ async def pair(bind: Bind) -> tuple[Node, Node]:
     return a, b
 
 
-def befriend(*nodes: Node) -> None:
+def befriend(*nodes: LinkEndpoint) -> None:
     for node in nodes:
         for other in nodes:
             if other is not node:

@@ -1,4 +1,4 @@
-"""Frames: both ways, in order, reliable or as datagrams, bounded."""
+"""Frames and datagrams: ordering in both directions, size limits and queue limits."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_a_frame_too_long_is_dropped_and_counted_by_its_sender(pair) -> No
     assert a.links.counters().drops == {"too_long": 1}
 
 
-async def test_datagrams_arrive_and_large_ones_take_the_reliable_way(pair) -> None:
+async def test_large_datagrams_fall_back_to_reliable_frames(pair) -> None:
     a, b = pair
     a.links.send(b.id, b"heartbeat", datagram=True)
     a.links.send(b.id, bytes(20_000), datagram=True)
@@ -46,16 +46,16 @@ async def test_datagrams_arrive_and_large_ones_take_the_reliable_way(pair) -> No
 async def test_send_opens_a_link_by_the_addresses_known(bind, befriend) -> None:
     a, b = await bind(1), await bind(2)
     befriend(a, b)
-    a.links.note_addresses(b.id, b.address)
+    a.links.add_addresses(b.id, b.address)
     a.links.send(b.id, b"first", datagram=False)
     a.links.send(b.id, b"now or never", datagram=True)
     assert sorted(await b.heard.frames_from(a.id, 2)) == [b"first", b"now or never"]
 
 
-async def test_frames_to_nowhere_are_dropped_and_counted(bind) -> None:
+async def test_frames_to_unreachable_peers_are_dropped_and_counted(bind) -> None:
     a, b = await bind(1), await bind(2)
     a.links.send(b.id, b"who?", datagram=False)
-    a.links.note_addresses(b.id, ())
+    a.links.add_addresses(b.id, ())
     a.links.send(b.id, b"where?", datagram=False)
     assert a.links.counters().drops == {"unreachable": 2}
 
@@ -82,7 +82,7 @@ async def test_frames_queued_before_close_link_arrive_and_the_reason_is_shown(pa
     assert a.links.path(b.id) is None
 
 
-async def test_closing_sends_what_is_queued(pair) -> None:
+async def test_close_flushes_queued_frames(pair) -> None:
     a, b = pair
     a.links.send(b.id, b"goodbye", datagram=False)
     await asyncio.gather(a.links.close(), b.heard.until(lambda: a.id in b.heard.closed))
@@ -90,7 +90,7 @@ async def test_closing_sends_what_is_queued(pair) -> None:
     assert b.heard.closed[a.id] == ["the node has stopped"]
 
 
-async def test_counters_say_what_went_through(pair) -> None:
+async def test_counters_reflect_traffic(pair) -> None:
     a, b = pair
     a.links.send(b.id, b"12345", datagram=False)
     await b.heard.frames_from(a.id, 1)

@@ -1,4 +1,4 @@
-"""Bulk streams: whole, both ways, many, refused and aborted."""
+"""Bulk streams: integrity in both directions, backpressure, concurrency and aborts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from colla.node.links import LinkError
 BULK_BYTES = 64 * 1024 * 1024
 
 
-async def pour(stream, data: bytes, count: int) -> None:
+async def write_repeatedly(stream, data: bytes, count: int) -> None:
     for _ in range(count):
         await stream.write(data)
     await stream.finish()
@@ -39,33 +39,36 @@ async def test_bulk_arrives_whole_in_both_directions(pair) -> None:
     assert (peer, kind) == (a.id, "object")
     count = BULK_BYTES // len(there)
     _, _, got_back, got_there = await asyncio.gather(
-        pour(mine, there, count), pour(theirs, back, count), drain(mine), drain(theirs)
+        write_repeatedly(mine, there, count),
+        write_repeatedly(theirs, back, count),
+        drain(mine),
+        drain(theirs),
     )
     assert got_there == (BULK_BYTES, blake2b(there * count).hexdigest())
     assert got_back == (BULK_BYTES, blake2b(back * count).hexdigest())
     assert a.links.counters().stream_bytes_out == BULK_BYTES == a.links.counters().stream_bytes_in
 
 
-async def test_frames_pass_beside_bulk(pair) -> None:
+async def test_bulk_transfer_does_not_block_frames(pair) -> None:
     a, b = pair
     mine = await a.links.open_stream(b.id, "object")
     _, _, theirs = await opened(b)
-    pouring = asyncio.create_task(pour(mine, bytes(1 << 20), 32))
+    writing = asyncio.create_task(write_repeatedly(mine, bytes(1 << 20), 32))
     a.links.send(b.id, b"urgent", datagram=False)
     assert await b.heard.frames_from(a.id, 1) == [b"urgent"]
     assert (await drain(theirs))[0] == 32 << 20
-    await pouring
+    await writing
 
 
 async def test_a_slow_reader_slows_the_writer(pair) -> None:
     a, b = pair
     mine = await a.links.open_stream(b.id, "object")
     _, _, theirs = await opened(b)
-    pouring = asyncio.create_task(pour(mine, bytes(1 << 20), 64))
-    done, _ = await asyncio.wait((pouring,), timeout=0.3)
+    writing = asyncio.create_task(write_repeatedly(mine, bytes(1 << 20), 64))
+    done, _ = await asyncio.wait((writing,), timeout=0.3)
     assert not done and a.links.counters().stream_bytes_out < 60 << 20
     assert (await drain(theirs))[0] == 64 << 20
-    await pouring
+    await writing
 
 
 async def test_more_streams_than_fit_wait_for_their_turn(pair) -> None:
@@ -129,13 +132,13 @@ async def test_losing_the_link_ends_its_streams(pair) -> None:
 async def test_a_stream_opens_the_link_it_needs(bind, befriend) -> None:
     a, b = await bind(1), await bind(2)
     befriend(a, b)
-    a.links.note_addresses(b.id, b.address)
+    a.links.add_addresses(b.id, b.address)
     stream = await a.links.open_stream(b.id, "object")
     assert (await opened(b))[:2] == (a.id, "object")
     await stream.abort()
 
 
-async def test_a_stream_to_nowhere_is_an_error(bind) -> None:
+async def test_stream_to_unreachable_peer_fails(bind) -> None:
     a, b = await bind(1), await bind(2)
     with pytest.raises(LinkError, match="cannot be reached"):
         await a.links.open_stream(b.id, "object")
@@ -147,7 +150,7 @@ async def test_a_kind_must_be_short(pair) -> None:
         await a.links.open_stream(b.id, "k" * 65)
 
 
-async def test_streams_ended_give_their_place_back(pair) -> None:
+async def test_aborted_streams_free_their_slots(pair) -> None:
     a, b = pair
     for _ in range(250):
         mine = await a.links.open_stream(b.id, "object")

@@ -17,9 +17,9 @@ import pytest
 from aiohttp import web
 from typer.testing import CliRunner, Result
 
+from colla.api import types
 from colla.cli.app import program
-from colla.client import types
-from colla.model.contribution import GIVES_NOTHING
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.public_json import encode_public
 
 app = program()
@@ -28,14 +28,16 @@ Answer = Callable[[bytes], Any]
 
 
 class FakeNode:
-    """Answers what was set for (method, path); the last answer of several is repeated. Keeps what was asked."""
+    """Answers what was set for (method, path); the last answer of several is repeated. Keeps what
+    was asked.
+    """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.asked: list[tuple[str, str, Any]] = []
         self._answers: dict[tuple[str, str], list[Any]] = {
             ("GET", "environments"): [()],
-            ("POST", "placement-check"): [types.Done()],
+            ("POST", "placement-check"): [types.EmptyResponse()],
         }
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
@@ -65,8 +67,8 @@ class FakeNode:
         application.router.add_route("*", "/{path:.*}", self._handle)
         runner = web.AppRunner(application, shutdown_timeout=0.1)
         await runner.setup()
-        (self.folder / types.TOKEN_NAME).write_text(TOKEN)
-        await web.UnixSite(runner, str(self.folder / types.SOCKET_NAME)).start()
+        (self.directory / types.TOKEN_FILE_NAME).write_text(TOKEN)
+        await web.UnixSite(runner, str(self.directory / types.SOCKET_NAME)).start()
         self._started.set()
         await self._stopping.wait()
         await runner.cleanup()
@@ -92,10 +94,10 @@ def _json(value: Any, status: int = 200) -> web.Response:
     return web.Response(body=encode_public(value), status=status, content_type="application/json")
 
 
-NODE = types.NodeReport(
+NODE = types.LocalNodeInfo(
     node="aa" * 32, name="nas", group="bb" * 32, group_name="club", election="hashing", member="cc" * 32,
-    member_name="ana", joined=True, join_problem="", version="0.1.0", pid=2**30, port=4242,
-    gateway="127.0.0.1:8642", addresses=("192.0.2.1:4242",), contribution=GIVES_NOTHING, environments=(),
+    member_name="ana", joined=True, join_error="", version="0.1.0", pid=2**30, port=4242,
+    gateway="127.0.0.1:8642", addresses=("192.0.2.1:4242",), contribution=NO_CONTRIBUTION, environments=(),
     replicas=0, objects=0, object_bytes=0, resident_bytes=0, uptime_s=1.0,
 )  # fmt: skip
 
@@ -104,31 +106,31 @@ NODE = types.NodeReport(
 class Samples:
     """Answers as a node of a small group would give them."""
 
-    node: types.NodeReport = NODE
-    computers: tuple[types.ComputerReport, ...] = field(
+    node: types.LocalNodeInfo = NODE
+    nodes: tuple[types.NodeSummary, ...] = field(
         default_factory=lambda: (
-            computer("nas", "aa" * 32, me=True),
-            computer("vps", "dd" * 32, path="direct", rtt_ms=12.4),
-            computer("old", "ee" * 32, phase="offline"),
+            host("nas", "aa" * 32, me=True),
+            host("vps", "dd" * 32, path="direct", rtt_ms=12.4),
+            host("old", "ee" * 32, status="offline"),
         )
     )
 
-    def service(self, name: str = "blog", *places: str, **changes: Any) -> types.ServiceReport:
-        report = types.ServiceReport(
-            id="11" * 16, name=name, owner="ana", active=True, replicas_wanted=3, version=1,
+    def service(self, name: str = "blog", *places: str, **changes: Any) -> types.ServiceInfo:
+        report = types.ServiceInfo(
+            id="11" * 16, name=name, owner="ana", active=True, desired_replicas=3, version=1,
             object="22" * 32, object_bytes=2048, specification=types.Specification(name, "static"), url=f"http://{name}.localhost:8642/",
-            master="vps", locations=tuple(types.ReplicaReport(f"{place}-1", place * 16, place) for place in places),
+            master="vps", locations=tuple(types.ReplicaLocationInfo(f"{place}-1", place * 16, place) for place in places),
         )  # fmt: skip
         return msgspec.structs.replace(report, **changes)
 
-    def line(self, node: str, text: str) -> types.LogLineReport:
+    def line(self, node: str, text: str) -> types.ServiceLogLine:
         """What a replica on the computer called `node` wrote."""
-        return types.LogLineReport(node, f"{node}-1", 1, 0.0, "stdout", text)
+        return types.ServiceLogLine(node, f"{node}-1", 1, 0.0, "stdout", text)
 
 
-def computer(name: str, node: str, **changes: Any) -> types.ComputerReport:
-    report = types.ComputerReport(
-        node=node, name=name, member="ana", phase="online", me=False, since_s=0.0, agents=("user", "executor"),
+def host(name: str, node: str, **changes: Any) -> types.NodeSummary:
+    report = types.NodeSummary(
+        node=node, name=name, member="ana", status="online", me=False, since_s=0.0, agents=("user", "executor"),
         environments=("static",), draining=False, paused=False, cpus=1.5, memory_bytes=1 << 30, disk_bytes=0, labels={},
     )  # fmt: skip
     return msgspec.structs.replace(report, **changes)
@@ -149,17 +151,17 @@ def home() -> Iterator[Path]:
 
 
 def make_group(home: Path, name: str) -> Path:
-    folder = home / name
-    folder.mkdir(parents=True)
-    (folder / "settings.toml").write_text(
+    directory = home / name
+    directory.mkdir(parents=True)
+    (directory / "settings.toml").write_text(
         f'group = "{"bb" * 32}"\ngroup_name = "{name}"\nnode_name = "nas"\n'
     )
-    return folder
+    return directory
 
 
 @pytest.fixture
 def node(home: Path, samples: Samples) -> Iterator[FakeNode]:
-    fake = FakeNode(home / "club").answer("GET node", samples.node).answer("GET nodes", samples.computers)
+    fake = FakeNode(home / "club").answer("GET node", samples.node).answer("GET nodes", samples.nodes)
     yield fake.start()
     fake.stop()
 

@@ -14,11 +14,11 @@ from colla.cli.autostart import offer_autostart, plan_autostart
 from colla.cli.command import Here
 from colla.cli.output import Output
 
-FOLDER = Path("/home/ana/my data/club")
+DIRECTORY = Path("/home/ana/my data/club")
 
 
 def test_a_systemd_unit() -> None:
-    plan = plan_autostart("linux", Path("/home/ana"), FOLDER, "/opt/50%/python")
+    plan = plan_autostart("linux", Path("/home/ana"), DIRECTORY, "/opt/50%/python")
     assert plan is not None
     ((path, content),) = plan.files.items()
     assert path == "/home/ana/.config/systemd/user/colla-club.service"
@@ -29,7 +29,7 @@ def test_a_systemd_unit() -> None:
 
 
 def test_a_launchd_agent() -> None:
-    plan = plan_autostart("darwin", Path("/Users/ana"), FOLDER, "/usr/bin/python3")
+    plan = plan_autostart("darwin", Path("/Users/ana"), DIRECTORY, "/usr/bin/python3")
     assert plan is not None
     ((path, content),) = plan.files.items()
     assert path == "/Users/ana/Library/LaunchAgents/org.colla.club.plist"
@@ -41,7 +41,7 @@ def test_a_launchd_agent() -> None:
 
 
 def test_another_system_is_told_what_to_run() -> None:
-    assert plan_autostart("win32", Path("C:/"), FOLDER, "python") is None
+    assert plan_autostart("win32", Path("C:/"), DIRECTORY, "python") is None
 
 
 def test_files_are_written_and_removed(

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from typer.testing import Result
 
+from colla.api import types
 from colla.cli import command
-from colla.client import types
-from colla.model.contribution import GIVES_NOTHING
+from colla.model.contribution import NO_CONTRIBUTION
 
 Colla = Callable[..., Result]
 NOT_FOUND = types.ApiError("not_found", "no")
@@ -29,8 +29,8 @@ def site(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def prepared(node: Any) -> Any:
-    node.answer("POST objects", types.PutAnswer("22" * 32, 5, 3, 3))
-    node.answer("POST services", types.WrittenAnswer("11" * 16, "blog", 2, created=True))
+    node.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3))
+    node.answer("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, created=True))
     return node
 
 
@@ -59,7 +59,7 @@ def test_a_change_waits_until_no_old_replica_is_left(
     colla: Colla, prepared: Any, samples: Any, site: Path
 ) -> None:
     new = samples.service("blog", "dd", "ee", "ff", version=2)
-    prepared.answer("POST services", types.WrittenAnswer("11" * 16, "blog", 2))
+    prepared.answer("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2))
     prepared.answer(
         "GET services/blog",
         samples.service("blog", "aa", "bb", "cc"),
@@ -68,14 +68,14 @@ def test_a_change_waits_until_no_old_replica_is_left(
         new,
     )
     result = colla("deploy", site, "--name", "blog", "--json")
-    assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=types.ServiceReport) == new
+    assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=types.ServiceInfo) == new
 
 
 @pytest.mark.parametrize(("asked", "replicas"), [((), 5), (("--replicas", "2"), 2)])
 def test_a_change_keeps_the_number_of_replicas_unless_told(
     colla: Colla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int
 ) -> None:
-    held = msgspec.structs.replace(samples.service("blog", "aa"), replicas_wanted=5)
+    held = msgspec.structs.replace(samples.service("blog", "aa"), desired_replicas=5)
     prepared.answer("GET services/blog", held)
     assert colla("deploy", site, "--name", "blog", "--no-wait", *asked).exit_code == 0
     assert [body["replicas"] for body in prepared.bodies("POST services")] == [replicas]
@@ -104,12 +104,12 @@ def test_deploy_without_waiting(colla: Colla, prepared: Any, samples: Any, site:
 
 
 def test_missing_copies_are_told(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
-    prepared.answer("POST objects", types.PutAnswer("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
+    prepared.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
     prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", "aa", "bb", "cc"))
     assert "1 of 3 copies" in colla("deploy", site, "--name", "blog").stderr
 
 
-def test_a_folder_that_is_nothing_asks_nobody(colla: Colla, prepared: Any, tmp_path: Path) -> None:
+def test_a_directory_that_is_nothing_asks_nobody(colla: Colla, prepared: Any, tmp_path: Path) -> None:
     result = colla("deploy", tmp_path / "nowhere")
     assert result.exit_code == 4 and not prepared.asked
     assert colla("deploy", tmp_path, "--env", "A").exit_code == 2
@@ -117,7 +117,7 @@ def test_a_folder_that_is_nothing_asks_nobody(colla: Colla, prepared: Any, tmp_p
 
 def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) -> None:
     for verb in ("scale", "activate", "deactivate"):
-        node.answer(f"POST services/blog/{verb}", types.WrittenAnswer("11" * 16, "blog", 2))
+        node.answer(f"POST services/blog/{verb}", types.ServiceChangeResponse("11" * 16, "blog", 2))
     node.answer("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
     result = colla("scale", "blog", 3)
     assert result.stdout == "Scaled blog to 3 replicas. It runs on aa, bb, cc.\n"
@@ -127,17 +127,17 @@ def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) ->
 
 
 @pytest.mark.parametrize(("words", "code"), [(("rm", "blog"), 1), (("rm", "blog", "--yes"), 0)])
-def test_elimination_is_confirmed(
+def test_removal_is_confirmed(
     colla: Colla, node: Any, samples: Any, words: tuple[str, ...], code: int
 ) -> None:
     node.answer("GET services/blog", samples.service("blog"))
-    node.answer("DELETE services/blog", types.WrittenAnswer("11" * 16, "blog", 2))
+    node.answer("DELETE services/blog", types.ServiceChangeResponse("11" * 16, "blog", 2))
     assert colla(*words).exit_code == code
     assert len(node.bodies("DELETE services/blog")) == (1 if code == 0 else 0)
 
 
 def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
-    node.answer("POST invites", types.InviteAnswer("colla1abc", "club", 2e9, 1))
+    node.answer("POST invites", types.InviteResponse("colla1abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
     assert "source code" in install and join == "echo colla1abc | colla join"
@@ -160,11 +160,11 @@ def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
 
 
 def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> None:
-    for_ana = msgspec.structs.replace(GIVES_NOTHING, members=("ab" * 32,))
-    node.answer("POST contribute", types.ContributeAnswer(for_ana, 2))
+    for_ana = msgspec.structs.replace(NO_CONTRIBUTION, allowed_members=("ab" * 32,))
+    node.answer("POST contribute", types.ContributeResponse(for_ana, 2))
     assert "agents\tuser" in colla("node", "contribute").stdout
     assert not node.bodies("POST contribute")
-    node.answer("GET members", (types.MemberReport("ab" * 32, "ana", "member", (), True),))
+    node.answer("GET members", (types.MemberSummary("ab" * 32, "ana", "member", (), True),))
     result = colla(
         "node",
         "contribute",
@@ -188,17 +188,17 @@ def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> 
     )
 
 
-def test_drain_waits_until_the_computer_is_empty(colla: Colla, node: Any, samples: Any) -> None:
+def test_drain_waits_until_the_node_is_empty(colla: Colla, node: Any, samples: Any) -> None:
     full = msgspec.structs.replace(samples.node, replicas=2)
-    node.answer("POST contribute", types.ContributeAnswer(GIVES_NOTHING, 2))
+    node.answer("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 2))
     node.answer("GET node", full, full, samples.node)
-    node.answer("GET nodes", samples.computers)
+    node.answer("GET nodes", samples.nodes)
     assert "drained" in colla("node", "drain").stdout
     assert node.bodies("POST contribute")[0]["contribution"]["draining"] is True
     node.answer("GET node", full)
     result = colla("node", "drain", "--timeout", "0")
     assert result.exit_code == 5 and "2 replicas did not move" in result.stderr
-    alone = tuple(msgspec.structs.replace(each, phase="offline") for each in samples.computers if not each.me)
+    alone = tuple(msgspec.structs.replace(each, status="offline") for each in samples.nodes if not each.me)
     node.answer("GET nodes", alone)
     result = colla("node", "drain")
     assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
@@ -207,7 +207,7 @@ def test_drain_waits_until_the_computer_is_empty(colla: Colla, node: Any, sample
 
 
 def test_pause_and_resume(colla: Colla, node: Any) -> None:
-    node.answer("POST contribute", types.ContributeAnswer(GIVES_NOTHING, 0))
+    node.answer("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
     assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
     paused = [body["contribution"]["paused"] for body in node.bodies("POST contribute")]
     assert paused == [True, False]
@@ -235,7 +235,7 @@ def test_down_kills_a_node_that_does_not_stop(
 ) -> None:
     monkeypatch.setattr("colla.cli.local_node.STOP_TIMEOUT_S", 0.3)
     monkeypatch.setattr("colla.cli.local_node.KILL_TIMEOUT_S", 60.0)
-    (node.folder / "node.pid").write_text(str(process.pid))
+    (node.directory / "node.pid").write_text(str(process.pid))
     node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
     node.answer("POST shutdown", {})
     result = colla("down")
@@ -243,7 +243,7 @@ def test_down_kills_a_node_that_does_not_stop(
     assert process.wait() == -9
 
 
-def test_leaving_is_confirmed_and_puts_the_folder_aside(colla: Colla, node: Any, home: Path) -> None:
+def test_leaving_is_confirmed_and_puts_the_directory_aside(colla: Colla, node: Any, home: Path) -> None:
     node.answer("POST leave", {})
     assert colla("group", "leave").exit_code == 1 and not node.bodies("POST leave")
     result = colla("group", "leave", "--yes")

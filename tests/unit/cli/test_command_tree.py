@@ -18,17 +18,17 @@ import typer.main
 from typer.testing import Result
 
 import colla as colla_package
+from colla.api import types
 from colla.cli import FIRST_HELP, main
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, program
 from colla.cli.wrapping import wrap_words
-from colla.client import types
-from colla.model.service import Keeps
+from colla.model.service import VolumeSpec
 from colla.version import build_version, hash_sources
 
 Colla = Callable[..., Result]
-WRITTEN = types.WrittenAnswer("11" * 16, "wiki", 2)
-SNAPSHOT = types.CutReport("cut-abc123", 1e9, "manual", 1, 2048, 0)
-VOLUME = types.DataReport(
+WRITTEN = types.ServiceChangeResponse("11" * 16, "wiki", 2)
+SNAPSHOT = types.SnapshotInfo("cut-abc123", 1e9, "manual", 1, 2048, 0)
+VOLUME = types.VolumeStatusResponse(
     "wiki",
     "consistent",
     ("/data",),
@@ -36,9 +36,9 @@ VOLUME = types.DataReport(
     2048,
     1 << 30,
     (
-        types.SeatReport("nas", "voter", True, True, True),
-        types.SeatReport("old", "voter", False),
-        types.SeatReport("vps", "witness", True),
+        types.VolumeReplicaInfo("nas", "voter", True, True, True),
+        types.VolumeReplicaInfo("old", "voter", False),
+        types.VolumeReplicaInfo("vps", "witness", True),
     ),
     (SNAPSHOT,),
 )
@@ -53,9 +53,9 @@ def resolve(words: list[str]) -> tuple[Any, list[str]]:
     return found, words
 
 
-def stateful_service(samples: Any, *nodes: str, **changes: Any) -> types.ServiceReport:
-    specification = types.Specification("wiki", "process", keeps=Keeps(("/data",)))
-    return samples.service("wiki", *nodes, specification=specification, replicas_wanted=1, **changes)
+def stateful_service(samples: Any, *nodes: str, **changes: Any) -> types.ServiceInfo:
+    specification = types.Specification("wiki", "process", volume=VolumeSpec(("/data",)))
+    return samples.service("wiki", *nodes, specification=specification, desired_replicas=1, **changes)
 
 
 def without_colors(text: str) -> str:
@@ -131,7 +131,7 @@ def test_tables_warnings_and_errors_wrap(
 ) -> None:
     warning = "The gateway cannot bind its well-known port, because another process already listens there."
     node.answer(
-        "GET status", types.StatusReport(samples.node, samples.computers, (samples.service(),), (warning,))
+        "GET status", types.GroupStatusResponse(samples.node, samples.nodes, (samples.service(),), (warning,))
     )
     node.answer("GET services/wiki/volume", VOLUME)
     narrow, wide = (colla(*line.split(), terminal=True, columns=columns) for columns in (width, 200))
@@ -140,8 +140,8 @@ def test_tables_warnings_and_errors_wrap(
 
 def test_text_to_copy_is_not_wrapped(colla: Colla, node: Any) -> None:
     token, secret = "colla1" + "a" * 60, "correct horse battery staple and more"
-    node.answer("POST invites", types.InviteAnswer(token, "club", 2e9, 1))
-    node.answer("POST services/shop/secret-values", types.SecretValues({"KEY": secret}))
+    node.answer("POST invites", types.InviteResponse(token, "club", 2e9, 1))
+    node.answer("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": secret}))
     node.answer("GET services/shop/secrets", ())
     assert f"echo {token} | colla join\n" in colla("invite", terminal=True, columns=30).stdout
     assert colla("secret", "show", "shop", "KEY", terminal=True, columns=30).stdout == f"{secret}\n"
@@ -197,7 +197,7 @@ def test_listings(colla: Colla, node: Any, samples: Any) -> None:
 
 
 def test_a_failover_needs_force(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/wiki/volume", msgspec.structs.replace(VOLUME, holder="", trouble="No quorum."))
+    node.answer("GET services/wiki/volume", msgspec.structs.replace(VOLUME, primary="", error="No quorum."))
     result = colla("volume", "failover", "wiki", "--yes")
     assert result.exit_code == 2 and "that old acknowledged will be missing" in result.stderr
     assert not [path for method, path, _ in node.asked if method == "POST"]
@@ -207,5 +207,5 @@ def test_trash_restore_refuses_a_service_that_was_not_removed(colla: Colla, node
     node.answer("GET services/wiki", stateful_service(samples, active=False))
     node.answer("POST services/wiki/activate", WRITTEN)
     assert colla("trash", "restore", "wiki").exit_code == 4 and not node.bodies("POST services/wiki/activate")
-    node.answer("GET services/wiki", stateful_service(samples, erased_at_s=2e9))
+    node.answer("GET services/wiki", stateful_service(samples, purge_at_s=2e9))
     assert colla("trash", "restore", "wiki", "--no-wait").stdout == "Restored wiki.\n"

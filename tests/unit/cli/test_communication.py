@@ -1,4 +1,6 @@
-"""`message`, `events` and `member ls --presence`: for people, in pipes, as JSON, and what they ask of the node."""
+"""`message`, `events` and `member ls --presence`: for people, in pipes, as JSON, and what they ask of the
+node.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,14 @@ from typing import Any
 
 from typer.testing import Result
 
-from colla.client import types
+from colla.api import types
 
 Colla = Callable[..., Result]
 
 ID = "ab" * 16
 
 
-def message(place: int, text: str = "hello", **more: Any) -> types.MessageReport:
+def message(place: int, text: str = "hello", **more: Any) -> types.MessageInfo:
     at = {
         "id": f"{place:02x}" * 16,
         "sender": "ben",
@@ -23,24 +25,24 @@ def message(place: int, text: str = "hello", **more: Any) -> types.MessageReport
         "to": ("ana",),
         "at_s": 1000.0,
     } | more
-    return types.MessageReport(place=place, text=text, **at)
+    return types.MessageInfo(cursor=place, text=text, **at)
 
 
-def page(*messages: types.MessageReport) -> types.MessagesReport:
-    return types.MessagesReport(messages, messages[-1].place if messages else 0, True)
+def page(*messages: types.MessageInfo) -> types.MessagesResponse:
+    return types.MessagesResponse(messages, messages[-1].cursor if messages else 0, True)
 
 
-def presence(member: str, here: bool = True, **more: Any) -> types.PresenceReport:
+def presence(member: str, here: bool = True, **more: Any) -> types.MemberPresenceInfo:
     values = {
         "role": "member", "me": False, "since_s": 1000.0, "seen_s": 1000.0, "computers": ("vps",) if here else (),
         "computers_away": () if here else ("old",), "cpus": 2.0 if here else 0.0, "memory_bytes": 0, "disk_bytes": 0,
         "environments": (),
     }  # fmt: skip
-    return types.PresenceReport(member=member, here=here, **(values | more))
+    return types.MemberPresenceInfo(member=member, online=here, **(values | more))
 
 
 def sending(node: Any) -> Any:
-    node.answer("POST messages", types.SendAnswer(ID, 2, 2))
+    node.answer("POST messages", types.SendMessageResponse(ID, 2, 2))
     return node.answer("GET presence", (presence("ben"), presence("carla", here=False)))
 
 
@@ -79,7 +81,7 @@ def test_an_answer_goes_to_who_wrote(colla: Colla, node: Any) -> None:
 
 def test_unread_messages_are_shown_once_and_marked(colla: Colla, node: Any) -> None:
     node.answer("GET messages", page(message(1), message(2, "line one\nline two", to=())), page())
-    node.answer("POST messages/read", types.MarkReadAnswer(2))
+    node.answer("POST messages/read", types.MarkReadResponse(2))
     lines = colla("message", "ls").stdout.splitlines()
     assert [line.split("\t")[1:] for line in lines] == [
         ["01010101", "ben", "ana", "hello"],
@@ -110,7 +112,7 @@ def test_what_became_of_sent_messages(colla: Colla, node: Any) -> None:
 
 def test_messages_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
     node.answer("GET messages", page(message(1, "evil\x1b[2J\x07", sender="x\x1b]0;y\x07")))
-    node.answer("POST messages/read", types.MarkReadAnswer(1))
+    node.answer("POST messages/read", types.MarkReadResponse(1))
     for options in ({}, {"terminal": True}):
         text = (
             colla("message", "ls", **options)
@@ -123,13 +125,13 @@ def test_messages_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
 
 def test_following_the_inbox(colla: Colla, node: Any) -> None:
     node.answer("GET messages", page(message(1))).answer("GET messages/follow", [message(2, "later")])
-    node.answer("POST messages/read", types.MarkReadAnswer(1))
+    node.answer("POST messages/read", types.MarkReadResponse(1))
     result = colla("message", "ls", "--follow", "--json")
     assert [json.loads(line)["text"] for line in result.stdout.splitlines()] == ["hello", "later"]
     assert result.exit_code == 3 and len(node.bodies("POST messages/read")) == 2
 
 
-def event(place: int, **more: Any) -> types.EventReport:
+def event(place: int, **more: Any) -> types.GroupEventInfo:
     values = {
         "topic": "shop.orders",
         "data": {"n": place},
@@ -137,12 +139,12 @@ def event(place: int, **more: Any) -> types.EventReport:
         "computer": "vps",
         "at_s": 1000.0,
     }
-    return types.EventReport(id=f"{place:02x}" * 16, place=place, **(values | more))
+    return types.GroupEventInfo(id=f"{place:02x}" * 16, cursor=place, **(values | more))
 
 
 def test_events_newest_last(colla: Colla, node: Any) -> None:
     happened = event(3, topic="group", data=None, kind="joined", text="eve joined with pi")
-    node.answer("GET events", types.EventsReport((event(1), event(2), happened), 3, True))
+    node.answer("GET events", types.EventsResponse((event(1), event(2), happened), 3, True))
     lines = [line.split("\t")[1:] for line in colla("events", "-n", "2").stdout.splitlines()]
     assert lines == [["shop.orders", "ben", '{"n":2}'], ["joined", "ben", "eve joined with pi"]]
     node.answer("GET events/follow", [event(4)])
@@ -155,15 +157,15 @@ def test_events_newest_last(colla: Colla, node: Any) -> None:
 def test_a_subscriber_takes_what_it_is_shown(colla: Colla, node: Any) -> None:
     node.answer(
         "GET events",
-        types.EventsReport((event(1),), 1, False),
-        types.EventsReport((event(2),), 9, True),
-    ).answer("POST subscribers/books/ack", types.SubscriberReport("books", 9))
+        types.EventsResponse((event(1),), 1, False),
+        types.EventsResponse((event(2),), 9, True),
+    ).answer("POST subscribers/books/ack", types.SubscriberInfo("books", 9))
     assert len(colla("events", "--subscriber", "books").stdout.splitlines()) == 2
     assert [body["cursor"] for body in node.bodies("POST subscribers/books/ack")] == [1, 9]
 
 
 def test_publishing(colla: Colla, node: Any) -> None:
-    node.answer("POST events", types.PublishAnswer(ID, 3))
+    node.answer("POST events", types.PublishEventResponse(ID, 3))
     result = colla("events", "--topic", "shop.orders", "--publish", '{"n": 1}')
     assert result.exit_code == 0 and "stored on 3 nodes" in result.stderr
     colla("events", "--topic", "shop.orders", "--publish", "just text")

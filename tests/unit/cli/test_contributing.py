@@ -9,19 +9,11 @@ import msgspec
 import pytest
 import typer
 
-from colla.cli.contributing import (
-    Computer,
-    Gives,
-    decide,
-    describe,
-    inspect_computer,
-    parse_agents,
-    reasonable,
-)
-from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, AgentKind
+from colla.cli.contributing import Gives, Node, decide, describe, inspect_node, parse_agents, reasonable
+from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
 
-BIG = Computer(cpus=8, memory_bytes=16 << 30, disk_free_bytes=10**12, disk_bytes=10**13, sandbox=True)
-SMALL = Computer(cpus=1, memory_bytes=1 << 30, disk_free_bytes=10**9, disk_bytes=10**10, sandbox=False)
+BIG = Node(cpus=8, memory_bytes=16 << 30, disk_free_bytes=10**12, disk_bytes=10**13, sandbox=True)
+SMALL = Node(cpus=1, memory_bytes=1 << 30, disk_free_bytes=10**9, disk_bytes=10**10, sandbox=False)
 
 
 def test_what_is_reasonable() -> None:
@@ -32,22 +24,22 @@ def test_what_is_reasonable() -> None:
     assert big.agents == ALL_AGENTS and not big.unsandboxed
 
 
-def test_presets_keep_where_the_computer_is() -> None:
+def test_presets_keep_where_the_node_is() -> None:
     base = msgspec.structs.replace(reasonable(BIG), labels=(("site", "home"),), own_only=True)
     nothing = decide(Gives(give="nothing"), base, BIG)
-    assert nothing == msgspec.structs.replace(GIVES_NOTHING, labels=base.labels)
+    assert nothing == msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels)
     assert decide(Gives(give="all"), nothing, BIG) == msgspec.structs.replace(
         reasonable(BIG), labels=base.labels
     )
 
 
 def test_agents_bring_what_they_need() -> None:
-    given = decide(Gives(give="executor"), GIVES_NOTHING, BIG)
+    given = decide(Gives(give="executor"), NO_CONTRIBUTION, BIG)
     assert given.agents == (AgentKind.USER, AgentKind.EXECUTOR)
     assert (given.cpus, given.environments) == (4, ("static", "process")) and given.disk_bytes
     kept = decide(Gives(agents="executor,group"), msgspec.structs.replace(given, cpus=1.0), BIG)
     assert kept.cpus == 1.0 and AgentKind.GROUP in kept.agents
-    assert decide(Gives(agents="group"), GIVES_NOTHING, BIG).cpus == 0
+    assert decide(Gives(agents="group"), NO_CONTRIBUTION, BIG).cpus == 0
 
 
 @pytest.mark.parametrize(
@@ -76,7 +68,7 @@ def test_only_what_was_named_changes(gives: Gives, field: str, value: Any) -> No
     base = msgspec.structs.replace(
         reasonable(BIG),
         labels=(("rack", "1"), ("site", "home")),
-        members=("zoe",),
+        allowed_members=("zoe",),
         gateway="a:1",
         relay="http://a:1",
         draining=True,
@@ -116,7 +108,7 @@ def test_saying_nothing_is_noticed() -> None:
 )
 def test_wrong_words_are_told(gives: Gives) -> None:
     with pytest.raises(typer.BadParameter):
-        decide(gives, GIVES_NOTHING, BIG)
+        decide(gives, NO_CONTRIBUTION, BIG)
 
 
 def test_agents_stand_in_a_fixed_order_with_the_users_own_door() -> None:
@@ -124,9 +116,9 @@ def test_agents_stand_in_a_fixed_order_with_the_users_own_door() -> None:
     assert parse_agents("all") == ALL_AGENTS
 
 
-def test_this_computer_is_seen(tmp_path: Path) -> None:
-    computer = inspect_computer(tmp_path / "not" / "yet")
-    assert computer.cpus >= 1 and computer.memory_bytes > 1 << 20 and computer.disk_free_bytes > 0
+def test_this_node_is_seen(tmp_path: Path) -> None:
+    node = inspect_node(tmp_path / "not" / "yet")
+    assert node.cpus >= 1 and node.memory_bytes > 1 << 20 and node.disk_free_bytes > 0
 
 
 def test_a_contribution_is_described() -> None:
@@ -135,4 +127,4 @@ def test_a_contribution_is_described() -> None:
     )
     assert words["allowed members"] == "only you" and words["status"] == "draining"
     assert "dangerous" in words["unsandboxed"]
-    assert dict(describe(GIVES_NOTHING))["environments"] == "–"
+    assert dict(describe(NO_CONTRIBUTION))["environments"] == "–"

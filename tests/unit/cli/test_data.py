@@ -6,8 +6,8 @@ from datetime import datetime
 
 import pytest
 
+from colla.api.types import SnapshotInfo, VolumeStatusResponse
 from colla.cli.snapshots import chosen, parse_moment
-from colla.client.types import CutReport, DataReport
 from colla.model.errors import CollaError
 
 
@@ -32,8 +32,8 @@ def test_a_time_is_the_last_such_one(said: str, meant: str) -> None:
 
 
 def test_the_cut_is_the_last_until_then_and_never_a_later_one() -> None:
-    cuts = tuple(CutReport(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14))
-    report = DataReport("wiki", "consistent", (), "", 0, 0, history=cuts)
+    cuts = tuple(SnapshotInfo(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14))
+    report = VolumeStatusResponse("wiki", "consistent", (), "", 0, 0, snapshots=cuts)
     assert {chosen(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
         "cut-14"
     }

@@ -15,14 +15,14 @@ import psutil
 import pytest
 from aiohttp import web
 
-from colla.cli.demo import measured, observations, stage
-from colla.cli.demo.asker import Asked, Plan, Target, body_digest
-from colla.cli.demo.computer import Order
-from colla.cli.demo.computers import Computer
-from colla.cli.demo.measured import Dark, RequestLog, Tally, quantile, tally
-from colla.cli.demo.observations import Moment, Timeline, changes, running
-from colla.client import types
+from colla.api import types
 from colla.model.errors import CollaError
+from demo import measured, observations, stage
+from demo.asker import Asked, Plan, Target, body_digest
+from demo.measured import Dark, RequestLog, Tally, quantile, tally
+from demo.node import Order
+from demo.nodes import Node
+from demo.observations import Moment, Timeline, changes, running
 
 
 def asked(at_s: float, took_s: float = 0.01, error: str = "", replica: str = "r1") -> Asked:
@@ -95,24 +95,24 @@ def test_the_first_of_several_moments() -> None:
     assert len(told) == 3
 
 
-def computers(tmp_path: Path, *on: str) -> dict[str, Computer]:
-    found = {name: Computer(tmp_path, name, "ana") for name in ("nas", "vps", "old")}
+def nodes(tmp_path: Path, *on: str) -> dict[str, Node]:
+    found = {name: Node(tmp_path, name, "ana") for name in ("nas", "vps", "old")}
     for name in on:
         found[name].on = True
     return found
 
 
-def test_a_replica_on_an_unplugged_computer_does_not_run(tmp_path: Path, samples: Any) -> None:
-    here = computers(tmp_path, "vps")
+def test_a_replica_on_an_unplugged_node_does_not_run(tmp_path: Path, samples: Any) -> None:
+    here = nodes(tmp_path, "vps")
     assert running(samples.service("site", "nas", "vps"), here) == ["vps"]
 
 
 def test_changes_of_the_view(tmp_path: Path, samples: Any) -> None:
-    here = computers(tmp_path, "nas", "vps", "old")
-    before = types.StatusReport(samples.node, samples.computers, (samples.service("site", "nas", "vps"),))
-    gone = msgspec.structs.replace(samples.computers[1], phase="offline")
+    here = nodes(tmp_path, "nas", "vps", "old")
+    before = types.GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas", "vps"),))
+    gone = msgspec.structs.replace(samples.nodes[1], status="offline")
     site = samples.service("site", "nas", master="nas")
-    now = types.StatusReport(samples.node, (samples.computers[0], gone), (site,))
+    now = types.GroupStatusResponse(samples.node, (samples.nodes[0], gone), (site,))
     moments = changes(before, now, here, 7.0)
     assert [(each.kind, each.about, each.service) for each in moments] == [
         ("offline", "vps", ""),
@@ -124,12 +124,14 @@ def test_changes_of_the_view(tmp_path: Path, samples: Any) -> None:
 
 
 async def test_a_wait_in_vain_tells_what_was_seen(tmp_path: Path, samples: Any) -> None:
-    here = computers(tmp_path, "nas")
+    here = nodes(tmp_path, "nas")
     watcher = observations.Watcher(here["nas"], here, Timeline())
     with pytest.raises(CollaError, match="full number: not within 0 s") as raised:
         await watcher.until("full number", lambda view: True, 0.01)
     assert "does not answer" in raised.value.hint
-    await watcher._see(types.StatusReport(samples.node, samples.computers, (samples.service("site", "nas"),)))
+    await watcher._see(
+        types.GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas"),))
+    )
     await watcher.until("anything", lambda view: True, 1)
     with pytest.raises(CollaError) as raised:
         await watcher.until("more", lambda view: False, 0.01)
@@ -137,11 +139,11 @@ async def test_a_wait_in_vain_tells_what_was_seen(tmp_path: Path, samples: Any) 
 
 
 def test_notices_are_heard_once_and_named(tmp_path: Path, samples: Any) -> None:
-    here, timeline = computers(tmp_path, "nas"), Timeline()
+    here, timeline = nodes(tmp_path, "nas"), Timeline()
     watcher = observations.Watcher(here["nas"], here, timeline)
     watcher._names = {"11" * 16: "site"}
     for at_s in (1.0, 2.0, 2.0, 1.0, 3.0):
-        watcher._hear("vps", types.NoticeReport(at_s, "master_elected", "masters", "11" * 16))
+        watcher._hear("vps", types.NodeEventInfo(at_s, "master_elected", "masters", "11" * 16))
     assert [each.at_s for each in timeline.moments] == [1.0, 2.0, 3.0]
     assert timeline.moments[0].service == "site" and timeline.moments[0].seen_by == "vps"
 
@@ -176,7 +178,7 @@ def test_the_site_and_what_is_asked_of_it(tmp_path: Path) -> None:
 
 
 def test_the_program_is_recognised_as_one(tmp_path: Path) -> None:
-    from colla.client.deploying import plan_deploy
+    from colla.client.deploy_plan import plan_deploy
 
     stage.write_app(tmp_path / "app")
     stage.write_site(tmp_path / "site", pages=2, pictures=1)
@@ -199,7 +201,7 @@ print(child.pid, flush=True)
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux lets a process adopt orphans")
 @pytest.mark.parametrize("way", ["order", "input ends"])
-def test_a_computer_is_unplugged_with_its_orphans(tmp_path: Path, way: str) -> None:
+def test_a_node_is_unplugged_with_its_orphans(tmp_path: Path, way: str) -> None:
     code = f"""
 import subprocess, sys
 from colla.cli.demo import computer
@@ -224,36 +226,36 @@ computer.main(sys.argv[1])
     process.stdout.close()
 
 
-async def test_commands_run_on_a_computer(tmp_path: Path) -> None:
-    computer = Computer(tmp_path, "nas", "ana")
-    await computer.switch_on()
+async def test_commands_run_on_a_node(tmp_path: Path) -> None:
+    node = Node(tmp_path, "nas", "ana")
+    await node.switch_on()
     try:
-        await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
-        assert computer.folder == tmp_path / "nas" / "choir"
+        await node.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
+        assert node.directory == tmp_path / "nas" / "choir"
         with pytest.raises(CollaError, match=r"`colla status` on nas failed \(3\)") as raised:
-            await computer.colla("status")
+            await node.colla("status")
         assert "colla up" in raised.value.message
     finally:
-        await computer.unplug()
-    assert not computer.on and await computer.unplug() > 0
+        await node.unplug()
+    assert not node.on and await node.unplug() > 0
 
 
 async def test_a_command_cut_off_by_unplugging_ends(tmp_path: Path) -> None:
-    computer = Computer(tmp_path, "nas", "ana")
-    await computer.switch_on()
-    await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
-    (computer.folder / "node.log").write_text("here\n")
-    following = asyncio.create_task(computer.colla("node", "logs", "-f"))
+    node = Node(tmp_path, "nas", "ana")
+    await node.switch_on()
+    await node.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
+    (node.directory / "node.log").write_text("here\n")
+    following = asyncio.create_task(node.colla("node", "logs", "-f"))
     await asyncio.sleep(0)  # Lets the command be ordered before the plug is pulled.
-    await computer.unplug()
+    await node.unplug()
     # Either the command was killed before its computer was, or nobody was left to tell.
     with pytest.raises(CollaError, match=r"unplugged|failed \(-9\)"):
         await following
 
 
-def test_a_computer_without_a_group_has_no_folder(tmp_path: Path) -> None:
+def test_a_node_without_a_group_has_no_directory(tmp_path: Path) -> None:
     with pytest.raises(CollaError, match="no group yet"):
-        _ = Computer(tmp_path, "nas", "ana").folder
+        _ = Node(tmp_path, "nas", "ana").directory
 
 
 @pytest.fixture
@@ -288,7 +290,7 @@ async def test_the_client_asks_and_writes_what_came(tmp_path: Path, door: tuple[
     )
     (tmp_path / "plan").write_bytes(msgspec.json.encode(plan))
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "colla.cli.demo.asker", str(tmp_path / "plan"), stdin=asyncio.subprocess.PIPE
+        sys.executable, "-m", "demo.asker", str(tmp_path / "plan"), stdin=asyncio.subprocess.PIPE
     )
     assert process.stdin is not None
     while len(hosts) < 60:
@@ -306,7 +308,7 @@ async def test_the_client_asks_and_writes_what_came(tmp_path: Path, door: tuple[
 
 
 async def test_the_client_tells_of_a_door_that_is_shut(tmp_path: Path, unused_tcp_port: int) -> None:
-    from colla.cli.demo.asker import ask_always
+    from demo.asker import ask_always
 
     plan = Plan(f"127.0.0.1:{unused_tcp_port}", (Target("site", (("/", ""),)),), "", 0.001)
     ending = asyncio.Event()
@@ -319,11 +321,11 @@ async def test_the_client_tells_of_a_door_that_is_shut(tmp_path: Path, unused_tc
     assert lines and all(msgspec.json.decode(line, type=Asked).error for line in lines)
 
 
-async def test_a_folder_that_is_no_site_is_told_before_anything_starts(
+async def test_a_directory_that_is_no_site_is_told_before_anything_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from colla.cli.demo import play
     from colla.cli.output import Output
+    from demo import play
 
     monkeypatch.setattr(play, "Stage", lambda *words, **options: pytest.fail("started"))
     (tmp_path / "app.py").write_text("")

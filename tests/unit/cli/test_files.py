@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.client import types
+from colla.api import types
 
 Colla = Callable[..., Result]
 ID = "ab" * 32
-PUT = types.PutAnswer(ID, 3_000_000, 3, 3, (), "albums/2026", 12, 2)
+PUT = types.ObjectPutResponse(ID, 3_000_000, 3, 3, (), "albums/2026", 12, 2)
 
 
-def listed(name: str, **more: Any) -> types.ObjectReport:
-    return types.ObjectReport(
+def listed(name: str, **more: Any) -> types.NamedObjectInfo:
+    return types.NamedObjectInfo(
         name, ID, 2048, 2, more.pop("folder", False), "ana", 1_700_000_000.0, 3, 3, **more
     )
 
@@ -53,11 +53,11 @@ def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo:
 
 
 def test_too_few_copies_are_told(colla: Colla, node: Any, photo: Path) -> None:
-    node.answer("POST objects", types.PutAnswer(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
+    node.answer("POST objects", types.ObjectPutResponse(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
     result = colla("object", "put", str(photo))
     assert "on 1 node" in result.stdout
     assert "Only 1 of 3 copies are stored: the disk is full" in result.stderr
-    node.answer("POST objects", types.PutAnswer(ID, 5, 1, 1, (), "x", 1, 1))
+    node.answer("POST objects", types.ObjectPutResponse(ID, 5, 1, 1, (), "x", 1, 1))
     assert "while this node is offline" in colla("object", "put", str(photo)).stderr
 
 
@@ -72,7 +72,7 @@ def test_get_chooses_a_place(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there").mkdir()
-    node.answer("POST objects/get", types.GetAnswer("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
+    node.answer("POST objects/get", types.ObjectGetResponse("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
     assert colla("object", "get", "a/lake.jpg").stdout == "lake.jpg: 4 B in 1 file, from ana\n"
     colla("object", "get", "a/lake.jpg", "there")
     colla("object", "get", "a/lake.jpg", "other.jpg", "--replace")
@@ -83,11 +83,11 @@ def test_get_chooses_a_place(
 
 def test_get_of_a_version_takes_the_beginning_of_its_id(colla: Colla, node: Any) -> None:
     versions = (
-        types.VersionReport("current", ID, "ana", "nas", 1.0),
-        types.VersionReport("conflict", "cd" * 32, "ben", "vps", 1.0),
+        types.ObjectVersionInfo("current", ID, "ana", "nas", 1.0),
+        types.ObjectVersionInfo("conflict", "cd" * 32, "ben", "vps", 1.0),
     )
     node.answer("GET objects/versions", versions)
-    node.answer("POST objects/get", types.GetAnswer("plan", ID, "", 4, 1, False, "ben", 1.0))
+    node.answer("POST objects/get", types.ObjectGetResponse("plan", ID, "", 4, 1, False, "ben", 1.0))
     colla("object", "get", "plan", "--version", "cdcd")
     assert node.bodies("POST objects/get")[0]["object"] == "cd" * 32
     result = colla("object", "get", "plan", "--version", "ff")
@@ -99,9 +99,9 @@ def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
     node.answer(
         "GET objects",
         (
-            listed("albums/2026", folder=True, conflicts=2),
-            listed("diary", sealed=True, readable=False),
-            listed("new", sealed=True),
+            listed("albums/2026", is_directory=True, conflicts=2),
+            listed("diary", encrypted=True, readable=False),
+            listed("new", encrypted=True),
         ),
     )
     lines = [line.split("\t") for line in colla("object", "ls").stdout.splitlines()]
@@ -127,8 +127,8 @@ def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node
     node.answer(
         "GET objects/versions",
         (
-            types.VersionReport("current", "", "ana", "nas", 1.0),
-            types.VersionReport("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
+            types.ObjectVersionInfo("current", "", "ana", "nas", 1.0),
+            types.ObjectVersionInfo("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
         ),
     )
     result = colla("object", "inspect", "plan")
@@ -139,18 +139,20 @@ def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node
 
 
 def test_removing_asks_first(colla: Colla, node: Any) -> None:
-    node.answer("DELETE objects", types.NamedAnswer("plan", 2))
+    node.answer("DELETE objects", types.ObjectChangeResponse("plan", 2))
     assert "Removed plan" in colla("object", "rm", "plan", "--yes").stdout
     assert "2 nodes" in colla("object", "rm", "plan", "--replace").stdout
 
 
 def test_sharing_and_checking(colla: Colla, node: Any) -> None:
-    node.answer("POST objects/share", types.NamedAnswer("plan", 2))
+    node.answer("POST objects/share", types.ObjectChangeResponse("plan", 2))
     assert "ben, carla" in colla("object", "share", "plan", "ben", "carla").stdout
     assert "the whole group" in colla("object", "share", "plan").stdout
     assert [body["members"] for body in node.bodies("POST objects/share")] == [["ben", "carla"], []]
     node.answer(
-        "POST objects/check", types.CheckAnswer(10, 5_000_000, 0), types.CheckAnswer(10, 5_000_000, 2)
+        "POST objects/check",
+        types.ObjectCheckResponse(10, 5_000_000, 0),
+        types.ObjectCheckResponse(10, 5_000_000, 2),
     )
     assert colla("object", "check").stdout == "10 chunks, 4.77 MiB: no corruption found\n"
     assert "2 corrupt. Run `colla doctor`" in colla("object", "check").stdout
@@ -158,6 +160,6 @@ def test_sharing_and_checking(colla: Colla, node: Any) -> None:
 
 def test_rm_alone_still_eliminates_services(colla: Colla, node: Any, samples: Any) -> None:
     node.answer("GET services/plan", samples.service("plan", "vps"))
-    node.answer("DELETE services/plan", types.WrittenAnswer("1", "plan", 2))
+    node.answer("DELETE services/plan", types.ServiceChangeResponse("1", "plan", 2))
     colla("rm", "plan", "--yes")
     assert [path for method, path, _ in node.asked if method == "DELETE"] == ["services/plan"]

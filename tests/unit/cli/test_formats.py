@@ -7,7 +7,7 @@ import json
 import pytest
 
 from colla.cli import output
-from colla.model.text import clean, clean_json
+from colla.model.text import escape_controls, escape_json_controls
 
 
 @pytest.mark.parametrize(
@@ -71,14 +71,14 @@ OBEYED = "\x1b[31m\r\n\t\x07\x7f\x9b\u202e\u2066\u2028\ufeff"
 
 
 def test_nothing_reaches_the_terminal_that_it_obeys() -> None:
-    shown = clean(f"a{OBEYED}b")
+    shown = escape_controls(f"a{OBEYED}b")
     assert shown.isprintable() and shown.startswith("a\\x1b[31m\\x0d") and shown.endswith("b")
-    assert clean("äöü 漢字 – ok") == "äöü 漢字 – ok"
+    assert escape_controls("äöü 漢字 – ok") == "äöü 漢字 – ok"
 
 
 def test_cleaned_json_is_the_same_json() -> None:
     value = {"name": f"a{OBEYED}b", "ok": "ü"}
-    text = clean_json(json.dumps(value, ensure_ascii=False))
+    text = escape_json_controls(json.dumps(value, ensure_ascii=False))
     assert text.isprintable() and json.loads(text) == value
 
 

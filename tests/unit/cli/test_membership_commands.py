@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.client import types
+from colla.api import types
 
 Colla = Callable[..., Result]
-CHANGED = types.ChangedAnswer(2)
+CHANGED = types.GroupChangeResponse(2)
 
 
 @pytest.mark.parametrize(
@@ -72,13 +72,13 @@ def test_a_refusal_says_what_to_do(colla: Colla, node: Any) -> None:
     assert result.exit_code == 1 and "Ask anna." in result.stderr
 
 
-def test_tickets_show_who_can_still_join(colla: Colla, node: Any) -> None:
-    def ticket(start: str, fate: str, **more: Any) -> types.TicketReport:
+def test_join_tokens_show_who_can_still_join(colla: Colla, node: Any) -> None:
+    def join_token(start: str, fate: str, **more: Any) -> types.InviteInfo:
         told = {"role": "guest", "member": "", "uses": 3, "used_by": ("phone",), "mine": True} | more
-        return types.TicketReport(start * 4, "anna", "attic", expires_s=2e9, fate=fate, **told)
+        return types.InviteInfo(start * 4, "anna", "attic", expires_at_s=2e9, status=fate, **told)
 
-    further = ticket("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
-    node.answer("GET invites", (ticket("abcd", "open"), ticket("ef01", "revoked"), further))
+    further = join_token("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
+    node.answer("GET invites", (join_token("abcd", "open"), join_token("ef01", "revoked"), further))
     rows = [line.split("\t") for line in colla("invite", "ls").stdout.splitlines()]
     assert [(row[0], row[1], row[2], row[3]) for row in rows] == [
         ("abcdabcdab", "open", "guest", "1/3 phone"),
@@ -89,9 +89,7 @@ def test_tickets_show_who_can_still_join(colla: Colla, node: Any) -> None:
 
 
 def test_former_members_are_told_with_the_reason(colla: Colla, node: Any) -> None:
-    gone = types.FormerMemberReport(
-        "1", "ben", "removed", "anna removed ben from the group: moved away.", 1e9
-    )
+    gone = types.FormerMemberInfo("1", "ben", "removed", "anna removed ben from the group: moved away.", 1e9)
     node.answer("GET members", ())
     node.answer("GET members/former", (gone,))
     (row,) = colla("member", "ls", "--former").stdout.splitlines()

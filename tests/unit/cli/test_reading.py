@@ -1,4 +1,6 @@
-"""Commands that show: in a pipe, on a terminal, as JSON; and what every command does when something is wrong."""
+"""Commands that show: in a pipe, on a terminal, as JSON; and what every command does when
+something is wrong.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +16,18 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.client import types
+from colla.api import types
 
 Colla = Callable[..., Result]
 
 
 def test_members_in_a_pipe(colla: Colla, node: Any) -> None:
-    node.answer("GET members", (types.MemberReport("1", "ana", "administrator", ("nas", "vps"), True),))
+    node.answer("GET members", (types.MemberSummary("1", "ana", "administrator", ("nas", "vps"), True),))
     result = colla("member", "ls")
     assert (result.exit_code, result.stdout) == (0, "ana\tadministrator\tonline\tnas, vps\n")
 
 
-def test_computers_in_three_forms(colla: Colla, node: Any) -> None:
+def test_nodes_in_three_forms(colla: Colla, node: Any) -> None:
     lines = colla("node", "ls").stdout.splitlines()
     assert [line.split("\t")[0] for line in lines] == ["nas (this node)", "vps", "old"]
     assert lines[1].split("\t")[-1] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
@@ -40,7 +42,7 @@ def test_computers_in_three_forms(colla: Colla, node: Any) -> None:
 
 def test_names_from_others_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
     evil = "x\x1b]0;owned\x07\x9b2J\r\n[red]y"
-    node.answer("GET members", (types.MemberReport("1", evil, "member", (), False),))
+    node.answer("GET members", (types.MemberSummary("1", evil, "member", (), False),))
     for options in ((), ("--json",)):
         text = colla("member", "ls", *options).stdout
         assert "\x1b" not in text and "\x9b" not in text and text.count("\n") == 1
@@ -50,9 +52,9 @@ def test_names_from_others_do_nothing_to_the_terminal(colla: Colla, node: Any) -
 
 def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> None:
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
-    gone = msgspec.structs.replace(samples.computers[2], name="sold", phase="left")
-    computers = (*samples.computers, gone)
-    report = types.StatusReport(samples.node, computers, services, ("blog: 1 of 3 copies answer",))
+    gone = msgspec.structs.replace(samples.nodes[2], name="sold", status="left")
+    nodes = (*samples.nodes, gone)
+    report = types.GroupStatusResponse(samples.node, nodes, services, ("blog: 1 of 3 copies answer",))
     node.answer("GET status", report)
     result = colla("status")
     assert (
@@ -66,9 +68,9 @@ def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> 
 def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
     colla: Colla, node: Any, samples: Any
 ) -> None:
-    down = types.StatusReport(samples.node, (), (samples.service("blog"),))
-    outside = msgspec.structs.replace(samples.node, joined=False, join_problem="The ticket was used.")
-    node.answer("GET status", down, types.StatusReport(outside, (), ()))
+    down = types.GroupStatusResponse(samples.node, (), (samples.service("blog"),))
+    outside = msgspec.structs.replace(samples.node, joined=False, join_error="The ticket was used.")
+    node.answer("GET status", down, types.GroupStatusResponse(outside, (), ()))
     result = colla("status")
     assert (
         result.exit_code == 1
@@ -82,11 +84,11 @@ def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
 
 def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
     lines = (
-        types.WhyLineReport("vps", "running", "since 12:00", 0.9),
-        types.WhyLineReport("old", "refused", "own only", 0),
+        types.NodePlacementInfo("vps", "running", "since 12:00", 0.9),
+        types.NodePlacementInfo("old", "refused", "own only", 0),
     )
     node.answer(
-        "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
+        "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
     )
     assert colla("why", "blog").stdout == "vps\trunning\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
     shown = colla("why", "blog", "--verbose", terminal=True).stdout
@@ -101,12 +103,12 @@ def test_a_terminal_shows_internal_details_only_with_verbose(
     colla: Colla, node: Any, samples: Any, line: str, plain: str, inner: str
 ) -> None:
     blog = samples.service("blog", "vps")
-    refusal = types.WhyLineReport(
+    refusal = types.NodePlacementInfo(
         "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
     )
     node.answer("GET services/blog", blog)
     node.answer(
-        "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
+        "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
     )
     shown = colla(*line.split(), terminal=True).stdout
     assert plain in shown and inner not in shown
@@ -138,7 +140,7 @@ def test_open_prints_the_address(
     colla: Colla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.answer("GET services/blog", samples.service("blog", "vps"))
-    node.answer("POST forwards", types.ForwardAnswer("blog", 20123))
+    node.answer("POST forwards", types.PortForwardResponse("blog", 20123))
     monkeypatch.setattr("colla.cli.use._resolves", lambda url: False)
     result = colla("open", "blog")
     assert result.stdout == "http://blog.localhost:8642/\n" and "http://127.0.0.1:20123/" in result.stderr
@@ -148,8 +150,8 @@ def test_open_prints_the_address(
 
 def test_notices_are_followed_until_the_node_stops(colla: Colla, node: Any, samples: Any) -> None:
     notices = [
-        types.NoticeReport(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
-        types.NoticeReport(2.0, "replica_ready", "of another", "33" * 16),
+        types.NodeEventInfo(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
+        types.NodeEventInfo(2.0, "replica_ready", "of another", "33" * 16),
     ]
     node.answer("GET node/events", notices).answer("GET services/blog", samples.service("blog"))
     result = colla("node", "events", "--service", "blog")
@@ -174,7 +176,7 @@ def test_doctor_without_a_node(colla: Colla, home: Path) -> None:
 
 
 def test_doctor_with_a_node(colla: Colla, node: Any) -> None:
-    node.answer("GET doctor", (types.DoctorLine("warning", "nat", "No way in.", "Forward a port."),))
+    node.answer("GET doctor", (types.DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
     result = colla("doctor")
     assert result.exit_code == 0 and "warning\tnat\tNo way in.\tForward a port." in result.stdout
 

@@ -1,4 +1,6 @@
-"""`colla secret`: values come from stdin and files, never from arguments, and are shown only when asked for."""
+"""`colla secret`: values come from stdin and files, never from arguments, and are shown only when
+asked for.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,8 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
+from colla.api import types
 from colla.cli.secret import read_values
-from colla.client import types
 from colla.model.errors import CollaError
 
 Colla = Callable[..., Result]
@@ -50,7 +52,7 @@ def test_what_cannot_be_read(
 def test_set_asks_the_node_and_says_no_value(colla: Colla, node: Any, samples: Any, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hush\n")
     node.answer("GET services/shop", samples.service("shop", "aa"))
-    node.answer("POST services/shop/secrets", types.WrittenAnswer("11" * 16, "shop", 2))
+    node.answer("POST services/shop/secrets", types.ServiceChangeResponse("11" * 16, "shop", 2))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key", "--no-wait")
     assert result.exit_code == 0 and "Set KEY for shop. The change is stored on 2 nodes." in result.stdout
     assert "hush" not in result.output
@@ -58,8 +60,8 @@ def test_set_asks_the_node_and_says_no_value(colla: Colla, node: Any, samples: A
 
 
 def test_show_gives_one_value_or_all(colla: Colla, node: Any) -> None:
-    node.answer("POST services/shop/secret-values", types.SecretValues({"KEY": "hush"}))
-    node.answer("GET services/shop/secrets", (types.SecretReport("FAR", is_set=True, needed=True),))
+    node.answer("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": "hush"}))
+    node.answer("GET services/shop/secrets", (types.SecretInfo("FAR", is_set=True, required=True),))
     assert colla("secret", "show", "shop", "KEY").stdout == "hush\n"
     assert colla("secret", "show", "shop", "FAR").exit_code == 4
     result = colla("secret", "show", "shop")
@@ -76,10 +78,10 @@ def test_an_unknown_service_is_told_how_to_begin(colla: Colla, node: Any, tmp_pa
 
 
 def test_list_shows_what_is_missing(colla: Colla, node: Any) -> None:
-    set_one = types.SecretReport(
-        "KEY", is_set=True, needed=True, set_at_s=0.0, set_by="ana", computers=("attic",)
+    set_one = types.SecretInfo(
+        "KEY", is_set=True, required=True, set_at_s=0.0, set_by="ana", nodes=("attic",)
     )
-    node.answer("GET services/shop/secrets", [set_one, types.SecretReport("MAIL", is_set=False, needed=True)])
+    node.answer("GET services/shop/secrets", [set_one, types.SecretInfo("MAIL", is_set=False, required=True)])
     result = colla("secret", "ls", "shop")
     rows = [line.split("\t") for line in result.stdout.splitlines()]
     assert [row[:2] for row in rows] == [["KEY", "required"], ["MAIL", "missing"]] and rows[0][3:] == [
@@ -95,8 +97,8 @@ def test_deploy_with_secrets_starts_when_they_are_set(
     (tmp_path / "colla.toml").write_text('name = "shop"\nsecrets = ["KEY"]\n')
     values = tmp_path.with_name(tmp_path.name + ".env")
     values.write_text("KEY=hush\n")
-    written = types.WrittenAnswer("11" * 16, "shop", 2, created=True)
-    node.answer("POST objects", types.PutAnswer("22" * 32, 5, 3, 3)).answer("POST services", written)
+    written = types.ServiceChangeResponse("11" * 16, "shop", 2, created=True)
+    node.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3)).answer("POST services", written)
     node.answer("POST services/shop/secrets", written).answer("POST services/shop/activate", written)
     node.answer("GET services/shop", types.ApiError("not_found", "no"), samples.service("shop"))
     result = colla("deploy", tmp_path, "--secrets", values, "--no-wait")

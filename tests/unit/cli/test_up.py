@@ -17,13 +17,16 @@ import pytest
 from typer.testing import Result
 
 from colla.cli import up
-from colla.core.members.tickets import Contact, TicketText, write_ticket
+from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
 from colla.model.ids import GroupId, NodeId
-from colla.node.logs import log_to
+from colla.node.logs import configure_logging
 
 Colla = Callable[..., Result]
 READY = "import time; time.sleep(60)"
-REFUSES = 'import sys; sys.stderr.write(\'{"code":"port_in_use","message":"Taken.","hint":"Use --port."}\\n\'); sys.exit(1)'
+REFUSES = (
+    'import sys; sys.stderr.write(\'{"code":"port_in_use","message":"Taken.","hint":"Use '
+    "--port.\"}\\n'); sys.exit(1)"
+)
 CRASHES = 'import sys; sys.stderr.write("Segmentation\\nfault"); sys.exit(7)'
 LIVES = "input()"
 
@@ -35,13 +38,15 @@ def spawned(
     make_node: Callable[[Path], Any],
     request: pytest.FixtureRequest,
 ) -> Iterator[list[Path]]:
-    """Instead of a node: a program (the test's parameter), and with `LIVES` an API that answers `samples.node`."""
+    """Instead of a node: a program (the test's parameter), and with `LIVES` an API that answers
+    `samples.node`.
+    """
     started: list[Path] = []
     fakes: list[Any] = []
     processes: list[subprocess.Popen[bytes]] = []
 
-    def spawn(folder: Path, errors: Path) -> subprocess.Popen[bytes]:
-        started.append(folder)
+    def spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
+        started.append(directory)
         with errors.open("wb") as stream:
             process = subprocess.Popen(
                 [sys.executable, "-c", request.param],
@@ -52,7 +57,7 @@ def spawned(
         processes.append(process)
         if request.param == LIVES:
             report = msgspec.structs.replace(samples.node, pid=process.pid)
-            fake = make_node(folder).answer("GET node", report).answer("POST shutdown", {})
+            fake = make_node(directory).answer("GET node", report).answer("POST shutdown", {})
             fakes.append(fake.start())
         return process
 
@@ -65,11 +70,11 @@ def spawned(
         process.communicate()
 
 
-def ticket(expires_s: float, *, own_computer: bool = False) -> str:
-    contacts = (Contact(NodeId(b"n" * 32), ("192.0.2.1:4242",)),)
-    return write_ticket(
-        TicketText(
-            GroupId(b"g" * 32), "choir", b"s" * 32, NodeId(b"n" * 32), own_computer, expires_s, contacts
+def join_token(expires_s: float, *, own_node: bool = False) -> str:
+    contacts = (JoinContact(NodeId(b"n" * 32), ("192.0.2.1:4242",)),)
+    return encode_join_token(
+        JoinTokenPayload(
+            GroupId(b"g" * 32), "choir", b"s" * 32, NodeId(b"n" * 32), own_node, expires_s, contacts
         )
     )
 
@@ -149,11 +154,11 @@ async def test_a_node_that_never_answers_is_stopped(home: Path, spawned: list[Pa
     [
         ("colla1zzz", "missing"),
         ("hello", "not a ticket"),
-        (ticket(time.time() - 1), "expired"),
-        (ticket(time.time() + 99)[:-3], "missing"),
+        (join_token(time.time() - 1), "expired"),
+        (join_token(time.time() + 99)[:-3], "missing"),
     ],
 )
-def test_a_ticket_that_is_not_right(colla: Colla, home: Path, text: str, part: str) -> None:
+def test_a_join_token_that_is_not_right(colla: Colla, home: Path, text: str, part: str) -> None:
     result = colla("join", input=text)
     assert result.exit_code == 1 and part in result.stderr
     assert not (home / "choir").exists()
@@ -161,7 +166,7 @@ def test_a_ticket_that_is_not_right(colla: Colla, home: Path, text: str, part: s
 
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: list[Path]) -> None:
-    text = ticket(time.time() + 99)
+    text = join_token(time.time() + 99)
     refused = colla("join", text)
     assert refused.exit_code and "as an argument" in refused.stderr and not spawned
     pasted = f"# Install it\necho {text[:20]}\n{text[20:]} | colla join\nSee you!"
@@ -174,7 +179,9 @@ def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: l
 
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_joining_with_a_contribution(colla: Colla, home: Path, spawned: list[Path]) -> None:
-    assert colla("join", "--contribute", "all", "--own-only", input=ticket(time.time() + 99)).exit_code == 0
+    assert (
+        colla("join", "--contribute", "all", "--own-only", input=join_token(time.time() + 99)).exit_code == 0
+    )
     given = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
     assert len(given["agents"]) == 5 and given["own_only"] is True
 
@@ -199,9 +206,11 @@ def test_a_refusal_leaves_nothing(
     code: int,
     part: str,
 ) -> None:
-    samples.node = msgspec.structs.replace(samples.node, joined=False, join_problem=problem, join_again=again)
+    samples.node = msgspec.structs.replace(
+        samples.node, joined=False, join_error=problem, join_retrying=again
+    )
     monkeypatch.setattr(up, "STOP_TIMEOUT_S", 0.0)
-    result = colla("join", "--timeout", "60" if code == 1 else "1", input=ticket(time.time() + 99))
+    result = colla("join", "--timeout", "60" if code == 1 else "1", input=join_token(time.time() + 99))
     assert result.exit_code == code and part in result.stderr
     assert spawned and not (home / "choir").exists()
 
@@ -213,7 +222,7 @@ def test_a_second_node_of_a_group_is_refused(colla: Colla, node: Any) -> None:
 
 def test_the_log_goes_to_its_file_and_cannot_move_the_terminal(home: Path) -> None:
     root, before = logging.getLogger(), logging.getLogger().handlers[:]
-    log_to(home / "club", quiet=True)
+    configure_logging(home / "club", quiet=True)
     added = [handler for handler in root.handlers if handler not in before]
     try:
         logging.getLogger("colla").info("from another: %s", "\x1b[2J")

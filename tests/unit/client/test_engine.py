@@ -1,4 +1,4 @@
-"""Images by their name and from a Dockerfile, through this computer's Podman and a registry on the loopback."""
+"""Pulling and building images with Podman and a registry on loopback."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ import oci
 import pytest
 from registry import registry
 
-from colla.client.engine import build_image, full_name, pull_image, with_full_names
-from colla.environments.container_image import read_image
+from colla.client.engine import build_image, pull_image, qualify_dockerfile_images, qualify_image_name
+from colla.environments.container.image import read_image
 from colla.model.errors import CollaError
 
 
-def test_short_names_mean_what_they_mean_to_docker() -> None:
-    assert full_name("postgres:16") == "docker.io/library/postgres:16"
-    assert full_name("gitea/gitea:1.22") == "docker.io/gitea/gitea:1.22"
+def test_short_image_names_expand_as_in_docker() -> None:
+    assert qualify_image_name("postgres:16") == "docker.io/library/postgres:16"
+    assert qualify_image_name("gitea/gitea:1.22") == "docker.io/gitea/gitea:1.22"
     for whole in ("ghcr.io/a/b", "localhost/mine", "nas:5000/mine"):
-        assert full_name(whole) == whole
-    recipe = "ARG V=1\nFROM --platform=$P {0}node:{1} as Build\nFROM scratch\nCOPY --from=build a b\nCOPY --from={0}uv a b\nfrom os import path\n"
-    assert with_full_names(recipe.format("", "${V}"), {"V": "22"}) == recipe.format(
+        assert qualify_image_name(whole) == whole
+    recipe = (
+        "ARG V=1\nFROM --platform=$P {0}node:{1} as Build\nFROM scratch\nCOPY --from=build a b\nCOPY "
+        "--from={0}uv a b\nfrom os import path\n"
+    )
+    assert qualify_dockerfile_images(recipe.format("", "${V}"), {"V": "22"}) == recipe.format(
         "docker.io/library/", "22"
     )
 
@@ -37,8 +40,11 @@ def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         with pytest.raises(CollaError, match="postgress:16 cannot be fetched") as failed:
             pull_image("postgress:16", tmp_path / "none", said.append)
         assert failed.value.hint == "Check its name and its tag."
-        recipe = "FROM busybox:1 AS good\nARG PORT\nEXPOSE $PORT\nHEALTHCHECK CMD true\nFROM good\nCOPY missing /\n"
-        context = oci.write_folder(tmp_path / "app", {"Dockerfile": recipe.encode()})
+        recipe = (
+            "FROM busybox:1 AS good\nARG PORT\nEXPOSE $PORT\nHEALTHCHECK CMD true\nFROM good\n"
+            "COPY missing /\n"
+        )
+        context = oci.write_directory(tmp_path / "app", {"Dockerfile": recipe.encode()})
         build_image(context, tmp_path / "built", said.append, args={"PORT": "81"}, target="good")
         built = read_image(tmp_path / "built")
         assert (built.ports, built.health.command) == ((81,), ("/bin/sh", "-c", "true"))

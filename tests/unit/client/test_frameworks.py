@@ -1,4 +1,4 @@
-"""Projects as people have them: how each is started or built, what travels with it, and what it is told to keep."""
+"""Real-world projects: their start and build commands, bundled packages and suggested volumes."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploying import DeployPlan, Said, plan_deploy, prepared
+from colla.client.deploy_plan import DeployOptions, DeployPlan, plan_deploy, stage_plan
 from colla.model.errors import CollaError
-from colla.model.manifest import LINKS_NAME, BadManifest
-from colla.node.object_store.materialiser import _make_links
+from colla.model.manifest import LINKS_NAME, BadManifestError
+from colla.node.object_store.materializer import _make_links
 
 FLASK = "from flask import Flask\napp = Flask(__name__)\n"
 MAIN = "if __name__ == '__main__':\n"
@@ -18,12 +18,12 @@ VENV = {"venv/pyvenv.cfg": "", "venv/lib/python3.12/site-packages/Flask-3.0.0.di
 EXPRESS = "require('express')().listen(3000)"
 
 
-def plan_of(folder: Path, files: dict[str, str]) -> DeployPlan:
+def plan_of(directory: Path, files: dict[str, str]) -> DeployPlan:
     for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-        (folder / name).chmod(0o755)
-    return plan_deploy(folder, Said(name="it"))
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+        (directory / name).chmod(0o755)
+    return plan_deploy(directory, DeployOptions(name="it"))
 
 
 def package(**scripts: str) -> dict[str, str]:
@@ -53,7 +53,7 @@ def package(**scripts: str) -> dict[str, str]:
         ({"public/index.php": ""} | package(build="vite build"), "php public"),
     ],
 )
-def test_a_program_is_started_as_it_is_meant_and_once(
+def test_start_command_is_detected_with_one_replica(
     tmp_path: Path, files: dict[str, str], words: str
 ) -> None:
     plan = plan_of(tmp_path, files | VENV)
@@ -68,7 +68,7 @@ def test_packages_are_never_guessed(tmp_path: Path) -> None:
     assert plan_of(tmp_path / "it", beside).packages.source == "../venv"
 
 
-def test_what_is_said_of_limits_holds_and_a_site_reserves_little(tmp_path: Path) -> None:
+def test_explicit_limits_win_and_sites_reserve_little_memory(tmp_path: Path) -> None:
     said = {"colla.toml": "limits.memory_bytes = 134217728"}
     assert (
         plan_of(tmp_path / "a", VENV | {"app.py": FLASK} | said).specification.limits.memory_bytes
@@ -79,30 +79,30 @@ def test_what_is_said_of_limits_holds_and_a_site_reserves_little(tmp_path: Path)
 
 def test_a_dockerfile_is_never_a_web_site(tmp_path: Path) -> None:
     plan = plan_of(tmp_path, {"Dockerfile": "", "index.html": ""})
-    assert plan.specification.environment == "container" and plan.from_recipe
+    assert plan.specification.environment == "container" and plan.from_dockerfile
 
 
-def test_a_server_for_developers_is_not_run(tmp_path: Path) -> None:
+def test_development_server_is_replaced_by_a_build(tmp_path: Path) -> None:
     plan = plan_of(tmp_path, package(start="react-scripts start", build="react-scripts build"))
     assert (plan.specification.environment, plan.replicas, plan.build.output) == ("static", 3, "build")
 
 
-def test_a_site_is_built_where_its_tool_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_site_build_needs_its_tool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
     plan = plan_of(tmp_path, {"mkdocs.yml": "", "site/index.html": "stale", "other/x": ""})
     with (
         pytest.raises(CollaError, match=f"`mkdocs build`.*colla deploy {tmp_path}/site --name it"),
-        prepared(plan),
+        stage_plan(plan),
     ):
         pass
     plan_of(tmp_path, VENV | {"venv/bin/mkdocs": "#!/bin/sh\necho no theme; exit 3"})
-    with pytest.raises(CollaError, match=r"code 3\.\n  \| no theme"), prepared(plan):
+    with pytest.raises(CollaError, match=r"code 3\.\n  \| no theme"), stage_plan(plan):
         pass
     plan_of(tmp_path, {"venv/bin/mkdocs": "#!/bin/sh\necho new > other/index.html"})
-    with pytest.raises(CollaError, match="the page cannot"), prepared(plan, may_build=False):
+    with pytest.raises(CollaError, match="the page cannot"), stage_plan(plan, may_build=False):
         pass
-    with prepared(plan) as ready:
-        assert ready.folder == tmp_path / "other"
+    with stage_plan(plan) as ready:
+        assert ready.directory == tmp_path / "other"
 
 
 @pytest.mark.parametrize(
@@ -114,10 +114,10 @@ def test_a_site_is_built_where_its_tool_is(tmp_path: Path, monkeypatch: pytest.M
         ({"app.py": "sqlite3.connect(':memory:')"}, ""),
     ],
 )
-def test_keeping_is_proposed(tmp_path: Path, files: dict[str, str], option: str) -> None:
+def test_volume_is_suggested(tmp_path: Path, files: dict[str, str], option: str) -> None:
     proposal = plan_of(tmp_path, files).proposal
     assert option in proposal and bool(proposal) == bool(option)
-    assert bool(plan_of(tmp_path, {"colla.toml": proposal.rpartition(": ")[2]}).specification.keeps) == bool(
+    assert bool(plan_of(tmp_path, {"colla.toml": proposal.rpartition(": ")[2]}).specification.volume) == bool(
         option
     )
 
@@ -126,15 +126,17 @@ def test_links_are_kept(tmp_path: Path) -> None:
     plan = plan_of(tmp_path, {"app.js": EXPRESS, "node_modules/.pnpm/a/index.js": "a"})
     (tmp_path / "node_modules/@scope").mkdir()
     (tmp_path / "node_modules/@scope/a").symlink_to("../.pnpm/a")
-    with prepared(plan) as ready:
-        _make_links(ready.folder)
-        assert (ready.folder / "node_modules/@scope/a").resolve() == ready.folder / "node_modules/.pnpm/a"
+    with stage_plan(plan) as ready:
+        _make_links(ready.directory)
+        assert (
+            ready.directory / "node_modules/@scope/a"
+        ).resolve() == ready.directory / "node_modules/.pnpm/a"
 
 
 @pytest.mark.parametrize(
     "links", [{"a": "/etc"}, {"a": "b/../.."}, {"../a": "b"}, {"a": ".", "a/b": "c"}, [1]]
 )
-def test_no_link_leads_out(tmp_path: Path, links: object) -> None:
+def test_escaping_links_are_rejected(tmp_path: Path, links: object) -> None:
     (tmp_path / LINKS_NAME).write_text(json.dumps(links))
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         _make_links(tmp_path)

@@ -1,4 +1,4 @@
-"""Image archives as engines and tools write them, and as nobody should."""
+"""Unpacking valid and malformed image archives."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from colla.client.deploying import plan_deploy, prepared
-from colla.client.images import unpack_image, volumes
+from colla.client.deploy_plan import plan_deploy, stage_plan
+from colla.client.images import read_image_volumes, unpack_image
 from colla.model.errors import CollaError
 
 LAYER, CONFIG = b"a layer", b'{"architecture": "amd64"}'
@@ -23,7 +23,7 @@ def sha(data: bytes) -> str:
 
 
 def write(path: Path, files: dict[str, bytes | str], mode: str = "w") -> Path:
-    """An archive; a text stands for a symbolic link to there."""
+    """Write a tar archive. A string value is the target of a symlink."""
     with tarfile.open(path, mode) as archive:  # type: ignore[call-overload]
         for name, content in files.items():
             about = tarfile.TarInfo(name)
@@ -41,7 +41,7 @@ def saved(config: str, *layers: str) -> bytes:
 
 
 def layout(**more: Any) -> dict[str, bytes | str]:
-    """An OCI image layout."""
+    """Return the files of an OCI image layout."""
     manifest = json.dumps(
         {"config": {"digest": f"sha256:{sha(CONFIG)}"}, "layers": [{"digest": f"sha256:{sha(LAYER)}"}]}
     ).encode()
@@ -75,16 +75,16 @@ ARCHIVES: dict[str, dict[str, bytes | str]] = {
 @pytest.mark.parametrize("mode", ["w", "w:gz"])
 def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: str, mode: str) -> None:
     archive = write(tmp_path / "image.tar", ARCHIVES[kind], mode)
-    folder = tmp_path / "folder"
-    folder.mkdir()
-    unpack_image(archive, folder)
-    (entry,) = json.loads((folder / "manifest.json").read_bytes())
+    directory = tmp_path / "folder"
+    directory.mkdir()
+    unpack_image(archive, directory)
+    (entry,) = json.loads((directory / "manifest.json").read_bytes())
     assert entry["RepoTags"] is None
     assert entry["Config"] == f"blobs/sha256/{sha(CONFIG)}"
     assert entry["Layers"] == [f"blobs/sha256/{sha(LAYER)}"] * len(entry["Layers"])
-    files = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
+    files = sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
     assert files == sorted({"manifest.json", entry["Config"], *entry["Layers"]})
-    assert (folder / entry["Layers"][0]).read_bytes() == LAYER
+    assert (directory / entry["Layers"][0]).read_bytes() == LAYER
 
 
 @pytest.mark.parametrize(
@@ -101,32 +101,32 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
         ({"index.json": json.dumps({"manifests": []}).encode()}, "holds 0 images"),
     ],
 )
-def test_what_is_no_image(tmp_path: Path, files: dict[str, bytes | str], why: str) -> None:
+def test_invalid_image_is_rejected(tmp_path: Path, files: dict[str, bytes | str], why: str) -> None:
     archive = write(tmp_path / "image.tar", files)
-    folder = tmp_path / "folder"
-    folder.mkdir()
+    directory = tmp_path / "folder"
+    directory.mkdir()
     with pytest.raises(CollaError, match=why) as failed:
-        unpack_image(archive, folder)
+        unpack_image(archive, directory)
     assert failed.value.code == "bad_image"
     assert "save" in failed.value.hint
 
 
-def test_what_is_no_archive(tmp_path: Path) -> None:
+def test_invalid_archive_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "image.tar").write_bytes(b"no archive at all")
     with pytest.raises(CollaError, match="cannot be read"):
         unpack_image(tmp_path / "image.tar", tmp_path)
 
 
-def image_of(folder: Path, about: dict[str, Any]) -> Path:
-    """An archive with one layer and this configuration."""
+def image_of(directory: Path, about: dict[str, Any]) -> Path:
+    """Write an image archive with one layer and this configuration."""
     encoded = json.dumps(about).encode()
     files = {"manifest.json": saved("c.json", "l.tar"), "c.json": encoded, "l.tar": LAYER}
-    return write(folder / "image.tar", files)
+    return write(directory / "image.tar", files)
 
 
-def test_what_an_image_keeps_is_known(tmp_path: Path) -> None:
-    with prepared(plan_deploy(image_of(tmp_path, {"config": {"Volumes": {"/var/lib/data": {}}}}))) as ready:
-        assert volumes(ready.folder) == ("/var/lib/data",)
+def test_image_volumes_are_detected(tmp_path: Path) -> None:
+    with stage_plan(plan_deploy(image_of(tmp_path, {"config": {"Volumes": {"/var/lib/data": {}}}}))) as ready:
+        assert read_image_volumes(ready.directory) == ("/var/lib/data",)
         assert ready.volumes == ("/var/lib/data",)
-    with prepared(plan_deploy(image_of(tmp_path, {"config": None}))) as ready:
+    with stage_plan(plan_deploy(image_of(tmp_path, {"config": None}))) as ready:
         assert not ready.volumes

@@ -1,4 +1,4 @@
-"""A subscription says what was taken: behind the loop, never before; nothing after an exception."""
+"""A subscription acknowledges events only after they are processed, and not after an exception."""
 
 from __future__ import annotations
 
@@ -7,64 +7,66 @@ from typing import Any
 
 import pytest
 
-from colla.client import types
-from colla.client.client import TAKEN_EVERY, Client, Subscription
+from colla.api import types
+from colla.client.client import ACK_EVERY_EVENTS, Client, Subscription
 
 
-def event(place: int) -> types.EventReport:
-    return types.EventReport(f"{place:032x}", place, "shop", 0.0, "ben", "vps")
+def event(place: int) -> types.GroupEventInfo:
+    return types.GroupEventInfo(f"{place:032x}", place, "shop", 0.0, "ben", "vps")
 
 
-class Calls(Client):
-    """Gives the events 1, 2, 3… and notes what is said to be taken."""
+class FakeEventClient(Client):
+    """A fake client that yields events 1, 2, 3, ... and records the acknowledgments."""
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self.taken_to: list[int] = []
+        self.acknowledged: list[int] = []
 
-    async def events(self, **asked: Any) -> types.EventsReport:
-        return types.EventsReport((event(1),), 1, False) if self.count else types.EventsReport((), 7, True)
+    async def list_events(self, **asked: Any) -> types.EventsResponse:
+        return (
+            types.EventsResponse((event(1),), 1, False) if self.count else types.EventsResponse((), 7, True)
+        )
 
-    async def follow_events(self, **asked: Any) -> AsyncIterator[types.EventReport]:
+    async def follow_events(self, **asked: Any) -> AsyncIterator[types.GroupEventInfo]:
         for place in range(1, self.count + 1):
             yield event(place)
 
-    async def taken(self, subscriber: str, place: int) -> types.SubscriberReport:
-        self.taken_to.append(place)
-        return types.SubscriberReport(subscriber, place)
+    async def ack_events(self, subscriber: str, cursor: int) -> types.SubscriberInfo:
+        self.acknowledged.append(cursor)
+        return types.SubscriberInfo(subscriber, cursor)
 
 
-async def read(calls: Calls, until: int, *, fail: bool = False) -> None:
+async def read(calls: FakeEventClient, until: int, *, fail: bool = False) -> None:
     async with calls.subscribe("books", ["shop"]) as events:
         assert isinstance(events, Subscription)
         async for one in events:
-            if one.place == until:
+            if one.cursor == until:
                 if fail:
                     raise RuntimeError("the program crashes")
                 break
 
 
-async def test_leaving_the_loop_takes_what_was_given() -> None:
-    calls = Calls(10)
+async def test_leaving_the_loop_acknowledges_delivered_events() -> None:
+    calls = FakeEventClient(10)
     await read(calls, 3)
-    assert calls.taken_to == [3]
+    assert calls.acknowledged == [3]
 
 
-async def test_an_exception_takes_nothing_of_what_was_under_way() -> None:
-    calls = Calls(10)
+async def test_exception_acknowledges_nothing() -> None:
+    calls = FakeEventClient(10)
     with pytest.raises(RuntimeError):
         await read(calls, 3, fail=True)
-    assert calls.taken_to == []
+    assert calls.acknowledged == []
 
 
-async def test_long_loops_say_now_and_then_where_they_are() -> None:
-    calls = Calls(3 * TAKEN_EVERY)
+async def test_long_loops_acknowledge_periodically() -> None:
+    calls = FakeEventClient(3 * ACK_EVERY_EVENTS)
     with pytest.raises(RuntimeError):
-        await read(calls, 2 * TAKEN_EVERY + 5, fail=True)
-    assert calls.taken_to == [TAKEN_EVERY, 2 * TAKEN_EVERY]
+        await read(calls, 2 * ACK_EVERY_EVENTS + 5, fail=True)
+    assert calls.acknowledged == [ACK_EVERY_EVENTS, 2 * ACK_EVERY_EVENTS]
 
 
 async def test_a_new_subscriber_without_events_exists_from_the_beginning_of_the_block() -> None:
-    calls = Calls(0)
+    calls = FakeEventClient(0)
     await read(calls, 1)
-    assert calls.taken_to == [7]
+    assert calls.acknowledged == [7]

@@ -7,74 +7,79 @@ from typing import Any
 
 import pytest
 
-from colla.core.contract.codec import Message, Timer
-from colla.core.contract.effects import StoreCell
-from colla.core.contract.events import Change, Persisted, Request, Resumed
-from colla.core.contract.hearing import hears, table
+from colla.core.contract.codec import PeerMessage, Timer
+from colla.core.contract.dispatch import build_dispatch_table, handles
+from colla.core.contract.effects import StoreLocalEntry
+from colla.core.contract.events import CoreRequest, NodeResumed, Persisted, WriteRequest
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
-from colla.sim.group import SimGroup
+from sim.group import SimGroup
 
 NOW = Instant(0.0, 0.0)
 
 
-class Question(Message, frozen=True, tag="test?"):
+class SampleMessage(PeerMessage, frozen=True, tag="test?"):
     """A message that no real subsystem handles."""
 
 
-class Room:
+class SampleSubsystem:
     """A subsystem that handles one message and one event."""
 
     def __init__(self) -> None:
         self.heard: list[object] = []
 
-    @hears(Question)
-    def asked(self, peer: object, message: Question, now: Instant) -> None:
+    @handles(SampleMessage)
+    def asked(self, peer: object, message: SampleMessage, now: Instant) -> None:
         self.heard.append(message)
 
-    @hears(Resumed)
+    @handles(NodeResumed)
     def resumed(self, gap_s: float, now: Instant) -> None:
         self.heard.append(gap_s)
 
 
-class Confused:
+class InvalidSubsystem:
     """A subsystem that declares a handler for a type that is not an input."""
 
-    @hears(Outbox)
+    @handles(Outbox)
     def posted(self, now: Instant) -> None: ...
 
 
-def test_one_hears_a_message_and_all_hear_an_event_in_their_order() -> None:
-    first, second = Room(), Room()
-    assert table([first])[Question] == (first.asked,)
+def test_dispatch_table_rejects_duplicate_and_invalid_handlers() -> None:
+    first, second = SampleSubsystem(), SampleSubsystem()
+    assert build_dispatch_table([first])[SampleMessage] == (first.asked,)
     with pytest.raises(TypeError, match="Question is heard by another"):
-        table([first, second])
+        build_dispatch_table([first, second])
     with pytest.raises(TypeError, match="nobody can hear Outbox"):
-        table([Confused()])
+        build_dispatch_table([InvalidSubsystem()])
 
 
-def kinds(of: type) -> Iterator[type]:
+def core_subclasses(of: type) -> Iterator[type]:
     """Yield all subclasses that the core defines."""
     for kind in of.__subclasses__():
         if kind.__module__.startswith("colla.core."):
             yield kind
-        yield from kinds(kind)
+        yield from core_subclasses(kind)
 
 
-def test_whatever_rooms_say_ask_or_wait_for_is_heard() -> None:
-    heard = table(SimGroup(1)[0].core.rooms)
-    unheard = [kind for of in (Message, Timer, Request) for kind in kinds(of) if kind not in heard]
-    assert unheard == [Change]
+def test_every_message_timer_and_request_has_handler() -> None:
+    heard = build_dispatch_table(SimGroup(1)[0].core.subsystems)
+    unheard = [
+        kind for of in (PeerMessage, Timer, CoreRequest) for kind in core_subclasses(of) if kind not in heard
+    ]
+    assert unheard == [WriteRequest]
 
 
-def test_an_outcome_goes_to_who_asked_once() -> None:
+def test_outcome_goes_to_its_callback_once() -> None:
     outbox, told = Outbox(1), []
 
     def stored(outcome: Any, now: Instant) -> None:
         told.append(outcome)
 
-    asked, other = outbox.persist(StoreCell("a", b""), then=stored), outbox.persist(StoreCell("b", b""))
-    assert outbox.asker(Persisted(other)) is None
-    assert outbox.asker(Persisted(asked)) == stored
-    assert outbox.asker(Persisted(asked)) is None
-    assert Outbox(2).asker(Persisted(asked)) is None, "a start later nobody has asked"
+    asked, other = (
+        outbox.persist(StoreLocalEntry("a", b""), then=stored),
+        outbox.persist(StoreLocalEntry("b", b"")),
+    )
+    assert outbox.take_callback(Persisted(other)) is None
+    assert outbox.take_callback(Persisted(asked)) == stored
+    assert outbox.take_callback(Persisted(asked)) is None
+    assert Outbox(2).take_callback(Persisted(asked)) is None, "a start later nobody has asked"

@@ -1,4 +1,4 @@
-"""The service that an author gives `colla environment check`: wrong ones are told before anything is started."""
+"""`colla environment check` rejects an invalid sample service before it starts anything."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from colla.environments.conformance.__main__ import EX_USAGE, BadSample, main, sample_of
+from colla.environments.conformance.__main__ import EX_USAGE, InvalidSampleError, load_sample, main
 
 
-def test_a_sample(tmp_path: Path) -> None:
-    sample = sample_of(tmp_path, '{"command": ["./app"], "env": {"A": "b"}}')
+def test_valid_sample_is_parsed(tmp_path: Path) -> None:
+    sample = load_sample(tmp_path, '{"command": ["./app"], "env": {"A": "b"}}')
     assert sample is not None
-    assert (sample.folder, sample.config) == (tmp_path, {"command": ("./app",), "env": {"A": "b"}})
-    assert sample_of(None, "") is None
+    assert (sample.directory, sample.config) == (tmp_path, {"command": ("./app",), "env": {"A": "b"}})
+    assert load_sample(None, "") is None
 
 
 @pytest.mark.parametrize(
@@ -26,12 +26,12 @@ def test_a_sample(tmp_path: Path) -> None:
         ('{"replica": "00"}', "'replica' is nothing"),
     ],
 )
-def test_a_config_that_is_not_right(tmp_path: Path, config: str, why: str) -> None:
-    with pytest.raises(BadSample, match=why):
-        sample_of(tmp_path, config)
+def test_invalid_config_is_rejected(tmp_path: Path, config: str, why: str) -> None:
+    with pytest.raises(InvalidSampleError, match=why):
+        load_sample(tmp_path, config)
 
 
-def test_nothing_is_started_then(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_invalid_sample_starts_nothing(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     started = tmp_path / "started"
     assert main(["--artifact", str(tmp_path / "none"), "touch", str(started)]) == EX_USAGE
     assert main(["--config", "{}", "touch", str(started)]) == EX_USAGE

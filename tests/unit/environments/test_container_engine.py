@@ -1,4 +1,4 @@
-"""What an engine is asked for, and what it is not asked for where it cannot."""
+"""Feature detection and error handling in the container engine client."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from colla.environments import container_engine
-from colla.environments.container_engine import Engine, has_init
-from colla.environments.protocol import EnvironmentFault
+from colla.environments.container import engine
+from colla.environments.container.engine import ContainerEngine, has_init
+from colla.environments.protocol import EnvironmentCallError
 
 
 @pytest.fixture
-def podman_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where Podman would have its programs; none is on PATH."""
-    monkeypatch.setattr(container_engine, "PODMAN_FOLDERS", (tmp_path,))
+def podman_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return an empty directory for Podman's helper programs, and clear the PATH."""
+    monkeypatch.setattr(engine, "PODMAN_DIRECTORIES", (tmp_path,))
     monkeypatch.setenv("PATH", "")
     return tmp_path
 
@@ -33,19 +33,19 @@ def podman_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"InitBinary": ""}, True, True, True),
     ],
 )
-def test_a_first_process_where_the_engine_brings_one(
-    podman_folder: Path, about: dict[str, Any], is_podman: bool, there: bool, wanted: bool
+def test_init_is_used_only_if_the_engine_has_one(
+    podman_directory: Path, about: dict[str, Any], is_podman: bool, there: bool, wanted: bool
 ) -> None:
     if there:
-        (podman_folder / "catatonit").touch()
+        (podman_directory / "catatonit").touch()
     assert has_init(about, is_podman) is wanted
 
 
 @pytest.fixture
-def going_away() -> Iterator[str]:
-    """An engine that says its version once, and then closes every connection."""
-    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
-        path = f"{folder}/engine"
+def disconnecting_engine() -> Iterator[str]:
+    """Serve a fake engine that reports its version once and then closes every connection."""
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        path = f"{directory}/engine"
         listener.bind(path)
         listener.listen()
 
@@ -69,8 +69,8 @@ def going_away() -> Iterator[str]:
         thread.join()
 
 
-def test_an_engine_that_goes_away_is_a_fault(going_away: str) -> None:
-    assert Engine(going_away).call("GET", "/version") == {"ApiVersion": "1.41"}
-    with pytest.raises(EnvironmentFault, match="The container engine failed") as failed:
-        Engine(going_away).call("GET", "/version")
+def test_engine_disconnect_is_a_retryable_error(disconnecting_engine: str) -> None:
+    assert ContainerEngine(disconnecting_engine).call("GET", "/version") == {"ApiVersion": "1.41"}
+    with pytest.raises(EnvironmentCallError, match="The container engine failed") as failed:
+        ContainerEngine(disconnecting_engine).call("GET", "/version")
     assert failed.value.retryable

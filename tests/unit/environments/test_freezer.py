@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from colla.environments.bridge import main
+from colla.environments.shim import main
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the freezer reads /proc")
 
@@ -31,7 +31,7 @@ def is_stopped(pid: int) -> bool:
 
 def test_thaw_resumes_children_before_their_parents(pids: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     parent, child = pids
-    monkeypatch.setattr(main, "descendants", lambda: [parent, child])
+    monkeypatch.setattr(main, "list_descendants", lambda: [parent, child])
     freezer = main.create_freezer(None)
     assert freezer.freeze(time.monotonic() + 60)
     assert is_stopped(parent) and is_stopped(child)
@@ -50,7 +50,7 @@ def test_freeze_finds_a_child_that_was_forked_after_the_listing(
     os.waitid(os.P_PID, parent, os.WSTOPPED | os.WNOWAIT)
     # The parent forks and stops between the first listing and the check of its state.
     listings = iter([[parent]])
-    monkeypatch.setattr(main, "descendants", lambda: next(listings, [parent, child]))
+    monkeypatch.setattr(main, "list_descendants", lambda: next(listings, [parent, child]))
     freezer = main.create_freezer(None)
     assert freezer.freeze(time.monotonic() + 60)
     assert is_stopped(child)

@@ -1,4 +1,4 @@
-"""Images as folders: which are understood, what an engine is given, and layers that lie about what they unpack to."""
+"""Image directories: parsing, the archive given to the engine, and layers that misstate their size."""
 
 from __future__ import annotations
 
@@ -14,8 +14,14 @@ from pathlib import Path
 import oci
 import pytest
 
-from colla.environments.container_image import PORT_DEFAULT, BadLayer, Unpacked, measure, read_image
-from colla.environments.protocol import EnvironmentFault
+from colla.environments.container.image import (
+    PORT_DEFAULT,
+    InvalidLayerError,
+    LayerSize,
+    measure_layer,
+    read_image,
+)
+from colla.environments.protocol import EnvironmentCallError
 
 
 @pytest.fixture(autouse=True)
@@ -24,8 +30,8 @@ def any_program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oci, "BUSYBOX", Path("/bin/sh"))
 
 
-def test_an_image_is_understood(tmp_path: Path) -> None:
-    image = read_image(oci.write_folder(tmp_path, oci.image(["/bin/true"], port=80)))
+def test_image_is_parsed(tmp_path: Path) -> None:
+    image = read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], port=80)))
     assert image.id.startswith("sha256:")
     assert image.files[0].endswith(image.id.removeprefix("sha256:"))
     assert image.ports == (80,)
@@ -33,12 +39,12 @@ def test_an_image_is_understood(tmp_path: Path) -> None:
 
 
 def test_the_port_is_guessed_only_where_one_is_exposed(tmp_path: Path) -> None:
-    assert read_image(oci.write_folder(tmp_path, oci.image(["/bin/true"], port=None))).port == PORT_DEFAULT
+    assert read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], port=None))).port == PORT_DEFAULT
 
 
-def test_the_engine_is_told_no_names(tmp_path: Path) -> None:
-    """An archive of a stranger must not take over the name of one of the owner's images."""
-    image = read_image(oci.write_folder(tmp_path, oci.image(["/bin/true"])))
+def test_image_tags_are_stripped(tmp_path: Path) -> None:
+    """An untrusted archive must not take over the tag of one of the owner's images."""
+    image = read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"])))
     file = io.BytesIO()
     image.write_archive(file)
     file.seek(0)
@@ -48,11 +54,11 @@ def test_the_engine_is_told_no_names(tmp_path: Path) -> None:
     assert manifest[0]["RepoTags"] is None
 
 
-def test_what_is_not_what_its_name_says(tmp_path: Path) -> None:
-    image = read_image(oci.write_folder(tmp_path, oci.image(["/bin/true"])))
+def test_digest_mismatch_is_rejected(tmp_path: Path) -> None:
+    image = read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"])))
     with (tmp_path / image.files[1]).open("ab") as layer:
         layer.write(b"x")
-    with pytest.raises(EnvironmentFault, match="not what its name says"):
+    with pytest.raises(EnvironmentCallError, match="not what its name says"):
         image.write_archive(io.BytesIO())
 
 
@@ -62,38 +68,41 @@ Spoil = Callable[[Path, list[dict[str, object]]], None]
 @pytest.mark.parametrize(
     ("spoil", "code"),
     [
-        (lambda folder, entries: (folder / "manifest.json").unlink(), "image_missing"),
-        (lambda folder, entries: (folder / "manifest.json").write_text("{"), "image_missing"),
-        (lambda folder, entries: entries.append(entries[0]), "image_malformed"),
-        (lambda folder, entries: entries[0].update(Layers=[]), "image_malformed"),
-        (lambda folder, entries: entries[0].update(Layers=["../../etc/passwd"]), "image_malformed"),
-        (lambda folder, entries: entries[0].update(Config="/etc/passwd"), "image_malformed"),
-        (lambda folder, entries: (folder / str(entries[0]["Config"])).write_text("no"), "image_malformed"),
+        (lambda directory, entries: (directory / "manifest.json").unlink(), "image_missing"),
+        (lambda directory, entries: (directory / "manifest.json").write_text("{"), "image_missing"),
+        (lambda directory, entries: entries.append(entries[0]), "image_malformed"),
+        (lambda directory, entries: entries[0].update(Layers=[]), "image_malformed"),
+        (lambda directory, entries: entries[0].update(Layers=["../../etc/passwd"]), "image_malformed"),
+        (lambda directory, entries: entries[0].update(Config="/etc/passwd"), "image_malformed"),
+        (
+            lambda directory, entries: (directory / str(entries[0]["Config"])).write_text("no"),
+            "image_malformed",
+        ),
     ],
 )
-def test_what_is_no_image(tmp_path: Path, spoil: Spoil, code: str) -> None:
+def test_invalid_image_is_rejected(tmp_path: Path, spoil: Spoil, code: str) -> None:
     files = oci.image(["/bin/true"])
-    oci.write_folder(tmp_path, files)
+    oci.write_directory(tmp_path, files)
     entries = json.loads(files["manifest.json"])
     before = json.dumps(entries)
     spoil(tmp_path, entries)
     if json.dumps(entries) != before:
         (tmp_path / "manifest.json").write_text(json.dumps(entries))
-    with pytest.raises(EnvironmentFault) as failed:
+    with pytest.raises(EnvironmentCallError) as failed:
         read_image(tmp_path)
     assert failed.value.code == code
 
 
 def test_images_for_other_systems(tmp_path: Path) -> None:
-    with pytest.raises(EnvironmentFault, match="only Linux"):
-        read_image(oci.write_folder(tmp_path, oci.image(["/bin/true"], os="windows")))
+    with pytest.raises(EnvironmentCallError, match="only Linux"):
+        read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], os="windows")))
 
 
 MIB = 1 << 20
 
 
 def tar(*entries: tarfile.TarInfo, kind: int = tarfile.PAX_FORMAT) -> bytes:
-    """An archive of these, files filled with zeros."""
+    """Return a tar archive of these entries, with zero-filled files."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w", format=kind) as archive:
         for entry in entries:
@@ -107,37 +116,37 @@ def file(name: str, size: int = 0, /, **pax: str) -> tarfile.TarInfo:
     return about
 
 
-def written(folder: Path, data: bytes) -> Path:
-    (folder / "layer").write_bytes(data)
-    return folder / "layer"
+def written(directory: Path, data: bytes) -> Path:
+    (directory / "layer").write_bytes(data)
+    return directory / "layer"
 
 
 @pytest.mark.parametrize("kind", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT, tarfile.USTAR_FORMAT])
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
-def test_an_honest_layer_is_added_up(tmp_path, kind, pack):
-    folder = tarfile.TarInfo("folder")
-    folder.type = tarfile.DIRTYPE
+def test_valid_layer_is_measured(tmp_path, kind, pack):
+    directory = tarfile.TarInfo("folder")
+    directory.type = tarfile.DIRTYPE
     link = tarfile.TarInfo("link")
     link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
     name = "folder/long" if kind == tarfile.USTAR_FORMAT else "folder/" + "long" * 60
-    data = tar(folder, link, file("a", 1000), file(name, 3 * MIB), kind=kind)
-    assert measure(written(tmp_path, pack(data)), 4 * MIB, 4) == Unpacked(1000 + 3 * MIB, 4)
+    data = tar(directory, link, file("a", 1000), file(name, 3 * MIB), kind=kind)
+    assert measure_layer(written(tmp_path, pack(data)), 4 * MIB, 4) == LayerSize(1000 + 3 * MIB, 4)
 
 
-def test_large_files_say_their_size_in_an_extended_header(tmp_path):
+def test_size_in_pax_header_is_counted(tmp_path):
     data = tar(file("a", 5 * MIB, size=str(5 * MIB)))
-    assert measure(written(tmp_path, data), 5 * MIB, 1).size_bytes == 5 * MIB
-    with pytest.raises(BadLayer, match="more than 4 MiB"):
-        measure(written(tmp_path, data), 4 * MIB, 1)
+    assert measure_layer(written(tmp_path, data), 5 * MIB, 1).size_bytes == 5 * MIB
+    with pytest.raises(InvalidLayerError, match="more than 4 MiB"):
+        measure_layer(written(tmp_path, data), 4 * MIB, 1)
 
 
 def test_a_bomb_is_noticed_without_being_unpacked(tmp_path):
     bomb = gzip.compress(tar(file("zeros", 64 * MIB)))
     assert len(bomb) < 100_000
-    with pytest.raises(BadLayer, match="more than 8 MiB"):
-        measure(written(tmp_path, bomb), 8 * MIB, 10)
-    with pytest.raises(BadLayer, match="more than 9 files"):
-        measure(written(tmp_path, tar(*(file(str(number)) for number in range(10)))), MIB, 9)
+    with pytest.raises(InvalidLayerError, match="more than 8 MiB"):
+        measure_layer(written(tmp_path, bomb), 8 * MIB, 10)
+    with pytest.raises(InvalidLayerError, match="more than 9 files"):
+        measure_layer(written(tmp_path, tar(*(file(str(number)) for number in range(10)))), MIB, 9)
 
 
 def changed(data: bytes, at: int, text: bytes) -> bytes:
@@ -160,6 +169,6 @@ def changed(data: bytes, at: int, text: bytes) -> bytes:
         (b"\x28\xb5\x2f\xfd" + bytes(600), "zstd"),
     ],
 )
-def test_what_cannot_be_added_up_is_refused(tmp_path, data, why):
-    with pytest.raises(BadLayer, match=why):
-        measure(written(tmp_path, data), MIB, 100)
+def test_unmeasurable_layer_is_rejected(tmp_path, data, why):
+    with pytest.raises(InvalidLayerError, match=why):
+        measure_layer(written(tmp_path, data), MIB, 100)

@@ -1,4 +1,4 @@
-"""The protocol's values, its table of calls and the stored OpenAPI document."""
+"""The environment protocol's types, its call table and the stored OpenAPI document."""
 
 from __future__ import annotations
 
@@ -9,32 +9,34 @@ import msgspec
 import pytest
 
 from colla.environments import protocol
-from colla.environments.group_protocol import GROUP_CALLS
-from colla.environments.program import Program
-from colla.environments.protocol import CALLS, EnvironmentEvent, Exit, ReplicaExited, ReplicaSpec
+from colla.environments.protocol import CALLS, EnvironmentEvent, ReplicaExit, ReplicaExitedEvent, ReplicaSpec
+from colla.environments.server import EnvironmentServer
+from colla.environments.workload_api import WORKLOAD_API_CALLS
 
 
-def test_the_document_is_whole():
+def test_openapi_document_is_complete():
     text = Path(protocol.__file__).with_name("openapi.json").read_text("utf-8")
     document = json.loads(text)
     operations = [operation for path in document["paths"].values() for operation in path.values()]
-    assert sorted(operation["operationId"] for operation in operations) == sorted([*CALLS, *GROUP_CALLS])
+    assert sorted(operation["operationId"] for operation in operations) == sorted(
+        [*CALLS, *WORKLOAD_API_CALLS]
+    )
     references = [part.split('"')[0].rpartition("/")[2] for part in text.split('"#/components/schemas/')[1:]]
     assert references and set(references) <= set(document["components"]["schemas"])
 
 
 def test_every_call_has_its_handler():
     for name in CALLS:
-        assert callable(getattr(Program, f"on_{name}"))
+        assert callable(getattr(EnvironmentServer, f"on_{name}"))
 
 
-def test_an_event_survives_the_wire():
-    event = ReplicaExited(
+def test_event_round_trips():
+    event = ReplicaExitedEvent(
         replica="ab" * 16,
         instance="x",
         number=3,
         at=1.5,
-        exit=Exit(reason="killed", signal=9, last_lines=("a",)),
+        exit=ReplicaExit(reason="killed", signal=9, last_lines=("a",)),
     )
     raw = msgspec.json.encode(event)
     assert json.loads(raw)["type"] == "exited"
@@ -52,7 +54,7 @@ def test_newer_fields_are_ignored_and_wrong_types_are_not():
         _ = msgspec.convert(raw | {"replica": "abc"}, ReplicaSpec).replica_id
 
 
-def test_every_public_struct_says_what_it_is():
+def test_public_structs_are_documented_and_frozen():
     for name, value in vars(protocol).items():
         if isinstance(value, type) and issubclass(value, msgspec.Struct) and not name.startswith("_"):
             assert value.__doc__ and value.__doc__.strip(), name

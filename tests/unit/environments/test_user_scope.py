@@ -1,4 +1,4 @@
-"""A program without control groups of its own asks the user's systemd for some; a script stands in for `systemd-run`."""
+"""An environment without its own cgroup requests a systemd user scope. A script fakes `systemd-run`."""
 
 import subprocess
 import sys
@@ -16,7 +16,9 @@ GRANTS = 'while [ "$1" != -- ]; do shift; done; shift; echo 0::/scope > own; exe
 
 
 @pytest.mark.parametrize(("script", "entered"), [(GRANTS, True), ("exit 1", False)])
-def test_it_goes_on_once_in_a_scope_or_without(tmp_path: Path, script: str, entered: bool) -> None:
+def test_environment_continues_once_with_or_without_a_scope(
+    tmp_path: Path, script: str, entered: bool
+) -> None:
     (tmp_path / "groups/scope").mkdir(parents=True)
     (tmp_path / "groups/cgroup.controllers").touch()
     (tmp_path / "own").write_text("0::/of/somebody/else\n")

@@ -1,4 +1,4 @@
-"""An agent and an environment that speak no common version of the protocol."""
+"""An agent and an environment that have no protocol version in common."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from colla.environments.executor_side import EnvironmentClient
-from colla.environments.protocol import EnvironmentFault, EnvironmentInfo
-from colla.environments.runtime import RuntimeFolder
+from colla.environments.client import EnvironmentClient
+from colla.environments.protocol import EnvironmentCallError, EnvironmentInfo
+from colla.environments.runtime import RuntimeDirectory
 
 LATER = """
 import json, os, sys
@@ -36,15 +36,17 @@ INFO = EnvironmentInfo(
 async def test_a_program_of_another_version_is_refused_with_both_versions(tmp_path: Path) -> None:
     program = tmp_path / "later.py"
     program.write_text(LATER)
-    with pytest.raises(EnvironmentFault, match="version 4 of the protocol, this colla version 3") as caught:
+    with pytest.raises(
+        EnvironmentCallError, match="version 4 of the protocol, this colla version 3"
+    ) as caught:
         await EnvironmentClient.launch(
             "later", tmp_path / "run", program=(sys.executable, str(program)), attempts=1
         )
     assert caught.value.code == "environment_gone"
 
 
-async def test_what_another_version_left_running_is_ended_before_a_new_one_starts(tmp_path: Path) -> None:
-    """It may speak later versions only: it is asked to end, in the words of the first, and nothing else."""
+async def test_incompatible_environment_is_shut_down_before_launch(tmp_path: Path) -> None:
+    """It may support only later versions, so it gets only the info and shutdown calls of version 1."""
     asked: list[str] = []
 
     async def answer(request: web.Request) -> web.Response:
@@ -55,15 +57,15 @@ async def test_what_another_version_left_running_is_ended_before_a_new_one_start
     application.router.add_route("*", "/{rest:.*}", answer)
     runner = web.AppRunner(application)
     await runner.setup()
-    folder = RuntimeFolder(tmp_path / "run")
-    folder.path.mkdir(exist_ok=True)
+    directory = RuntimeDirectory(tmp_path / "run")
+    directory.path.mkdir(exist_ok=True)
     socket = str(tmp_path / "s")
     await web.UnixSite(runner, socket).start()
     handshake = {"colla_environment": 1, "kind": "later", "socket": socket, "pid": os.getpid()}
-    folder.handshake.write_bytes(msgspec.json.encode(handshake))
+    directory.handshake.write_bytes(msgspec.json.encode(handshake))
     try:
-        with pytest.raises(EnvironmentFault, match="does not start"):
-            await EnvironmentClient.launch("later", folder.path, program=("/no/such/program",), attempts=1)
+        with pytest.raises(EnvironmentCallError, match="does not start"):
+            await EnvironmentClient.launch("later", directory.path, program=("/no/such/program",), attempts=1)
     finally:
         await runner.cleanup()
     assert asked == ["/v1/info", "/v1/shut-down"]

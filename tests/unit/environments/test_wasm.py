@@ -1,4 +1,4 @@
-"""The wasm environment: modules as their authors write them, and as nobody should; what CGI tells them."""
+"""The wasm environment with valid and faulty modules, and its CGI interface."""
 
 from __future__ import annotations
 
@@ -12,10 +12,15 @@ from typing import Any
 
 import aiohttp
 import pytest
-from patience import eventually
+from waiting import eventually
 
-from colla.environments.conformance.subject import replica_spec
-from colla.environments.wasm_runner import VARIABLES_BYTES_MAX, BadOutput, understand, variables
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.wasm_runner import (
+    VARIABLES_BYTES_MAX,
+    InvalidCgiOutputError,
+    build_cgi_variables,
+    parse_cgi_output,
+)
 
 pytest.importorskip("wasmtime", reason="wasmtime is not installed")
 
@@ -23,10 +28,10 @@ from wasmtime import wat2wasm
 
 from colla.environments import wasm_runner
 from colla.environments.process import ProcessReplica
-from colla.environments.protocol import EnvironmentFault, ReplicaSpec
-from colla.environments.runtime import Place, Record, RuntimeFolder
+from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
+from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
 from colla.environments.wasm import WasmDriver
-from colla.environments.wasm_runner import Instances, RunnerConfig, instances_at_once
+from colla.environments.wasm_runner import WasmInstanceRunner, WasmRunnerConfig, max_concurrent_instances
 
 IMPORTS = """
  (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
@@ -59,12 +64,12 @@ MODULES = {
     "traps": f"{HEAD} (unreachable)",
     "fails": f"{HEAD} (call $exit (i32.const 3))",
     "complains": f"{HEAD} (call $say (i32.const 2) (i32.const 1024) (i32.const 12))",
-    # Takes memory until there is no more, and says how many pages of 64 KiB it has.
+    # Grow memory until that fails, and print the number of 64 KiB pages.
     "greedy": f"""{HEAD}
       (loop $on (br_if $on (i32.ne (memory.grow (i32.const 16)) (i32.const -1))))
       (i32.store (i32.const 64) (memory.size)) (call $say (i32.const 1) (i32.const 64) (i32.const 4))""",
     "talkative": f"{HEAD} (loop $on (call $say (i32.const 1) (i32.const 0) (i32.const 65536)) (br $on))",
-    # Creates a file in the bundle, and says the error number as one digit (0 would be success).
+    # Try to create a file in the bundle, and print the errno (0 would be success).
     "writes": f"""{HEAD}
       (i32.store8 (i32.const 96) (i32.const 120))
       (i32.store (i32.const 64) (call $open (i32.const 3) (i32.const 0) (i32.const 96) (i32.const 1) (i32.const 9)
@@ -78,46 +83,46 @@ def module(body: str) -> bytes:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> RuntimeFolder:
-    return RuntimeFolder(tmp_path / "run")
+def directory(tmp_path: Path) -> RuntimeDirectory:
+    return RuntimeDirectory(tmp_path / "run")
 
 
 @pytest.fixture
-def driver(folder: RuntimeFolder) -> WasmDriver:
-    return WasmDriver("instance", folder)
+def driver(directory: RuntimeDirectory) -> WasmDriver:
+    return WasmDriver("instance", directory)
 
 
 def spec_of(tmp_path: Path, data: bytes, **more: Any) -> ReplicaSpec:
     artifact = tmp_path / f"bundle-{secrets.token_hex(4)}"
     artifact.mkdir()
     (artifact / "app.wasm").write_bytes(data)
-    return replica_spec(artifact, name="garden", replica=secrets.token_hex(16), **more)
+    return make_replica_spec(artifact, name="garden", replica=secrets.token_hex(16), **more)
 
 
 Call = Callable[[str], Awaitable[tuple[int, bytes]]]
 
 
 @pytest.fixture
-async def start(driver: WasmDriver, folder: RuntimeFolder, tmp_path: Path) -> AsyncIterator[Any]:
+async def start(driver: WasmDriver, directory: RuntimeDirectory, tmp_path: Path) -> AsyncIterator[Any]:
     started: list[ProcessReplica] = []
 
-    async def launch(data: bytes, **more: Any) -> tuple[ProcessReplica, Place]:
+    async def launch(data: bytes, **more: Any) -> tuple[ProcessReplica, ReplicaPaths]:
         spec = spec_of(tmp_path, data, **more)
         driver.check(spec, allow_unsandboxed=False)
-        place = folder.place(spec.replica_id)
-        place.create(Record(spec=spec, started_at=time.time()))
+        place = directory.replica_paths(spec.replica_id)
+        place.create(ReplicaRecord(spec=spec, started_at=time.time()))
         replica = await driver.launch(spec, place)
         started.append(replica)
-        await replica.until_listening()
+        await replica.wait_until_listening()
         return replica, place
 
     yield launch
     for replica in started:
         await replica.stop("SIGTERM", 2.0)
-        await replica.until_exit()
+        await replica.wait_for_exit()
 
 
-async def asked(place: Place, path: str = "/", **more: Any) -> tuple[int, bytes]:
+async def http_request(place: ReplicaPaths, path: str = "/", **more: Any) -> tuple[int, bytes]:
     async with (
         aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(place.endpoint))) as session,
         session.request(more.pop("method", "GET"), f"http://garden{path}", **more) as answer,
@@ -127,7 +132,7 @@ async def asked(place: Place, path: str = "/", **more: Any) -> tuple[int, bytes]
 
 async def test_a_request_reaches_the_module(start: Any) -> None:
     _, place = await start(module(MODULES["variables"]), env={"COLOUR": "green"}, secrets={"TASTE": "sour"})
-    status, body = await asked(place, "/some%20path?q=1", headers={"X-A": "b"})
+    status, body = await http_request(place, "/some%20path?q=1", headers={"X-A": "b"})
     assert status == 200
     env = dict(line.split("=", 1) for line in body.decode().split("\0") if "=" in line)
     assert env["PATH_INFO"] == "/some path"
@@ -136,53 +141,55 @@ async def test_a_request_reaches_the_module(start: Any) -> None:
     assert env["COLOUR"] == "green" and env["TASTE"] == "sour"
     assert env["COLLA_SERVICE"] == "garden"
     assert "PATH" not in env and "HOME" not in env, "nothing of the computer's own environment"
-    assert await asked(place, method="HEAD") == (200, b"")
+    assert await http_request(place, method="HEAD") == (200, b"")
 
 
 async def test_bodies_go_in_and_out(start: Any) -> None:
     _, place = await start(module(MODULES["echo"]))
-    assert await asked(place, method="POST", data=b"hello") == (200, b"hello")
-    status, _ = await asked(place, method="POST", data=bytes(wasm_runner.REQUEST_BYTES_MAX + 1))
+    assert await http_request(place, method="POST", data=b"hello") == (200, b"hello")
+    status, _ = await http_request(place, method="POST", data=bytes(wasm_runner.REQUEST_BYTES_MAX + 1))
     assert status == 413
 
 
-async def test_a_module_that_fails_answers_for_itself_only(start: Any) -> None:
+async def test_trap_fails_only_its_request(start: Any) -> None:
     replica, place = await start(module(MODULES["traps"]))
-    assert (await asked(place))[0] == 500
-    assert (await asked(place))[0] == 500
+    assert (await http_request(place))[0] == 500
+    assert (await http_request(place))[0] == 500
     assert replica.stats().processes
 
 
-async def test_what_it_says_is_in_the_log(start: Any, driver: WasmDriver) -> None:
+async def test_stderr_is_logged(start: Any, driver: WasmDriver) -> None:
     _, place = await start(module(MODULES["complains"]))
-    assert (await asked(place))[0] == 200
+    assert (await http_request(place))[0] == 200
     await eventually(lambda: any("Content-Type" in line.text for line in driver.logs(place, 0)))
 
 
-async def test_it_is_found_again(start: Any, driver: WasmDriver) -> None:
+async def test_running_replica_is_adopted(start: Any, driver: WasmDriver) -> None:
     replica, place = await start(module(MODULES["echo"]))
-    record = place.read()
+    record = place.read_record()
     assert record is not None
     found = await driver.adopt(record.spec, place, replica.handle)
     assert found is not None
-    assert await asked(place, method="POST", data=b"again") == (200, b"again")
+    assert await http_request(place, method="POST", data=b"again") == (200, b"again")
 
 
 @pytest.fixture
-def instances(driver: WasmDriver, tmp_path: Path) -> Callable[..., Awaitable[Instances]]:
-    """The runner's part without its processes: one instance per call."""
+def instances(driver: WasmDriver, tmp_path: Path) -> Callable[..., Awaitable[WasmInstanceRunner]]:
+    """Return a function that loads a module in this process, with one instance per call."""
 
-    async def load(data: bytes, memory_bytes: int | None = 64 << 20, request_s: float = 30.0) -> Instances:
+    async def load(
+        data: bytes, memory_bytes: int | None = 64 << 20, request_s: float = 30.0
+    ) -> WasmInstanceRunner:
         artifact = tmp_path / secrets.token_hex(4)
         artifact.mkdir()
         path = artifact / "app.wasm"
         path.write_bytes(data)
-        compiled = await driver._cache.compiled(path)
-        made = Instances(
-            RunnerConfig(
+        compiled = await driver._cache.get_or_compile(path)
+        made = WasmInstanceRunner(
+            WasmRunnerConfig(
                 module=str(compiled),
                 name="app.wasm",
-                folder=str(artifact),
+                directory=str(artifact),
                 arguments=(),
                 env={},
                 memory_bytes=memory_bytes,
@@ -190,7 +197,7 @@ def instances(driver: WasmDriver, tmp_path: Path) -> Callable[..., Awaitable[Ins
                 request_s=request_s,
             )
         )
-        made.keep_time()
+        made.start_epoch_ticker()
         return made
 
     return load
@@ -202,7 +209,7 @@ async def test_memory_is_bounded_exactly(instances: Any) -> None:
     assert not problem
     pages = int.from_bytes(output[-4:], "little")
     # Two instances at once share 64 MiB; it grew by sixteen pages at a time.
-    assert instances_at_once(64 << 20, 1) == 2
+    assert max_concurrent_instances(64 << 20, 1) == 2
     assert (32 << 20) - 16 * 65536 < pages * 65536 <= 32 << 20
 
 
@@ -219,15 +226,15 @@ async def test_the_bundle_cannot_be_written_to(instances: Any, tmp_path: Path) -
     assert [path.name for path in tmp_path.rglob("x")] == []  # noqa: ASYNC240
 
 
-async def test_an_answer_is_bounded(driver: WasmDriver, tmp_path: Path) -> None:
-    """In a process of its own: the bound is on the size of all files that it writes."""
+async def test_response_size_is_bounded(driver: WasmDriver, tmp_path: Path) -> None:
+    """This needs a subprocess, because the limit applies to every file that the process writes."""
     path = tmp_path / "app.wasm"
     path.write_bytes(module(MODULES["talkative"]))
-    compiled = await driver._cache.compiled(path)
-    config = RunnerConfig(
+    compiled = await driver._cache.get_or_compile(path)
+    config = WasmRunnerConfig(
         module=str(compiled),
         name="app.wasm",
-        folder=str(tmp_path),
+        directory=str(tmp_path),
         arguments=(),
         env={},
         memory_bytes=64 << 20,
@@ -248,7 +255,7 @@ print(len(output), problem)
     )
     said, _ = await process.communicate()
     size, _, problem = said.decode().partition(" ")
-    assert int(size) == wasm_runner.ANSWER_BYTES_MAX
+    assert int(size) == wasm_runner.RESPONSE_BYTES_MAX
     assert "interrupt" in problem
 
 
@@ -272,15 +279,15 @@ async def test_exit_codes(instances: Any) -> None:
         ),
     ],
 )
-async def test_what_cannot_be_run_says_why(
-    driver: WasmDriver, folder: RuntimeFolder, tmp_path: Path, data: bytes, code: str
+async def test_invalid_module_is_rejected(
+    driver: WasmDriver, directory: RuntimeDirectory, tmp_path: Path, data: bytes, code: str
 ) -> None:
     spec = spec_of(tmp_path, data)
-    with pytest.raises(EnvironmentFault) as failed:
+    with pytest.raises(EnvironmentCallError) as failed:
         driver.check(spec, allow_unsandboxed=False)
-        await driver.launch(spec, folder.place(spec.replica_id))
+        await driver.launch(spec, directory.replica_paths(spec.replica_id))
     assert failed.value.code == code
-    assert not list((folder.path / "compiled").iterdir())
+    assert not list((directory.path / "compiled").iterdir())
 
 
 async def test_a_module_is_compiled_once(driver: WasmDriver, tmp_path: Path) -> None:
@@ -288,38 +295,44 @@ async def test_a_module_is_compiled_once(driver: WasmDriver, tmp_path: Path) -> 
     artifact.mkdir()
     path = artifact / "app.wasm"
     path.write_bytes(module(MODULES["echo"]))
-    first, second = await asyncio.gather(driver._cache.compiled(path), driver._cache.compiled(path))
+    first, second = await asyncio.gather(
+        driver._cache.get_or_compile(path), driver._cache.get_or_compile(path)
+    )
     assert first == second
     made_ns = first.stat().st_ino
-    assert (await driver._cache.compiled(path)).stat().st_ino == made_ns
+    assert (await driver._cache.get_or_compile(path)).stat().st_ino == made_ns
 
 
-def test_which_module_is_meant(driver: WasmDriver, tmp_path: Path) -> None:
+def test_command_selects_the_module(driver: WasmDriver, tmp_path: Path) -> None:
     spec = spec_of(tmp_path, module(""))
     (Path(spec.artifact) / "other.wasm").write_bytes(module(""))
-    with pytest.raises(EnvironmentFault, match="2 modules"):
+    with pytest.raises(EnvironmentCallError, match="2 modules"):
         driver.check(spec, allow_unsandboxed=False)
     for command, fits in ((("other.wasm",), True), (("../app.wasm",), False), (("none.wasm",), False)):
-        named = replica_spec(spec.artifact, name="s", replica=spec.replica, command=command)
+        named = make_replica_spec(spec.artifact, name="s", replica=spec.replica, command=command)
         if fits:
             driver.check(named, allow_unsandboxed=False)
         else:
-            with pytest.raises(EnvironmentFault, match="no module"):
+            with pytest.raises(EnvironmentCallError, match="no module"):
                 driver.check(named, allow_unsandboxed=False)
 
 
-def test_limits_are_those_that_hold(driver: WasmDriver) -> None:
+def test_isolation_and_limits_are_declared(driver: WasmDriver) -> None:
     assert driver.info.isolation == "webassembly"
     assert "memory_bytes" in driver.info.limits_enforced
     assert not driver.info.needs_consent
 
 
-def told(headers: list[tuple[str, str]], body_bytes: int = 0) -> dict[str, str]:
-    return variables("GET", "/a b", "q=1%20", "HTTP/1.1", "site.localhost:8642", headers, body_bytes)
+def cgi_variables(headers: list[tuple[str, str]], body_bytes: int = 0) -> dict[str, str]:
+    return build_cgi_variables(
+        "GET", "/a b", "q=1%20", "HTTP/1.1", "site.localhost:8642", headers, body_bytes
+    )
 
 
-def test_a_program_is_told_the_request() -> None:
-    env = told([("Accept", "text/html"), ("Content-Type", "text/plain"), ("X-Colla-Member", "ana")], 5)
+def test_request_is_passed_as_cgi_variables() -> None:
+    env = cgi_variables(
+        [("Accept", "text/html"), ("Content-Type", "text/plain"), ("X-Colla-Member", "ana")], 5
+    )
     assert env["REQUEST_METHOD"] == "GET"
     assert env["PATH_INFO"] == "/a b"
     assert env["QUERY_STRING"] == "q=1%20"
@@ -332,37 +345,37 @@ def test_a_program_is_told_the_request() -> None:
 
 
 def test_repeated_headers_are_joined() -> None:
-    env = told([("Accept", "a"), ("Accept", "b"), ("Cookie", "x=1"), ("Cookie", "y=2")])
+    env = cgi_variables([("Accept", "a"), ("Accept", "b"), ("Cookie", "x=1"), ("Cookie", "y=2")])
     assert env["HTTP_ACCEPT"] == "a, b"
     assert env["HTTP_COOKIE"] == "x=1; y=2"
 
 
 @pytest.mark.parametrize("name", ["Proxy", "Connection", "Transfer-Encoding", "Content-Length"])
-def test_headers_that_are_not_for_programs(name: str) -> None:
-    assert told([(name, "evil")]) == told([])
+def test_unsafe_headers_are_dropped(name: str) -> None:
+    assert cgi_variables([(name, "evil")]) == cgi_variables([])
 
 
 def test_too_many_headers() -> None:
     with pytest.raises(ValueError, match="too long"):
-        told([("X", "a" * VARIABLES_BYTES_MAX)])
+        cgi_variables([("X", "a" * VARIABLES_BYTES_MAX)])
 
 
 @pytest.mark.parametrize("line_end", [b"\n", b"\r\n"])
-def test_an_answer(line_end: bytes) -> None:
+def test_cgi_response_is_parsed(line_end: bytes) -> None:
     lines = [b"Status: 404 Not Found", b"Content-Type: text/plain", b"X-A:  b ", b"", b"gone\n\nfor good"]
-    answer = understand(line_end.join(lines))
+    answer = parse_cgi_output(line_end.join(lines))
     assert answer.status == 404
     assert answer.headers == (("Content-Type", "text/plain"), ("X-A", "b"))
     assert answer.body == b"gone\n\nfor good"
 
 
-def test_a_redirection_says_only_where_to() -> None:
-    answer = understand(b"Location: /there\n\n")
+def test_location_alone_is_a_redirect() -> None:
+    answer = parse_cgi_output(b"Location: /there\n\n")
     assert (answer.status, answer.body) == (302, b"")
 
 
-def test_the_program_does_not_frame_the_answer() -> None:
-    answer = understand(b"Content-Type: a/b\nContent-Length: 1\nTransfer-Encoding: chunked\n\nabc")
+def test_framing_headers_are_dropped() -> None:
+    answer = parse_cgi_output(b"Content-Type: a/b\nContent-Length: 1\nTransfer-Encoding: chunked\n\nabc")
     assert answer.headers == (("Content-Type", "a/b"),)
 
 
@@ -380,6 +393,6 @@ def test_the_program_does_not_frame_the_answer() -> None:
         (b"X: y\n" * 200 + b"\n", "too many headers"),
     ],
 )
-def test_what_is_no_answer(output: bytes, why: str) -> None:
-    with pytest.raises(BadOutput, match=why):
-        understand(output)
+def test_malformed_cgi_output_is_rejected(output: bytes, why: str) -> None:
+    with pytest.raises(InvalidCgiOutputError, match=why):
+        parse_cgi_output(output)

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-FOLDER = Path(__file__).parents[3] / "examples" / "calendar"
+DIRECTORY = Path(__file__).parents[3] / "examples" / "calendar"
 MODULES = ("door", "group_auth", "group_storage", "serve")
 EVENT = (
-    "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:test\r\nBEGIN:VEVENT\r\nUID:{uid}\r\nDTSTAMP:20261122T120000Z\r\n"
+    "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:test\r\nBEGIN:VEVENT\r\nUID:{uid}\r\n"
+    "DTSTAMP:20261122T120000Z\r\n"
     "DTSTART:20261201T180000Z\r\nSUMMARY:{summary}\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
 )
 HREF = "/everyone/calendar/lunch.ics"
@@ -24,7 +25,7 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Import the example's modules by their bare names, as its runtime does."""
     for name in MODULES:
         monkeypatch.delitem(sys.modules, name, raising=False)
-    monkeypatch.syspath_prepend(str(FOLDER))
+    monkeypatch.syspath_prepend(str(DIRECTORY))
     import door
     import group_storage
     import serve
@@ -34,7 +35,7 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
         sys.modules.pop(name, None)
 
 
-class Names:
+class FakeObjectApi:
     """Named objects shared by both replicas. `before_write` runs once, just before the next write."""
 
     def __init__(self, door: Any) -> None:
@@ -68,14 +69,14 @@ class Names:
             raise self._door.ChangedMeanwhile(name)
 
 
-class Replica:
+class CalendarReplica:
     """A Radicale instance that is called through WSGI."""
 
-    def __init__(self, modules: Any, names: Names) -> None:
+    def __init__(self, modules: Any, names: FakeObjectApi) -> None:
         _, storage, serve = modules
         self._application = serve.Calendars(serve.configured())
-        self._application._storage = storage.Storage(self._application.configuration, names)
-        self._application.found()
+        self._application._storage = storage.Storage(self._application.build_config, names)
+        self._application.last_result()
 
     def ask(
         self, method: str, path: str, body: str = "", member: str = "anna", **headers: str
@@ -106,18 +107,22 @@ class Replica:
 
 
 @pytest.fixture
-def names(modules: Any) -> Names:
-    return Names(modules[0])
+def names(modules: Any) -> FakeObjectApi:
+    return FakeObjectApi(modules[0])
 
 
 @pytest.fixture
-def replicas(modules: Any, names: Names, monkeypatch: pytest.MonkeyPatch) -> tuple[Replica, Replica]:
+def replicas(
+    modules: Any, names: FakeObjectApi, monkeypatch: pytest.MonkeyPatch
+) -> tuple[CalendarReplica, CalendarReplica]:
     monkeypatch.setenv("COLLA_GROUP_SOCKET", "/nowhere")
     monkeypatch.setenv("COLLA_GROUP_TOKEN", "none")
-    return Replica(modules, names), Replica(modules, names)
+    return CalendarReplica(modules, names), CalendarReplica(modules, names)
 
 
-def test_what_one_replica_wrote_another_shows(replicas: tuple[Replica, Replica], names: Names) -> None:
+def test_write_on_one_replica_is_visible_on_other(
+    replicas: tuple[CalendarReplica, CalendarReplica], names: FakeObjectApi
+) -> None:
     one, two = replicas
     assert one.put("Lunch", If_None_Match="*") == 201
     status, text, heads = two.ask("GET", HREF)
@@ -142,7 +147,9 @@ def test_what_one_replica_wrote_another_shows(replicas: tuple[Replica, Replica],
     assert sorted(names.content) == ["everyone/.props"]
 
 
-def test_a_write_that_comes_too_late_is_refused(replicas: tuple[Replica, Replica], names: Names) -> None:
+def test_write_that_loses_race_is_rejected(
+    replicas: tuple[CalendarReplica, CalendarReplica], names: FakeObjectApi
+) -> None:
     one, two = replicas
     one.put("Lunch")
     names.before_write = lambda: two.put("Ben was faster")
@@ -153,7 +160,7 @@ def test_a_write_that_comes_too_late_is_refused(replicas: tuple[Replica, Replica
     assert "again" in one.ask("GET", HREF)[1]
 
 
-def test_only_members_get_in(replicas: tuple[Replica, Replica]) -> None:
+def test_only_members_have_access(replicas: tuple[CalendarReplica, CalendarReplica]) -> None:
     one, _ = replicas
     one.put("Lunch")
     assert one.ask("GET", HREF, member="")[0] == 403
@@ -161,8 +168,10 @@ def test_only_members_get_in(replicas: tuple[Replica, Replica]) -> None:
     assert one.put("Lunch by nobody", member="") == 403
 
 
-def test_sync_tokens_hold_at_every_replica_that_saw_them(replicas: tuple[Replica, Replica]) -> None:
-    def sync(replica: Replica, token: str) -> tuple[int, str, str]:
+def test_sync_token_is_valid_on_replicas_that_issued_it(
+    replicas: tuple[CalendarReplica, CalendarReplica],
+) -> None:
+    def sync(replica: CalendarReplica, token: str) -> tuple[int, str, str]:
         body = (
             '<sync-collection xmlns="DAV:"><sync-level>1</sync-level><prop><getetag/></prop>'
             f"<sync-token>{token}</sync-token></sync-collection>"

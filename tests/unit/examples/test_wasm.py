@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(__file__).parents[3] / "examples" / "wasm"
+DIRECTORY = Path(__file__).parents[3] / "examples" / "wasm"
 
 
 def builder() -> object:
-    spec = importlib.util.spec_from_file_location("example_wasm_build", FOLDER / "build.py")
+    spec = importlib.util.spec_from_file_location("example_wasm_build", DIRECTORY / "build.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -29,7 +29,7 @@ def version(*command: str) -> str:
 
 @pytest.mark.nightly  # Only .ci/nightly installs the two compilers.
 @pytest.mark.parametrize("name", ["mandelbrot", "words"])
-def test_the_stored_module_is_the_built_one(name: str, tmp_path: Path) -> None:
+def test_checked_in_module_matches_build(name: str, tmp_path: Path) -> None:
     build = builder()
     if name == "mandelbrot":
         found = "clang version 14.0" in version("clang", "--version") and shutil.which("wasm-ld")
@@ -38,4 +38,4 @@ def test_the_stored_module_is_the_built_one(name: str, tmp_path: Path) -> None:
     elif not build.has_zig():  # type: ignore[attr-defined]
         pytest.skip("Zig is not installed")
     assert build.build(name, tmp_path)  # type: ignore[attr-defined]
-    assert (tmp_path / f"{name}.wasm").read_bytes() == (FOLDER / f"{name}.wasm").read_bytes()
+    assert (tmp_path / f"{name}.wasm").read_bytes() == (DIRECTORY / f"{name}.wasm").read_bytes()

@@ -15,7 +15,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 
 
-class Page(HTMLParser):
+class PageParser(HTMLParser):
     """An HTML parser that collects a page's internal links and anchors."""
 
     def __init__(self, text: str) -> None:
@@ -40,11 +40,14 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def pages(site: Path) -> dict[str, Page]:
-    return {path.relative_to(site).as_posix(): Page(path.read_text("utf-8")) for path in site.rglob("*.html")}
+def pages(site: Path) -> dict[str, PageParser]:
+    return {
+        path.relative_to(site).as_posix(): PageParser(path.read_text("utf-8"))
+        for path in site.rglob("*.html")
+    }
 
 
-def links(pages: dict[str, Page]) -> Iterator[tuple[str, str, str, str]]:
+def links(pages: dict[str, PageParser]) -> Iterator[tuple[str, str, str, str]]:
     """Yield (page, link, target file, anchor) for every internal link."""
     for name, page in pages.items():
         for link in page.links:
@@ -53,7 +56,7 @@ def links(pages: dict[str, Page]) -> Iterator[tuple[str, str, str, str]]:
             yield name, link, path.lstrip("/") if path.startswith("/") else target, anchor
 
 
-def test_every_page_is_there_and_every_link_leads_to_one(site: Path, pages: dict[str, Page]) -> None:
+def test_all_pages_exist_and_all_links_resolve(site: Path, pages: dict[str, PageParser]) -> None:
     for page in (ROOT / "docs").rglob("*.md"):
         assert page.relative_to(ROOT).with_suffix(".html").as_posix() in pages
     assert [
@@ -64,7 +67,7 @@ def test_every_page_is_there_and_every_link_leads_to_one(site: Path, pages: dict
 
 
 @pytest.mark.nightly  # A renamed heading should fail the nightly run, not every run.
-def test_every_anchor_is_a_heading(pages: dict[str, Page]) -> None:
+def test_all_anchors_resolve(pages: dict[str, PageParser]) -> None:
     anchored = [one for one in links(pages) if one[3] and one[2] in pages]
     assert anchored
     assert [

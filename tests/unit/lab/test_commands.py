@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from colla.sim.scenario import load_scenario
 from lab.__main__ import app
-from lab.chaos import compose
+from lab.chaos import generate_chaos_scenario
+from sim.scenario import load_scenario
 
 pytestmark = pytest.mark.extended
 
 RUNNER = CliRunner()
-HASTY = """
+FAILING_SCENARIO = """
 nodes = 2
 services = [{ name = "web", replicas = 2 }]
 ends_s = 8.0
@@ -27,7 +27,7 @@ acts = [
 """
 
 
-def test_many_seeds_once_and_again(tmp_path: Path) -> None:
+def test_chaos_resumes_from_saved_results(tmp_path: Path) -> None:
     asked = ["chaos", "--seed", "9000", "--out", str(tmp_path), "-j", "1", "--json"]
     first = RUNNER.invoke(app, [*asked, "--count", "1"])
     assert first.exit_code == 0, first.output
@@ -45,11 +45,11 @@ def test_many_seeds_once_and_again(tmp_path: Path) -> None:
     assert (tmp_path / "summary.csv").read_text().startswith("election,seeds,")
 
 
-def test_one_scenario_and_its_story(tmp_path: Path) -> None:
+def test_saved_scenario_replays_like_its_seed(tmp_path: Path) -> None:
     saved = tmp_path / "9001.toml"
     wrote = RUNNER.invoke(app, ["run", "--seed", "9001", "--save", str(saved)])
     assert wrote.exit_code == 0, wrote.output
-    assert load_scenario(saved) == compose(9001)
+    assert load_scenario(saved) == generate_chaos_scenario(9001)
     by_seed = RUNNER.invoke(app, ["run", "--seed", "9001"])
     by_file = RUNNER.invoke(app, ["run", str(saved), "--seed", "9001"])
     assert by_seed.exit_code == by_file.exit_code == 0
@@ -57,21 +57,21 @@ def test_one_scenario_and_its_story(tmp_path: Path) -> None:
     assert "Consistent " in by_seed.stdout and "Trace " in by_seed.stdout
 
 
-def test_a_failure_is_told_and_reduced(tmp_path: Path) -> None:
+def test_failure_is_reported_and_shrunk(tmp_path: Path) -> None:
     file, small = tmp_path / "hasty.toml", tmp_path / "small.toml"
-    file.write_text(HASTY)
+    file.write_text(FAILING_SCENARIO)
     failed = RUNNER.invoke(app, ["run", str(file), "--seed", "3", "--shrink", str(small)])
     assert failed.exit_code == 1
     for part in (f"replay: python -m lab run {file} --seed 3", "--- what happened", "power-off node=n1"):
         assert part in failed.stdout
-    assert len(load_scenario(small).acts) < 2
+    assert len(load_scenario(small).actions) < 2
     assert "It fails with: python -m lab run" in failed.stderr
 
 
 @pytest.mark.parametrize("election", ["hashing", "contention"])
-def test_another_election_than_the_scenarios(tmp_path: Path, election: str) -> None:
+def test_election_option_overrides_scenario(tmp_path: Path, election: str) -> None:
     file = tmp_path / "hasty.toml"
-    file.write_text(HASTY)
+    file.write_text(FAILING_SCENARIO)
     failed = RUNNER.invoke(app, ["run", str(file), "--seed", "3", "--election", election])
     assert failed.exit_code == 1
     assert f"replay: python -m lab run {file} --seed 3 --election {election}" in failed.stdout
@@ -84,7 +84,7 @@ def test_another_election_than_the_scenarios(tmp_path: Path, election: str) -> N
     ("text", "said"),
     [("acts = [{ act = 'kil', at_s = 1 }]", "Invalid value 'kil'"), ("nodes = = 2", "line 1")],
 )
-def test_errors_name_the_file_and_the_place(tmp_path: Path, text: str, said: str) -> None:
+def test_errors_name_file_and_location(tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "bad.toml"
     file.write_text(text)
     refused = RUNNER.invoke(app, ["run", str(file)])
@@ -92,5 +92,5 @@ def test_errors_name_the_file_and_the_place(tmp_path: Path, text: str, said: str
     assert str(file) in refused.stderr.replace("\n", "") and said in refused.stderr
 
 
-def test_a_file_that_is_not_there() -> None:
+def test_missing_scenario_file_exits_with_code_4() -> None:
     assert RUNNER.invoke(app, ["run", "no-such-file.toml"]).exit_code == 4

@@ -11,7 +11,7 @@ import pytest
 
 from colla.model.errors import CollaError
 from lab import experiment
-from lab.experiment import Heading, Outcome, conduct
+from lab.experiment import ExperimentResults, ResultFileHeader, run_cases
 
 pytestmark = pytest.mark.extended
 
@@ -28,7 +28,7 @@ class Product(msgspec.Struct, frozen=True):
     value: int
 
 
-HEADING = Heading("squares", "1", {"base": 10})
+HEADING = ResultFileHeader("squares", "1", {"base": 10})
 RAN: list[int] = []
 UNLUCKY = 999
 
@@ -45,13 +45,15 @@ def cases(count: int) -> list[Square]:
     return [Square(number) for number in range(count)]
 
 
-def run(count: int, path: Path | None = None, heading: Heading = HEADING, **options: object) -> Outcome:
+def run(
+    count: int, path: Path | None = None, heading: ResultFileHeader = HEADING, **options: object
+) -> ExperimentResults:
     RAN.clear()
     with ThreadPoolExecutor(4) as pool:
-        return conduct(cases(count), square, Product, heading, path=path, executor=pool, **options)
+        return run_cases(cases(count), square, Product, heading, path=path, executor=pool, **options)
 
 
-def test_results_come_in_the_order_of_the_cases() -> None:
+def test_results_are_in_case_order() -> None:
     shown = []
     outcome = run(12, progress=lambda done, total: shown.append((done, total)))
     assert [result.value for _, result in outcome.results] == [number**2 for number in range(12)]
@@ -59,7 +61,7 @@ def test_results_come_in_the_order_of_the_cases() -> None:
     assert shown == [(done, 12) for done in range(13)]
 
 
-def test_what_is_there_is_not_run_again(tmp_path: Path) -> None:
+def test_completed_cases_are_not_rerun(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     assert run(5, path).resumed == 0
     outcome = run(9, path)
@@ -68,7 +70,7 @@ def test_what_is_there_is_not_run_again(tmp_path: Path) -> None:
     assert outcome.results == run(9).results
 
 
-def test_a_line_that_was_cut_off_is_run_again(tmp_path: Path) -> None:
+def test_truncated_result_line_is_rerun(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     run(5, path)
     whole = path.read_bytes()
@@ -80,13 +82,15 @@ def test_a_line_that_was_cut_off_is_run_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("heading", "said"),
     [
-        (Heading("squares", "2", {"base": 10}), "program 1 (now 2)"),
-        (Heading("squares", "1", {"base": 12}), "base 10 (now 12)"),
-        (Heading("cubes", "1", {"base": 10}), "experiment squares (now cubes)"),
-        (Heading("squares", "1", {"base": 10, "more": True}), "more None (now True)"),
+        (ResultFileHeader("squares", "2", {"base": 10}), "program 1 (now 2)"),
+        (ResultFileHeader("squares", "1", {"base": 12}), "base 10 (now 12)"),
+        (ResultFileHeader("cubes", "1", {"base": 10}), "experiment squares (now cubes)"),
+        (ResultFileHeader("squares", "1", {"base": 10, "more": True}), "more None (now True)"),
     ],
 )
-def test_results_of_another_experiment_are_refused(tmp_path: Path, heading: Heading, said: str) -> None:
+def test_results_of_other_experiment_are_rejected(
+    tmp_path: Path, heading: ResultFileHeader, said: str
+) -> None:
     path = tmp_path / "results.jsonl"
     run(3, path)
     before = path.read_bytes()
@@ -97,7 +101,7 @@ def test_results_of_another_experiment_are_refused(tmp_path: Path, heading: Head
     assert path.read_bytes() == before
 
 
-def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_unrelated_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "letter.txt"
     path.write_text("Dear friend,\nhow are you?\n")
     with pytest.raises(CollaError) as raised:
@@ -106,7 +110,7 @@ def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
     assert path.read_text() == "Dear friend,\nhow are you?\n"
 
 
-def test_nothing_begins_after_the_budget(tmp_path: Path) -> None:
+def test_no_case_starts_after_time_budget(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     outcome = run(400, path, budget_s=0.05)
     assert outcome.missing > 0
@@ -114,7 +118,7 @@ def test_nothing_begins_after_the_budget(tmp_path: Path) -> None:
     assert run(20, path).complete
 
 
-def test_stopping_keeps_what_is_done(tmp_path: Path) -> None:
+def test_stopping_keeps_completed_results(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     seen: list[int] = []
     outcome = run(
@@ -124,13 +128,13 @@ def test_stopping_keeps_what_is_done(tmp_path: Path) -> None:
     assert len(path.read_bytes().splitlines()) == 1 + len(outcome.results)
 
 
-def test_a_case_that_fails_is_named() -> None:
+def test_failing_case_is_named_in_error() -> None:
     with ThreadPoolExecutor(2) as pool, pytest.raises(CollaError) as raised:
-        conduct([Square(1), Square(UNLUCKY)], square, Product, HEADING, executor=pool)
+        run_cases([Square(1), Square(UNLUCKY)], square, Product, HEADING, executor=pool)
     assert "square/999 failed: ArithmeticError: unlucky" in raised.value.message
 
 
-def test_the_program_is_known_by_its_sources() -> None:
-    version = experiment.program_version()
-    assert version == experiment.program_version()
+def test_program_version_is_stable_and_includes_source_hash() -> None:
+    version = experiment.get_program_version()
+    assert version == experiment.get_program_version()
     assert version.startswith(f"{experiment.colla.__version__}+")

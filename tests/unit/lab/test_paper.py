@@ -10,33 +10,33 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from colla.core.contract.views import Election
-from colla.sim.consistency import failing
+from colla.core.contract.views import ElectionKind
 from lab import paper as report
 from lab.paper import (
     NEVER,
-    Activity,
+    PaperActivity,
     PaperCase,
+    PaperPlan,
+    PaperProfile,
     PaperResult,
-    Plan,
-    Profile,
-    Run,
-    Setting,
-    configuration,
+    PaperRun,
+    PaperSetting,
+    make_profile_config,
     run_case,
 )
+from sim.consistency import find_failing_conditions
 
 pytestmark = pytest.mark.extended
 
-SHORT = Activity(active_s=60.0, quiet_s=60.0, create=0.6, activate=0.6, disconnect=0.1)
+SHORT = PaperActivity(active_s=60.0, quiet_s=60.0, create=0.6, activate=0.6, disconnect=0.1)
 
 
 def case(
-    profile: Profile = Profile.PAPER,
-    election: Election = Election.HASHING,
+    profile: PaperProfile = PaperProfile.PAPER,
+    election: ElectionKind = ElectionKind.HASHING,
     nodes: int = 4,
     number: int = 0,
-    setting: Setting = Setting.USUAL,
+    setting: PaperSetting = PaperSetting.USUAL,
 ) -> PaperCase:
     return PaperCase(profile, election, setting, nodes, number, 7, SHORT)
 
@@ -47,7 +47,7 @@ def result(*failing: str, messages: float = 40.0) -> PaperResult:
     return PaperResult(reached, None, failing, 16, 50, 12, messages, 4000.0, "")
 
 
-def test_the_same_seed_gives_the_same_files(tmp_path: Path) -> None:
+def test_same_seed_gives_same_files(tmp_path: Path) -> None:
     """The output depends neither on Python's hash seed nor on the number of processes."""
     for hash_seed, processes in (("1", "1"), ("2", "2")):
         command = [sys.executable, "-m", "lab", "paper", "--out"]
@@ -66,46 +66,49 @@ def test_the_same_seed_gives_the_same_files(tmp_path: Path) -> None:
         assert first == second, name
 
 
-@pytest.mark.parametrize("election", list(Election))
-def test_a_quiet_group_is_consistent_and_the_truth_is_judged(election: Election) -> None:
-    run = Run(case(election=election))
-    run.begin()
-    run.act()
-    found = run.be_quiet()
+@pytest.mark.parametrize("election", list(ElectionKind))
+def test_quiet_group_is_consistent_and_crash_is_detected(election: ElectionKind) -> None:
+    run = PaperRun(case(election=election))
+    run.start_hosts()
+    run.run_active_phase()
+    found = run.run_quiet_phase()
     assert found.reached in (0, 1, 2), found
     assert found.active > 0
-    group, connected = run.group, run.people.connected()
-    service = next(each for each in connected[0].core.catalogue.services() if each.active)
-    holder = next(one for one in connected if one.environment.of(service.id))
+    group, connected = run.group, run.generator.get_connected_hosts()
+    service = next(each for each in connected[0].core.catalog.services() if each.active)
+    holder = next(one for one in connected if one.environment.get_replicas(service.id))
     holder.environment.crash(service.id)
-    kinds, texts = failing(group, connected)
+    kinds, texts = find_failing_conditions(group, connected)
     assert "c" in kinds, texts
 
 
-def test_who_is_isolated_is_not_connected_and_reaches_nobody() -> None:
-    run = Run(case())
-    run.begin()
-    people, one, other = run.people, run.group[0], run.group[1]
+def test_isolated_node_is_disconnected_until_reconnected() -> None:
+    run = PaperRun(case())
+    run.start_hosts()
+    people, one, other = run.generator, run.group[0], run.group[1]
     people._isolated.names[one.name] = None
-    run.group.network.changed()
-    assert one not in people.connected()
-    assert other in people.connected()
+    run.group.network.notify_changed()
+    assert one not in people.get_connected_hosts()
+    assert other in people.get_connected_hosts()
     assert not run.group.network.is_open(one, other)
     people.reconnect_all()
-    assert one in people.connected()
+    assert one in people.get_connected_hosts()
     assert run.group.network.is_open(one, other)
 
 
-def test_one_activity_for_all_profiles_and_elections() -> None:
-    seeds = {case(profile, election).world_seed for profile in Profile for election in Election}
+def test_profiles_and_elections_share_workload_seed() -> None:
+    seeds = {case(profile, election).world_seed for profile in PaperProfile for election in ElectionKind}
     assert len(seeds) == 1
     assert case(number=1).world_seed not in seeds
-    keys = {case(profile, election).key for profile in Profile for election in Election}
-    assert len(keys) == len(Profile) * len(Election)
+    keys = {case(profile, election).key for profile in PaperProfile for election in ElectionKind}
+    assert len(keys) == len(PaperProfile) * len(ElectionKind)
 
 
-def test_the_profiles_differ_in_what_they_say() -> None:
-    plain, paper = configuration(Profile.PLAIN, 20.0), configuration(Profile.PAPER, 20.0)
+def test_profiles_configure_expected_mechanisms() -> None:
+    plain, paper = (
+        make_profile_config(PaperProfile.PLAIN, 20.0),
+        make_profile_config(PaperProfile.PAPER, 20.0),
+    )
     for config in (plain, paper):
         assert config.iterations.length_s == 20.0
         assert not config.presence.heartbeats
@@ -113,28 +116,28 @@ def test_the_profiles_differ_in_what_they_say() -> None:
         assert not config.records.session_at_contact
     assert paper.iterations.aligned
     assert not plain.iterations.aligned
-    assert not plain.access.tell_changes
-    product = configuration(Profile.PRODUCT, 20.0)
-    assert not product.iterations.exist
+    assert not plain.access.push_changes
+    product = make_profile_config(PaperProfile.PRODUCT, 20.0)
+    assert not product.iterations.is_enabled
     assert product.presence.heartbeats
 
 
-def test_what_is_planned() -> None:
-    cases = Plan().cases(seed=1)
+def test_plan_contains_expected_cases() -> None:
+    cases = PaperPlan().make_cases(seed=1)
     assert len({one.key for one in cases}) == len(cases)
-    main = [one for one in cases if (one.profile, one.nodes) == (Profile.PAPER, 20)]
-    assert sum(one.setting is Setting.USUAL for one in main) == 2 * 1300
+    main = [one for one in cases if (one.profile, one.nodes) == (PaperProfile.PAPER, 20)]
+    assert sum(one.setting is PaperSetting.USUAL for one in main) == 2 * 1300
     assert sum(one.nodes == 100 for one in cases) == 2 * 2 * 200
-    assert {one.setting for one in cases if one.profile is Profile.PLAIN} == {Setting.USUAL}
-    few = Plan(runs=3, nodes=[5], plain=True, setting=[Setting.USUAL]).cases(seed=1)
+    assert {one.setting for one in cases if one.profile is PaperProfile.PLAIN} == {PaperSetting.USUAL}
+    few = PaperPlan(runs=3, nodes=[5], plain=True, setting=[PaperSetting.USUAL]).make_cases(seed=1)
     assert [one.number for one in few] == [0, 0, 1, 1, 2, 2]
 
 
-def test_shares_leave_out_who_was_consistent_at_the_start() -> None:
+def test_shares_exclude_runs_that_start_consistent() -> None:
     results = [result("", "", "")] * 4 + [result("c", "", "")] * 3 + [result("bcd", "d", "")]
     results += [result("a", "", "b")]
     runs = [(case(number=number), each) for number, each in enumerate(results)]
-    tables = report.tables(runs)
+    tables = report.make_tables(runs)
     row = dict(zip(tables["consistent"].columns, tables["consistent"].rows[0], strict=True))
     assert (row["runs"], row["at the start"], row["counted"], row["never"]) == (9, 4, 5, 1)
     assert str(row["after 1"]).startswith("60.0 %")
@@ -145,15 +148,17 @@ def test_shares_leave_out_who_was_consistent_at_the_start() -> None:
     assert last["(b) masters"] == "20.0 %"
 
 
-def test_a_relapse_counts_from_its_end() -> None:
+def test_convergence_counts_from_last_inconsistency() -> None:
     assert result("c", "", "b", "").reached == 3
-    assert result("c", "", "b", "").last == "b"
+    assert result("c", "", "b", "").last_failing == "b"
 
 
-def test_targets_need_the_budget_of_the_published_mechanisms() -> None:
+def test_targets_check_confidence_bounds_and_message_budget() -> None:
     runs = [(case(number=number), result("c", "", "", messages=60.0)) for number in range(800)]
-    runs += [(case(Profile.PLAIN, number=number), result("c", "c", "", messages=40.0)) for number in range(9)]
-    rows = {row[2]: row[3:] for row in report.tables(runs)["targets"].rows}
+    runs += [
+        (case(PaperProfile.PLAIN, number=number), result("c", "c", "", messages=40.0)) for number in range(9)
+    ]
+    rows = {row[2]: row[3:] for row in report.make_tables(runs)["targets"].rows}
     assert rows["lower bound after 1"] == ("99.53 %", "95.0 %", "yes")
     assert rows["lower bound after 2"] == ("99.53 %", "99.50 %", "yes")
     assert rows["messages, times plain"] == (1.5, 2.0, "yes")
@@ -162,28 +167,28 @@ def test_targets_need_the_budget_of_the_published_mechanisms() -> None:
 @pytest.mark.parametrize(
     ("runs", "late", "said"), [(735, 0, "no: too few runs"), (736, 0, "yes"), (1000, 4, "no")]
 )
-def test_a_target_that_so_few_runs_cannot_meet_says_so(runs: int, late: int, said: str) -> None:
+def test_target_reports_too_few_runs(runs: int, late: int, said: str) -> None:
     results = [result("c", "c", "c" if number < late else "", "") for number in range(runs)]
-    found = report.tables([(case(number=number), each) for number, each in enumerate(results)])
+    found = report.make_tables([(case(number=number), each) for number, each in enumerate(results)])
     rows = {row[2]: row[3:] for row in found["targets"].rows}
     assert rows["lower bound after 2"][2] == said
 
 
-def test_results_survive_the_file() -> None:
+def test_result_survives_json_round_trip() -> None:
     found = result("abcd", "c", "")
     assert msgspec.json.decode(msgspec.json.encode(found), type=PaperResult) == found
-    assert found.last == "c"
+    assert found.last_failing == "c"
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(
     ("election", "number"),
     [
-        *((Election.HASHING, number) for number in (6, 8, 15, 51)),
-        *((Election.CONTENTION, number) for number in (1, 15, 34, 40, 49, 100, 128, 149)),
+        *((ElectionKind.HASHING, number) for number in (6, 8, 15, 51)),
+        *((ElectionKind.CONTENTION, number) for number in (1, 15, 34, 40, 49, 100, 128, 149)),
     ],
 )
-def test_runs_that_took_longer_once(election: Election, number: int) -> None:
+def test_formerly_slow_seeds_converge_in_one_iteration(election: ElectionKind, number: int) -> None:
     """Regression (decision 0012): these seeds took two to nine iterations or never converged."""
-    found = run_case(PaperCase(Profile.PAPER, election, Setting.USUAL, 20, number, 1))
+    found = run_case(PaperCase(PaperProfile.PAPER, election, PaperSetting.USUAL, 20, number, 1))
     assert found.reached in (0, 1), found

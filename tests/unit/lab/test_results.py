@@ -25,15 +25,15 @@ pytestmark = pytest.mark.extended
         (999, 1000, 0.99444, 0.9999747),
     ],
 )
-def test_the_interval_of_a_share(count: int, of: int, low: float, high: float) -> None:
-    found = results.share(count, of)
+def test_confidence_interval_matches_reference_values(count: int, of: int, low: float, high: float) -> None:
+    found = results.estimate_proportion(count, of)
     assert found.low == pytest.approx(low, abs=5e-5)
     assert found.high == pytest.approx(high, abs=5e-5)
 
 
 @pytest.mark.parametrize(("count", "of"), [(3, 40), (195, 200), (740, 740), (9_990, 10_000)])
-def test_the_bounds_are_where_the_binomial_tails_say(count: int, of: int) -> None:
-    found = results.share(count, of)
+def test_interval_bounds_match_binomial_tails(count: int, of: int) -> None:
+    found = results.estimate_proportion(count, of)
 
     def at_least(k: int, p: float) -> float:
         return math.fsum(
@@ -52,36 +52,36 @@ def test_the_bounds_are_where_the_binomial_tails_say(count: int, of: int) -> Non
         assert 1 - at_least(count + 1, found.high) == pytest.approx(0.025, rel=1e-6)
 
 
-def test_of_nothing_nothing_is_known() -> None:
-    found = results.share(0, 0)
-    assert (found.low, found.high, found.text()) == (0.0, 1.0, "–")
-    assert math.isnan(found.share)
+def test_empty_sample_has_full_interval() -> None:
+    found = results.estimate_proportion(0, 0)
+    assert (found.low, found.high, found.format()) == (0.0, 1.0, "–")
+    assert math.isnan(found.value)
 
 
 def test_shares_near_one_are_not_rounded_up() -> None:
-    assert results.percent(0.99999) == "99.99 %"
-    assert results.percent(1.0) == "100 %"
-    assert results.share(999, 1000).text() == "99.90 % (99.44–99.99)"
+    assert results.format_percent(0.99999) == "99.99 %"
+    assert results.format_percent(1.0) == "100 %"
+    assert results.estimate_proportion(999, 1000).format() == "99.90 % (99.44–99.99)"
 
 
 def test_quantiles() -> None:
     assert [results.quantile([4, 1, 3, 2], at) for at in (0.0, 0.25, 0.5, 0.99, 1.0)] == [1, 1, 2, 4, 4]
 
 
-def test_a_table_in_all_forms(tmp_path: Path) -> None:
-    table = results.Table(
+def test_table_renders_as_csv_json_and_markdown(tmp_path: Path) -> None:
+    table = results.ResultTable(
         "Shares", ("nodes", "share", "note"), ((20, 0.98765, "a,b"), (5, float("nan"), None))
     )
     results.write_csv(tmp_path / "new" / "t.csv", table)
-    results.write_json(tmp_path / "t.json", table.builtins())
+    results.write_json(tmp_path / "t.json", table.to_builtins())
     assert (tmp_path / "new" / "t.csv").read_text() == 'nodes,share,note\n20,0.98765,"a,b"\n5,,\n'
     assert json.loads((tmp_path / "t.json").read_text())[1] == {"nodes": 5, "share": None, "note": None}
-    assert table.markdown().splitlines()[2:] == ["| 20 | 0.988 | a,b |", "| 5 | – | – |"]
+    assert table.to_markdown().splitlines()[2:] == ["| 20 | 0.988 | a,b |", "| 5 | – | – |"]
 
 
-def test_the_same_figure_gives_the_same_bytes(tmp_path: Path) -> None:
+def test_figure_output_is_deterministic(tmp_path: Path) -> None:
     for name in ("one", "two"):
-        with results.figure(tmp_path / name) as (_, axes):
+        with results.open_figure(tmp_path / name) as (_, axes):
             axes.plot([1, 2, 3], [1, 4, 9], label="squares")
             axes.legend()
     for suffix in (".png", ".svg"):

@@ -7,7 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.model.contribution import BYTES_MAX, GIVES_NOTHING, Contribution, check_contribution, gives_all
+from colla.model.contribution import (
+    BYTES_MAX,
+    NO_CONTRIBUTION,
+    Contribution,
+    check_contribution,
+    full_contribution,
+)
 from colla.model.errors import CollaError
 
 ABSURD: list[dict[str, Any]] = [
@@ -30,22 +36,22 @@ TOO_LONG: list[dict[str, Any]] = [
 ]
 
 
-def test_what_is_reasonable_can_be_given() -> None:
-    full = gives_all(64.0, 2**40, 2**50, ("static", "process"))
-    for contribution in (full, GIVES_NOTHING):
+def test_plausible_contribution_is_accepted() -> None:
+    full = full_contribution(64.0, 2**40, 2**50, ("static", "process"))
+    for contribution in (full, NO_CONTRIBUTION):
         assert check_contribution(contribution) is contribution
 
 
 @pytest.mark.parametrize("changes", [*ABSURD, *TOO_LONG], ids=lambda changes: ",".join(changes))
-def test_what_no_computer_can_give_is_refused(changes: dict[str, Any]) -> None:
+def test_implausible_contribution_is_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(CollaError) as caught:
-        check_contribution(msgspec.structs.replace(GIVES_NOTHING, **changes))
+        check_contribution(msgspec.structs.replace(NO_CONTRIBUTION, **changes))
     assert caught.value.code == "bad_contribution"
     assert caught.value.hint
 
 
 @pytest.mark.parametrize("changes", [c for c in ABSURD if 10**40 not in c.values()], ids=str)
-def test_a_peer_that_announces_the_absurd_is_not_read(changes: dict[str, Any]) -> None:
-    frame = msgspec.msgpack.encode(msgspec.structs.replace(GIVES_NOTHING, **changes))
+def test_implausible_contribution_from_peer_fails_to_decode(changes: dict[str, Any]) -> None:
+    frame = msgspec.msgpack.encode(msgspec.structs.replace(NO_CONTRIBUTION, **changes))
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(frame, type=Contribution)

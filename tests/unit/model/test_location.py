@@ -17,13 +17,13 @@ def test_the_next_ballot_is_higher() -> None:
     assert NO_BALLOT.next(0, ME) > NO_BALLOT
 
 
-def test_the_ballot_after_the_last_term_can_still_be_read_by_all() -> None:
+def test_ballot_after_maximum_term_can_be_decoded() -> None:
     last = Ballot(1, TERM_MAX, 5, NodeId(b"l" * 32)).next(1, ME)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(last), type=Ballot) == last
 
 
 @pytest.mark.parametrize("term", [-1, TERM_MAX + 1, 2**63 - 1, 2**64 - 1])
-def test_a_term_that_no_group_can_reach_is_no_ballot(term: int) -> None:
+def test_out_of_range_term_fails_to_decode(term: int) -> None:
     frame = msgspec.msgpack.encode([term, 0, ME])
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(frame, type=Ballot)

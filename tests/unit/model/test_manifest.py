@@ -16,18 +16,19 @@ from colla.model.manifest import (
     MANIFEST_VERSION,
     PATH_BYTES_MAX,
     SMALL_FILE_BYTES_MAX,
-    BadManifest,
-    BadPath,
-    Built,
+    BadManifestError,
+    BadPathError,
+    BuiltObject,
     Chunk,
     ChunkId,
-    Entry,
+    DirectoryManifest,
     FileManifest,
-    FolderManifest,
-    Part,
+    ManifestEntry,
+    ManifestPart,
     PartsManifest,
+    build_directory,
     build_file,
-    build_folder,
+    check_parts,
     check_path,
     content_size,
     decode_manifest,
@@ -35,7 +36,6 @@ from colla.model.manifest import (
     encode_manifest,
     file_count,
     file_slices,
-    join_parts,
 )
 
 A = Chunk(ChunkId(digest(b"a")), 1)
@@ -48,16 +48,16 @@ contents = st.one_of(
     st.binary(max_size=64),
     st.integers(0, 3 * SMALL_FILE_BYTES_MAX).map(lambda size: bytes([size % 251]) * size),
 )
-folders = st.dictionaries(paths, st.tuples(contents, st.booleans()), min_size=1, max_size=8)
+directories = st.dictionaries(paths, st.tuples(contents, st.booleans()), min_size=1, max_size=8)
 
 
-def read_back(built: Built, chunks: dict[ChunkId, bytes]) -> dict[str, tuple[bytes, bool]]:
+def read_back(built: BuiltObject, chunks: dict[ChunkId, bytes]) -> dict[str, tuple[bytes, bool]]:
     """Decode a directory object independently, by concatenating its chunks and splitting by file size."""
     manifest = decode_manifest(chunks[ChunkId(built.object)])
-    parts = [manifest] if isinstance(manifest, FolderManifest) else []
+    parts = [manifest] if isinstance(manifest, DirectoryManifest) else []
     if isinstance(manifest, PartsManifest):
         parts = [decode_part(chunks[part.manifest.id], part) for part in manifest.parts]
-        join_parts(parts)
+        check_parts(parts)
     files: dict[str, tuple[bytes, bool]] = {}
     for part in parts:
         stream = b"".join(chunks[chunk.id] for chunk in part.chunks)
@@ -68,13 +68,13 @@ def read_back(built: Built, chunks: dict[ChunkId, bytes]) -> dict[str, tuple[byt
     return files
 
 
-@given(folders)
-def test_a_folder_comes_back_as_it_was_or_is_refused_for_its_names(
+@given(directories)
+def test_directory_round_trips_or_has_invalid_names(
     files: dict[str, tuple[bytes, bool]],
 ) -> None:
     try:
-        built, chunks = build_folder(files)
-    except BadPath:
+        built, chunks = build_directory(files)
+    except BadPathError:
         folded = [path.casefold() for path in files]
         clash = any(one != other and (other + "/").startswith(one) for one in folded for other in folded)
         assert clash or len(dict.fromkeys(folded)) < len(folded) or not all(path.isascii() for path in files)
@@ -85,25 +85,25 @@ def test_a_folder_comes_back_as_it_was_or_is_refused_for_its_names(
     assert built.files == len(files)
 
 
-@given(folders, st.randoms())
-def test_the_order_in_which_files_are_found_does_not_matter(files, random) -> None:  # type: ignore[no-untyped-def]
+@given(directories, st.randoms())
+def test_file_order_does_not_affect_object(files, random) -> None:  # type: ignore[no-untyped-def]
     shuffled = list(files.items())
     random.shuffle(shuffled)
     try:
-        expected = build_folder(files)
-    except BadPath:
+        expected = build_directory(files)
+    except BadPathError:
         return
-    assert build_folder(dict(shuffled)) == expected
+    assert build_directory(dict(shuffled)) == expected
 
 
-@given(folders)
-def test_slices_name_the_bytes_of_each_file(files: dict[str, tuple[bytes, bool]]) -> None:
+@given(directories)
+def test_slices_cover_bytes_of_each_file(files: dict[str, tuple[bytes, bool]]) -> None:
     try:
-        built, chunks = build_folder(files)
-    except BadPath:
+        built, chunks = build_directory(files)
+    except BadPathError:
         return
     manifest = decode_manifest(chunks[ChunkId(built.object)])
-    assert isinstance(manifest, FolderManifest)
+    assert isinstance(manifest, DirectoryManifest)
     for entry, slices in file_slices(manifest):
         assert (
             b"".join(chunks[piece.chunk.id][piece.start : piece.end] for piece in slices)
@@ -114,56 +114,56 @@ def test_slices_name_the_bytes_of_each_file(files: dict[str, tuple[bytes, bool]]
 
 
 @given(st.binary(max_size=300))
-def test_bytes_that_are_no_manifest_are_refused_or_canonical(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_canonical(data: bytes) -> None:
     try:
         manifest = decode_manifest(data)
-    except BadManifest:
+    except BadManifestError:
         return
     assert encode_manifest(manifest) == data
 
 
-@given(folders, st.data())
-def test_a_manifest_with_one_byte_changed_is_another_object_or_refused(files, data) -> None:  # type: ignore[no-untyped-def]
+@given(directories, st.data())
+def test_changed_manifest_byte_changes_object_or_is_rejected(files, data) -> None:  # type: ignore[no-untyped-def]
     try:
-        built, _ = build_folder(files)
-    except BadPath:
+        built, _ = build_directory(files)
+    except BadPathError:
         return
     encoded = bytearray(built.manifests[-1].data)
-    encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
+    encoded[data.draw_figure(st.integers(0, len(encoded) - 1))] ^= data.draw_figure(st.integers(1, 255))
     try:
         manifest = decode_manifest(bytes(encoded))
-    except BadManifest:
+    except BadManifestError:
         return
     assert digest(encode_manifest(manifest)) != built.object
 
 
-def test_many_small_files_are_few_chunks() -> None:
+def test_small_files_are_packed_into_few_chunks() -> None:
     files = {f"pages/{number:03}.html": (b"%d" % number * 2000, False) for number in range(300)}
-    built, chunks = build_folder(files)
+    built, chunks = build_directory(files)
     assert len(built.manifests) == 1
     assert len(chunks) < 40
 
 
-def test_changing_one_file_leaves_most_chunks_as_they_are() -> None:
+def test_changing_one_file_reuses_most_chunks() -> None:
     files = {f"pages/{number:03}.html": (b"%d" % number * 2000, False) for number in range(300)}
-    _, before = build_folder(files)
+    _, before = build_directory(files)
     files["pages/150.html"] = (b"something new and longer" * 999, False)
-    _, after = build_folder(files)
+    _, after = build_directory(files)
     changed = [chunk for chunk in after if chunk not in before]
     assert len(changed) == 2  # The chunk that holds the file, and the manifest.
 
 
-def test_a_large_file_has_chunks_of_its_own() -> None:
+def test_large_file_gets_own_chunks() -> None:
     video = b"".join(digest(number.to_bytes(4, "big")) for number in range(80 * 1024))
-    _, alone = build_folder({"video": (video, False)})
-    _, beside = build_folder({"a": (b"x", False), "video": (video, False), "z": (b"y", False)})
+    _, alone = build_directory({"video": (video, False)})
+    _, beside = build_directory({"a": (b"x", False), "video": (video, False), "z": (b"y", False)})
     assert len(alone) == 3 + 1  # The manifest.
     assert len([chunk for chunk in alone if chunk in beside]) == 3
 
 
-def test_a_folder_beyond_one_manifest_is_a_manifest_of_manifests() -> None:
+def test_large_directory_is_split_into_part_manifests() -> None:
     files = {f"{'long-name' * 20}/{number:05}-{'x' * 200}": (b"%d" % number, False) for number in range(4000)}
-    built, chunks = build_folder(files)
+    built, chunks = build_directory(files)
     assert len(built.manifests) > 2
     assert all(len(piece.data) <= CHUNK_BYTES_MAX for piece in built.manifests)
     whole = decode_manifest(chunks[ChunkId(built.object)])
@@ -172,7 +172,7 @@ def test_a_folder_beyond_one_manifest_is_a_manifest_of_manifests() -> None:
     assert read_back(built, chunks) == files
 
 
-def test_a_file_of_several_chunks() -> None:
+def test_multi_chunk_file_round_trips() -> None:
     data = b"0123456789abcdef" * (CHUNK_BYTES_MAX // 16) + b"end"
     built, chunks = build_file(data * 2)
     manifest = decode_manifest(chunks[ChunkId(built.object)])
@@ -209,23 +209,23 @@ def test_a_file_of_several_chunks() -> None:
         "/".join("x" * 200 for _ in range(PATH_BYTES_MAX // 200 + 1)),
     ],
 )
-def test_names_that_could_lead_elsewhere_are_refused(path: str) -> None:
-    with pytest.raises(BadPath):
+def test_unsafe_paths_are_rejected(path: str) -> None:
+    with pytest.raises(BadPathError):
         check_path(path)
     with pytest.raises(CollaError):
-        build_folder({path: (b"a", False)})
+        build_directory({path: (b"a", False)})
     try:
         forged = msgspec.msgpack.encode(["folder", MANIFEST_VERSION, [[path, 1, False]], [[A.id, 1]]])
     except UnicodeEncodeError:
         return
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         decode_manifest(forged)
 
 
 @pytest.mark.parametrize(
     "path", ["a", ".hidden", "a b", "ä/ö.txt", "...", "a..b", "x" * COMPONENT_BYTES_MAX, "Ωmega: 1"]
 )
-def test_ordinary_names_are_fine(path: str) -> None:
+def test_ordinary_paths_are_accepted(path: str) -> None:
     check_path(path)
 
 
@@ -241,9 +241,9 @@ def test_ordinary_names_are_fine(path: str) -> None:
         ("a", "a/b/c"),
     ],
 )
-def test_names_that_are_one_file_on_some_computers_are_refused(pair: tuple[str, str]) -> None:
-    with pytest.raises(BadPath):
-        build_folder(dict.fromkeys(pair, (b"", False)))
+def test_paths_that_collide_on_some_file_systems_are_rejected(pair: tuple[str, str]) -> None:
+    with pytest.raises(BadPathError):
+        build_directory(dict.fromkeys(pair, (b"", False)))
 
 
 @pytest.mark.parametrize(
@@ -269,50 +269,50 @@ def test_names_that_are_one_file_on_some_computers_are_refused(pair: tuple[str, 
         ["parts", 1, [[[A.id, 1], 1, 1]]],
     ],
 )
-def test_malformed_manifests_are_refused(forged: object) -> None:
+def test_malformed_manifests_are_rejected(forged: object) -> None:
     data = forged if isinstance(forged, bytes) else msgspec.msgpack.encode(forged)
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         decode_manifest(data)
 
 
-def test_what_is_not_canonical_is_refused() -> None:
+def test_non_canonical_encoding_is_rejected() -> None:
     data = encode_manifest(FileManifest(MANIFEST_VERSION, (A,)))
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         decode_manifest(data + b"\0")
     longer_integer = data[:-1] + b"\xcc\x01"
-    with pytest.raises(BadManifest, match="canonical"):
+    with pytest.raises(BadManifestError, match="canonical"):
         decode_manifest(longer_integer)
 
 
-def test_a_manifest_too_long_is_refused_unread() -> None:
-    with pytest.raises(BadManifest, match="at most"):
+def test_oversized_manifest_is_rejected_before_decoding() -> None:
+    with pytest.raises(BadManifestError, match="at most"):
         decode_manifest(bytes(CHUNK_BYTES_MAX + 1))
 
 
-def test_a_newer_version_says_so() -> None:
-    with pytest.raises(BadManifest) as caught:
+def test_newer_manifest_version_is_reported() -> None:
+    with pytest.raises(BadManifestError) as caught:
         decode_manifest(msgspec.msgpack.encode(["folder", MANIFEST_VERSION + 1, {"anything": 1}, 5]))
     assert caught.value.code == "manifest_too_new"
 
 
-def test_parts_have_to_be_what_their_whole_says() -> None:
-    one = FolderManifest(MANIFEST_VERSION, (Entry("a", 1, False),), (A,))
-    two = FolderManifest(MANIFEST_VERSION, (Entry("b", 1, False),), (A,))
+def test_parts_must_match_parent_manifest() -> None:
+    one = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("a", 1, False),), (A,))
+    two = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("b", 1, False),), (A,))
     data = encode_manifest(one)
     chunk = Chunk(ChunkId(digest(data)), len(data))
-    assert decode_part(data, Part(chunk, 1, 1)) == one
-    with pytest.raises(BadManifest):
-        decode_part(data, Part(chunk, 2, 1))
-    with pytest.raises(BadManifest):
-        decode_part(encode_manifest(FileManifest(MANIFEST_VERSION, (A,))), Part(chunk, 1, 1))
-    join_parts([one, two])
-    with pytest.raises(BadManifest):
-        join_parts([two, one])
-    with pytest.raises(BadManifest):
-        join_parts([one, one])
+    assert decode_part(data, ManifestPart(chunk, 1, 1)) == one
+    with pytest.raises(BadManifestError):
+        decode_part(data, ManifestPart(chunk, 2, 1))
+    with pytest.raises(BadManifestError):
+        decode_part(encode_manifest(FileManifest(MANIFEST_VERSION, (A,))), ManifestPart(chunk, 1, 1))
+    check_parts([one, two])
+    with pytest.raises(BadManifestError):
+        check_parts([two, one])
+    with pytest.raises(BadManifestError):
+        check_parts([one, one])
 
 
-def test_an_empty_folder_is_refused() -> None:
+def test_empty_directory_is_rejected() -> None:
     with pytest.raises(CollaError) as caught:
-        build_folder({})
+        build_directory({})
     assert caught.value.code == "directory_empty"

@@ -9,18 +9,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.client import types
+from colla.api import types
 from colla.model.contribution import Contribution
 from colla.model.public_json import decode_public, encode_public, from_public, public_schemas
-from colla.model.service import HealthCheck, Keeps, Port, Program, Specification
+from colla.model.service import ContainerPort, ContainerSpec, HealthCheck, Specification, VolumeSpec
 
 SPECIFICATION = Specification(
     "wiki",
     "container",
     env={"keeps": "a variable, not a field"},
-    keeps=Keeps(seats=5),
-    programs=(Program("web", health=HealthCheck(failures_max=7)),),
-    ports=(Port("web", 80),),
+    volume=VolumeSpec(replicas=5),
+    containers=(ContainerSpec("web", healthcheck=HealthCheck(retries=7)),),
+    ports=(ContainerPort("web", 80),),
 )
 MINIMAL = {"name": "wiki", "environment": "process"}
 
@@ -66,7 +66,7 @@ def test_errors_use_public_names(fields: dict[str, Any], message: str) -> None:
 
 def test_the_schema_describes_the_public_json() -> None:
     _, schemas = public_schemas([types.DeployRequest, types.ContributeRequest], "{name}")
-    for value in (SPECIFICATION, Keeps(), Contribution(outgoing=True, exec=True, awaits_sandbox=True)):
+    for value in (SPECIFICATION, VolumeSpec(), Contribution(egress=True, exec=True, awaits_sandbox=True)):
         assert list(schemas[type(value).__name__]["properties"]) == list(json.loads(encode_public(value)))
-    assert schemas[Port.__name__]["required"] == ["container"]
+    assert schemas[ContainerPort.__name__]["required"] == ["container"]
     assert "retries" in schemas[Specification.__name__]["properties"]["healthcheck"]["default"]

@@ -13,21 +13,21 @@ import msgspec
 import pytest
 import zstandard
 
-from colla.client.shelf import FOLDER, Shelf
-from colla.environments.bridge import changes
-from colla.environments.bridge.laid_folders import Laying
-from colla.environments.bridge.tree import Scope, Tree
-from colla.model.contribution import GIVES_NOTHING
+from colla.capture import protocol
+from colla.capture.file_tree import FileTree, VolumeScope
+from colla.capture.materialize import VolumeMaterializer
+from colla.client.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.node.damaged_database import Log
-from colla.node.data.versions import Store
-from colla.node.group_folder import found_group
-from colla.node.history import packs
-from colla.node.history.archive import Archive, write_archive
-from colla.node.object_store import materialiser
-from colla.node.real_node import Node
+from colla.node.daemon import NodeDaemon
+from colla.node.group_directory import create_group
+from colla.node.object_store import materializer
 from colla.node.record_store import RecordStore
 from colla.node.settings import read_settings
+from colla.node.sqlite_salvage import WriteAheadLog
+from colla.node.volumes.snapshots import packs
+from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
+from colla.node.volumes.store import VolumeStore
 
 
 def read_files(directory: Path) -> dict[Path, bytes]:
@@ -45,7 +45,7 @@ def refused_as_too_new(directory: Path) -> Iterator[None]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    return found_group(tmp_path, "choir", "hashing", "anna", "attic", GIVES_NOTHING, lan_discovery=False)
+    return create_group(tmp_path, "choir", "hashing", "anna", "attic", NO_CONTRIBUTION, lan_discovery=False)
 
 
 async def test_newer_data_directory_is_refused(directory: Path) -> None:
@@ -53,7 +53,7 @@ async def test_newer_data_directory_is_refused(directory: Path) -> None:
     (directory / "format-version").write_text("2\n")
     (directory / "node.key").write_text("a key in a new format")
     with refused_as_too_new(directory):
-        await Node.open(directory)
+        await NodeDaemon.open(directory)
 
 
 def test_unreadable_directory_version_is_not_taken_for_version_1(directory: Path) -> None:
@@ -66,22 +66,22 @@ async def test_newer_settings_are_refused(directory: Path) -> None:
     assert (directory / "settings.toml").read_text().startswith("format_version = ")
     (directory / "settings.toml").write_text("format_version = 2\nnew_key = true\n")
     with refused_as_too_new(directory):
-        await Node.open(directory)
+        await NodeDaemon.open(directory)
 
 
 def test_newer_volume_replica_is_refused(tmp_path: Path) -> None:
-    Store(tmp_path / "seat.db").close()
+    VolumeStore(tmp_path / "seat.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "seat.db")) as database:
         assert database.execute("PRAGMA user_version").fetchone() == (1,)
         database.executescript("PRAGMA user_version = 2; UPDATE cover SET value = 'new'")
     with refused_as_too_new(tmp_path):
-        Store(tmp_path / "seat.db")
+        VolumeStore(tmp_path / "seat.db")
 
 
 async def test_newer_record_database_is_not_repaired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "group.db")) as database:
         database.execute("PRAGMA user_version = 2")
-    monkeypatch.setattr(Log, "lost_writes", lambda _: True)
+    monkeypatch.setattr(WriteAheadLog, "has_lost_writes", lambda _: True)
     store = RecordStore.open(tmp_path / "group.db", lambda _: None)
     with refused_as_too_new(tmp_path):
         store.load()
@@ -89,7 +89,7 @@ async def test_newer_record_database_is_not_repaired(tmp_path: Path, monkeypatch
 
 
 def test_newer_snapshot_is_refused(tmp_path: Path) -> None:
-    index = msgspec.msgpack.decode(zstandard.decompress(packs.encode_index(packs.Index())))
+    index = msgspec.msgpack.decode(zstandard.decompress(packs.encode_index(packs.SnapshotIndex())))
     assert index["format_version"] == 1
     with refused_as_too_new(tmp_path):
         packs.decode_index(zstandard.compress(msgspec.msgpack.encode({"format_version": 2, "packs": "new"})))
@@ -97,13 +97,13 @@ def test_newer_snapshot_is_refused(tmp_path: Path) -> None:
 
 def test_newer_encrypted_object_is_refused() -> None:
     with pytest.raises(CollaError) as caught:
-        materialiser._read_index(msgspec.msgpack.encode([2, "a new layout"]))
+        materializer._read_index(msgspec.msgpack.encode([2, "a new layout"]))
     assert caught.value.code == "manifest_too_new"
 
 
 async def test_newer_export_is_refused(tmp_path: Path) -> None:
-    async def tree() -> AsyncIterator[changes.Change]:
-        yield changes.Entry(b"data", changes.FOLDER, 0o755)
+    async def tree() -> AsyncIterator[protocol.FileChange]:
+        yield protocol.FileEntry(b"data", protocol.DIRECTORY, 0o755)
 
     path = tmp_path / "export.tar"
     await write_archive(path, tree(), {}, ["/data"])
@@ -111,7 +111,7 @@ async def test_newer_export_is_refused(tmp_path: Path) -> None:
         assert [member.pax_headers for member in archive] == [{"comment": "colla export format 1"}]
     path.write_bytes(path.read_bytes().replace(b"export format 1", b"export format 2"))
     with refused_as_too_new(tmp_path):
-        Archive(path, ["/data"], owners=False)
+        VolumeArchive(path, ["/data"], keep_owners=False)
 
 
 def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
@@ -121,9 +121,9 @@ def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
 
     def deploy(content: str) -> None:
         (deployed / "code").write_text(content)
-        with contextlib.closing(Tree(str(volume))) as tree:
-            materializer = Laying(tree, Scope(["app"], []))
-            materializer.survey()
+        with contextlib.closing(FileTree(str(volume))) as tree:
+            materializer = VolumeMaterializer(tree, VolumeScope(["app"], []))
+            materializer.scan()
             materializer.finish({}, str(deployed))
 
     deploy("first")
@@ -143,9 +143,9 @@ def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
 def test_newer_app_catalog_is_refused(tmp_path: Path) -> None:
     source = tmp_path / "catalog.json"
     source.write_text(json.dumps({"app": {"compose": ""}}))
-    Shelf(tmp_path).add(str(source))
-    (path,) = (tmp_path / FOLDER).iterdir()
+    AppCatalogStore(tmp_path).add(str(source))
+    (path,) = (tmp_path / CATALOGS_DIRECTORY).iterdir()
     assert json.loads(path.read_bytes())["format_version"] == 1
     path.write_text(json.dumps({"format_version": 2}))
     with refused_as_too_new(tmp_path):
-        Shelf(tmp_path).add(str(source))
+        AppCatalogStore(tmp_path).add(str(source))

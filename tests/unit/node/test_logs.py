@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 
-from colla.node.logs import OnceInAWhile
+from colla.node.logs import AcceptErrorRateLimiter
 
 
-def test_only_complaints_about_accepting_are_told_once_in_a_while() -> None:
-    once = OnceInAWhile()
+def test_only_accept_errors_are_rate_limited() -> None:
+    once = AcceptErrorRateLimiter()
 
     def told(text: str) -> bool:
         return once.filter(logging.LogRecord("asyncio", logging.ERROR, "same.py", 1, text, (), None))

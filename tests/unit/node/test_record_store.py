@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from patience import eventually
+from waiting import eventually
 
-from colla.core.contract.effects import Durable, Notice, Persist, StoreCell, StoreRecord
+from colla.core.contract.effects import DurableState, LocalEvent, Persist, StoreLocalEntry, StoreRecord
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.model.errors import CollaError
 from colla.model.record import SignedRecord
@@ -27,26 +27,26 @@ RECORD = SignedRecord(b"payload of the record" * 20, bytes(64))
 
 
 def cell(number: int, name: str = "name") -> Persist:
-    return Persist(number, (StoreCell(name, b"%d" % number),))
+    return Persist(number, (StoreLocalEntry(name, b"%d" % number),))
 
 
-class Opener:
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "records.db"
-        self.notices: list[Notice] = []
+class StoreOpener:
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "records.db"
+        self.notices: list[LocalEvent] = []
         self.stores: list[RecordStore] = []
 
     def __call__(self) -> RecordStore:
         self.stores.append(RecordStore.open(self.path, self.notices.append))
         return self.stores[-1]
 
-    async def filled(self) -> None:
+    async def populate(self) -> None:
         """Create a closed database with one record and many local entries."""
         store = self()
         store.load()
         writes = (
             StoreRecord("catalogue", b"slot", RECORD),
-            *(StoreCell(f"cell {n}", b"v" * 100) for n in range(500)),
+            *(StoreLocalEntry(f"cell {n}", b"v" * 100) for n in range(500)),
         )
         assert await store.persist(Persist(1, writes)) == Persisted(1)
         await store.close()
@@ -56,14 +56,14 @@ class Opener:
 
 
 @pytest.fixture
-async def opener(tmp_path: Path) -> AsyncIterator[Opener]:
-    made = Opener(tmp_path / "node")
+async def opener(tmp_path: Path) -> AsyncIterator[StoreOpener]:
+    made = StoreOpener(tmp_path / "node")
     yield made
     for store in made.stores:
         await store.close()
 
 
-class Gate:
+class CommitGate:
     """A barrier before every commit. `entered` is set when a commit waits, and `opened` releases all."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,12 +78,12 @@ class Gate:
         monkeypatch.setattr(RecordStore, "_commit", commit)
 
 
-async def test_persists_that_wait_are_committed_together(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_waiting_writes_are_committed_together(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = opener()
     store.load()
-    gate = Gate(monkeypatch)
+    gate = CommitGate(monkeypatch)
     asked = [store.persist(cell(0))]
     await asyncio.to_thread(gate.entered.wait)
     asked += [store.persist(cell(number)) for number in range(1, 300)]
@@ -94,24 +94,24 @@ async def test_persists_that_wait_are_committed_together(
     assert store.commits == 2
 
 
-async def test_a_commit_is_bounded(opener: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commit_size_is_bounded(opener: StoreOpener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "BYTES_PER_COMMIT_MAX", 1000)
     store = opener()
     store.load()
-    gate = Gate(monkeypatch)
-    asked = [store.persist(Persist(number, (StoreCell("a", bytes(600)),))) for number in range(10)]
+    gate = CommitGate(monkeypatch)
+    asked = [store.persist(Persist(number, (StoreLocalEntry("a", bytes(600)),))) for number in range(10)]
     gate.opened.set()
     await asyncio.gather(*asked)
     assert store.commits >= 5
 
 
-async def test_too_many_that_wait_count_as_a_failed_disk(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_write_queue_overflow_counts_as_disk_failure(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_module, "PERSISTS_WAITING_MAX", 3)
     store = opener()
     store.load()
-    gate = Gate(monkeypatch)
+    gate = CommitGate(monkeypatch)
     asked = [store.persist(cell(number)) for number in range(5)]
     gate.opened.set()
     outcomes = await asyncio.gather(*asked)
@@ -119,15 +119,15 @@ async def test_too_many_that_wait_count_as_a_failed_disk(
     assert "too many" in outcomes[-1].why
 
 
-async def test_what_was_asked_before_a_load_does_not_happen_after_it(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_load_cancels_earlier_pending_writes(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = opener()
     store.load()
-    gate = Gate(monkeypatch)
+    gate = CommitGate(monkeypatch)
     stale = store.persist(cell(1))
     await asyncio.to_thread(gate.entered.wait)
-    really = store._using
+    really = store._connection_lock
 
     class OpeningTheGate:
         """A lock wrapper that releases the commit thread once `load` starts waiting for it."""
@@ -139,38 +139,38 @@ async def test_what_was_asked_before_a_load_does_not_happen_after_it(
         def __exit__(self, *error: object) -> None:
             really.release()
 
-    monkeypatch.setattr(store, "_using", OpeningTheGate())
+    monkeypatch.setattr(store, "_connection_lock", OpeningTheGate())
     durable = store.load()
     assert isinstance(await stale, PersistFailed)
-    assert durable.cells == {}
+    assert durable.local_entries == {}
     assert await store.persist(cell(2)) == Persisted(2)
 
 
-async def test_one_that_cannot_be_stored_fails_alone_in_its_commit(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_invalid_write_fails_without_losing_earlier_writes(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = opener()
     store.load()
-    gate = Gate(monkeypatch)
-    impossible = Persist(2, (StoreCell("good", b""), StoreCell("\udcff", b"")))
+    gate = CommitGate(monkeypatch)
+    impossible = Persist(2, (StoreLocalEntry("good", b""), StoreLocalEntry("\udcff", b"")))
     asked = [store.persist(cell(1)), store.persist(impossible), store.persist(cell(3))]
     gate.opened.set()
     outcomes = await asyncio.gather(*asked)
     assert [type(outcome) for outcome in outcomes] == [Persisted, PersistFailed, PersistFailed]
-    assert store.load().cells == {"name": b"1"}
+    assert store.load().local_entries == {"name": b"1"}
 
 
-async def test_closing_commits_what_waits(opener: Opener) -> None:
+async def test_close_commits_pending_writes(opener: StoreOpener) -> None:
     store = opener()
     store.load()
     asked = [store.persist(cell(number)) for number in range(20)]
     await store.close()
     assert await asyncio.gather(*asked) == [Persisted(number) for number in range(20)]
     assert isinstance(await store.persist(cell(21)), PersistFailed)
-    assert opener().load().cells == {"name": b"19"}
+    assert opener().load().local_entries == {"name": b"19"}
 
 
-async def test_writes_are_synchronised(opener: Opener) -> None:
+async def test_database_uses_wal_with_full_sync(opener: StoreOpener) -> None:
     store = opener()
     store.load()
     connection = store._connection
@@ -182,7 +182,7 @@ async def test_writes_are_synchronised(opener: Opener) -> None:
 # Exclusive access
 
 
-async def test_a_second_process_is_told_who_runs(opener: Opener) -> None:
+async def test_second_open_reports_pid_of_lock_holder(opener: StoreOpener) -> None:
     opener().load()
     with pytest.raises(CollaError) as caught:
         opener()
@@ -190,7 +190,7 @@ async def test_a_second_process_is_told_who_runs(opener: Opener) -> None:
     assert str(os.getpid()) in caught.value.message
     assert str(os.getpid()) in await asyncio.to_thread(open_elsewhere, opener.path)
     await opener.stores[0].close()
-    assert opener().load() == Durable({}, {})
+    assert opener().load() == DurableState({}, {})
 
 
 def open_elsewhere(path: Path) -> str:
@@ -202,8 +202,8 @@ def open_elsewhere(path: Path) -> str:
     return ended.stderr
 
 
-async def test_even_without_the_lock_sqlite_keeps_a_second_one_out(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_sqlite_excludes_second_opener_without_file_lock(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opener().load()
     monkeypatch.setattr(store_module, "fcntl", None)
@@ -214,7 +214,7 @@ async def test_even_without_the_lock_sqlite_keeps_a_second_one_out(
     assert opener.names() == ["records.db", "records.db-wal", "records.db.lock"]
 
 
-KILLED = """
+WRITER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from colla.core.contract.effects import Persist, StoreCell
@@ -234,7 +234,7 @@ asyncio.run(main())
 def persist_until_killed(path: Path) -> int:
     """Kill a writing process and return the last number that it reported as durable."""
     with subprocess.Popen(
-        [sys.executable, "-c", KILLED, str(path)], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", WRITER_SCRIPT, str(path)], stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
         said = "".join(process.stdout.readline() for _ in range(50))
@@ -243,10 +243,10 @@ def persist_until_killed(path: Path) -> int:
         return int(said[: said.rindex("\n")].split("\n")[-1])
 
 
-async def test_a_killed_process_loses_nothing_it_was_told_is_durable(opener: Opener) -> None:
+async def test_killed_process_loses_no_acknowledged_write(opener: StoreOpener) -> None:
     opener.path.parent.mkdir()
     last = await asyncio.to_thread(persist_until_killed, opener.path)
-    cells = opener().load().cells
+    cells = opener().load().local_entries
     assert int(cells["a"]) in (last, last + 1)
     assert int(cells["b"]) in (last, last + 1)
     assert (cells["a"], cells["b"]) == (cells["a2"], cells["b2"])
@@ -304,11 +304,11 @@ def drop_table(path: Path) -> None:
     connection.close()
 
 
-def holds_less(loaded: Durable, written: Durable) -> int:
+def count_missing(loaded: DurableState, written: DurableState) -> int:
     """Return the number of missing entries, checking that all others are unchanged."""
     assert loaded.records.items() <= written.records.items()
-    assert loaded.cells.items() <= written.cells.items()
-    return len(written.records) + len(written.cells) - len(loaded.records) - len(loaded.cells)
+    assert loaded.local_entries.items() <= written.local_entries.items()
+    return len(written.records) + len(written.local_entries) - len(loaded.records) - len(loaded.local_entries)
 
 
 @pytest.mark.parametrize(
@@ -324,28 +324,28 @@ def holds_less(loaded: Durable, written: Durable) -> int:
         (drop_table, 500),
     ],
 )
-async def test_of_a_damaged_database_all_that_is_sound_is_kept(
-    opener: Opener, harm: Callable[[Path], None], lost_max: int
+async def test_intact_entries_are_salvaged_from_corrupt_database(
+    opener: StoreOpener, harm: Callable[[Path], None], lost_max: int
 ) -> None:
-    await opener.filled()
+    await opener.populate()
     written = opener().load()
     await opener.stores.pop().close()
     harm(opener.path)
     damaged = opener.path.read_bytes()
     store = opener()
-    assert holds_less(store.load(), written) <= lost_max
+    assert count_missing(store.load(), written) <= lost_max
     assert [notice.kind for notice in opener.notices] == ["database_corrupt"]
     assert "records.db.corrupt-1" in opener.notices[0].text
     assert opener.path.with_name("records.db.corrupt-1").read_bytes() == damaged
     assert await store.persist(cell(1)) == Persisted(1)
     await store.close()
-    assert opener().load().cells["name"] == b"1"
+    assert opener().load().local_entries["name"] == b"1"
     assert len(opener.notices) == 1
 
 
-async def test_damage_is_never_mistaken_for_what_was_written(opener: Opener) -> None:
+async def test_corruption_is_never_silent(opener: StoreOpener) -> None:
     # After any single-byte change, the data is intact or the loss is reported. Wrong data is never returned.
-    await opener.filled()
+    await opener.populate()
     whole = opener.path.read_bytes()
     written = opener().load()
     await opener.stores.pop().close()
@@ -354,7 +354,7 @@ async def test_damage_is_never_mistaken_for_what_was_written(opener: Opener) -> 
         data = bytearray(whole)
         data[position] ^= 0x55
         opener.path.write_bytes(data)
-        lost = holds_less(opener().load(), written)
+        lost = count_missing(opener().load(), written)
         await opener.stores.pop().close()
         undamaged += not opener.notices
         much += lost > 60
@@ -364,22 +364,25 @@ async def test_damage_is_never_mistaken_for_what_was_written(opener: Opener) -> 
     assert much < 5, "a changed byte costs a page at most, but for the few at the top"
 
 
-async def test_what_says_which_records_are_held_is_not_kept_of_a_damaged_database(opener: Opener) -> None:
-    await opener.filled()
+async def test_frontiers_and_counters_are_not_salvaged(opener: StoreOpener) -> None:
+    await opener.populate()
     store = opener()
     store.load()
-    claims = (StoreCell("records/frontier/catalogue/ab", b"9"), StoreCell("records/own/catalogue", b"log"))
+    claims = (
+        StoreLocalEntry("records/frontier/catalogue/ab", b"9"),
+        StoreLocalEntry("records/own/catalogue", b"log"),
+    )
     await store.persist(Persist(1, claims))
     await store.close()
     flip_in_record(opener.path)
-    assert len(opener().load().cells) == 500
+    assert len(opener().load().local_entries) == 500
 
 
-async def test_a_database_is_replaced_whole_though_the_process_is_killed(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_database_replacement_survives_kill(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the process is killed between any two renames, the next start completes the replacement."""
-    await opener.filled()
+    await opener.populate()
     written = opener().load()
     await opener.stores.pop().close()
     really, left = Path.replace, 0
@@ -409,12 +412,12 @@ async def test_a_database_is_replaced_whole_though_the_process_is_killed(
 # The write-ahead log
 
 
-class Crashed:
+class CrashImage:
     """The files that a crash leaves after 40 separate commits, all of which are still in the WAL."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "records.db"
-        self.log = folder / "records.db-wal"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "records.db"
+        self.log = directory / "records.db-wal"
 
     async def write(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(store_module, "IDLE_S", 3600.0)
@@ -427,7 +430,7 @@ class Crashed:
         self.database, self.written = living.read_bytes(), living.with_name("living.db-wal").read_bytes()
         await store.close()
 
-    def lies(self, flipped: int | None = None, length: int | None = None) -> None:
+    def install(self, flipped: int | None = None, length: int | None = None) -> None:
         """Write the files, optionally with one bit of the WAL flipped or its tail missing."""
         log = bytearray(self.written[:length])
         if flipped is not None:
@@ -436,13 +439,13 @@ class Crashed:
         self.log.write_bytes(log)
 
 
-async def test_a_flipped_bit_in_the_log_costs_a_page_at_most_and_is_told(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
+async def test_wal_bit_flip_loses_at_most_one_page_and_is_reported(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opener.path.parent.mkdir()
-    crashed = Crashed(opener.path.parent)
+    crashed = CrashImage(opener.path.parent)
     await crashed.write(monkeypatch)
-    crashed.lies()
+    crashed.install()
     assert len(opener().load().records) == 40 and not opener.notices
     await opener.stores.pop().close()
     frame, header = 24 + 4096, 32
@@ -450,31 +453,27 @@ async def test_a_flipped_bit_in_the_log_costs_a_page_at_most_and_is_told(
     # WAL header: magic number, page size, salt, checksum. Frame header: page number, salt, checksum.
     beside = [2, 10, 17, 25, *(middle + place for place in (2, 9, 17))]
     for place in (*beside, *(middle + 24 + place for place in (3, 2000, 4090))):
-        crashed.lies(place)
+        crashed.install(place)
         assert len(opener().load().records) >= (39 if place in beside else 30), place
         await opener.stores.pop().close()
         assert [notice.kind for notice in opener.notices] == ["database_corrupt"], place
         opener.notices.clear()
 
 
-async def test_a_log_that_a_crash_cut_short_is_no_damage(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_torn_wal_tail_is_not_corruption(opener: StoreOpener, monkeypatch: pytest.MonkeyPatch) -> None:
     """Unacknowledged writes may reach the disk partially and in any order."""
     opener.path.parent.mkdir()
-    crashed = Crashed(opener.path.parent)
+    crashed = CrashImage(opener.path.parent)
     await crashed.write(monkeypatch)
     size = len(crashed.written)
     for flipped, length in ((None, size - 100), (None, size - 4096 - 12), (size - 4096, None), (None, 40)):
-        crashed.lies(flipped, length)
+        crashed.install(flipped, length)
         assert len(opener().load().records) == (39 if length != 40 else 0)
         await opener.stores.pop().close()
         assert not opener.notices
 
 
-async def test_when_nobody_writes_the_log_is_taken_into_the_database(
-    opener: Opener, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_wal_is_checkpointed_when_idle(opener: StoreOpener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "IDLE_S", 0.01)
     store = opener()
     store.load()
@@ -484,9 +483,9 @@ async def test_when_nobody_writes_the_log_is_taken_into_the_database(
         await eventually(lambda: log.stat().st_size == 0)
 
 
-async def test_damaged_databases_do_not_pile_up(opener: Opener) -> None:
+async def test_only_newest_corrupt_databases_are_kept(opener: StoreOpener) -> None:
     for _ in range(5):
-        await opener.filled()
+        await opener.populate()
         overwrite(opener.path)
         opener().load()
         await opener.stores.pop().close()
@@ -495,19 +494,19 @@ async def test_damaged_databases_do_not_pile_up(opener: Opener) -> None:
     assert kept == ["records.db.corrupt-3", "records.db.corrupt-4", "records.db.corrupt-5"]
 
 
-async def test_damage_while_running_fails_and_the_next_load_begins_anew(opener: Opener) -> None:
-    await opener.filled()
+async def test_store_recovers_on_load_after_corruption_at_runtime(opener: StoreOpener) -> None:
+    await opener.populate()
     store = opener()
     store.load()
     overwrite(opener.path)
-    outcome = await store.persist(Persist(1, tuple(StoreCell(f"cell {n}", b"new") for n in range(500))))
+    outcome = await store.persist(Persist(1, tuple(StoreLocalEntry(f"cell {n}", b"new") for n in range(500))))
     durable = store.load()
-    assert isinstance(outcome, Persisted) or durable == Durable({}, {})
+    assert isinstance(outcome, Persisted) or durable == DurableState({}, {})
     assert await store.persist(cell(2)) == Persisted(2)
 
 
-async def test_a_database_of_a_newer_version_is_left_alone(opener: Opener) -> None:
-    await opener.filled()
+async def test_newer_database_is_left_unchanged(opener: StoreOpener) -> None:
+    await opener.populate()
     with sqlite3.connect(opener.path) as connection:
         connection.execute("PRAGMA user_version=99")
     connection.close()
@@ -518,7 +517,7 @@ async def test_a_database_of_a_newer_version_is_left_alone(opener: Opener) -> No
     assert opener.path.read_bytes() == before
 
 
-async def test_a_place_that_cannot_be_used_says_why(tmp_path: Path) -> None:
+async def test_unusable_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(CollaError) as caught:
         RecordStore.open(tmp_path / "file" / "records.db", lambda notice: None)

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from patience import eventually
+from waiting import eventually
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
+    CoreEvent,
     EnvironmentsChanged,
-    Event,
     LaunchFailed,
     ReplicaReady,
     ReplicasSurveyed,
@@ -25,67 +25,67 @@ from colla.core.contract.events import (
     StopFailed,
     SurveyedReplica,
 )
-from colla.environments.protocol import Phase, ReplicaStatus, UnixEndpoint
+from colla.environments.protocol import ReplicaPhase, ReplicaStatus, ReplicaUnixEndpoint
 from colla.environments.runtime import find_by_argument
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
-from colla.model.service import HealthCheck, Hidden, SignedSpecification
+from colla.model.service import HealthCheck, SecretText, SignedSpecification
 from colla.node.object_store.store import ObjectStore
-from colla.node.replicas import Known, Replicas
+from colla.node.replicas import ReplicaManager, TrackedReplica
 
 REPLICA = ReplicaId(b"r" * 16)
 STOP = StopReplica(1, REPLICA, 5.0)
 
 
 @pytest.fixture
-def replicas(tmp_path: Path) -> Replicas:
-    told: list[Event] = []
-    return Replicas(tmp_path, cast(ObjectStore, None), told.append, lambda: False)
+def replicas(tmp_path: Path) -> ReplicaManager:
+    told: list[CoreEvent] = []
+    return ReplicaManager(tmp_path, cast(ObjectStore, None), told.append, lambda: False)
 
 
-async def test_a_replica_of_an_environment_that_is_away(replicas: Replicas) -> None:
-    cast(Any, replicas)._known[REPLICA] = Known("process", ServiceId(b"s" * 16), 1, "0b" * 32)
+async def test_stop_fails_while_environment_is_unavailable(replicas: ReplicaManager) -> None:
+    cast(Any, replicas)._tracked[REPLICA] = TrackedReplica("process", ServiceId(b"s" * 16), 1, "0b" * 32)
     outcome = await replicas.stop(STOP)
     assert isinstance(outcome, StopFailed) and "'process' is not available" in outcome.why
 
 
-async def test_a_replica_that_nobody_knows(replicas: Replicas) -> None:
+async def test_stopping_unknown_replica_succeeds(replicas: ReplicaManager) -> None:
     assert await replicas.stop(STOP) == ReplicaStopped(1, REPLICA)
 
 
 @pytest.mark.parametrize(
     ("secrets", "command", "why"),
     [
-        ((("KEY", Hidden("x")),), (), "takes no secrets"),
+        ((("KEY", SecretText("x")),), (), "takes no secrets"),
         ((), ("check",), "runs no commands that check health"),
     ],
 )
-async def test_what_an_environment_does_not_claim_is_not_asked_of_it(
-    replicas: Replicas, secrets: tuple[tuple[str, Hidden], ...], command: tuple[str, ...], why: str
+async def test_launch_fails_without_required_capability(
+    replicas: ReplicaManager, secrets: tuple[tuple[str, SecretText], ...], command: tuple[str, ...], why: str
 ) -> None:
     # Any call to this environment would fail, because the fake has only `info`.
     cast(Any, replicas)._clients["x-mine"] = SimpleNamespace(info=SimpleNamespace(capabilities=("logs",)))
-    member, folder, service = MemberId(b"m" * 32), ObjectId(b"o" * 32), ServiceId(b"s" * 16)
+    member, directory, service = MemberId(b"m" * 32), ObjectId(b"o" * 32), ServiceId(b"s" * 16)
     specification = SignedSpecification(
         name="web",
         owner=member,
         version=1,
-        object=folder,
+        object=directory,
         object_bytes=1,
         environment="x-mine",
-        health=HealthCheck(command=command),
+        healthcheck=HealthCheck(command=command),
     )
     outcome = await replicas.launch(LaunchReplica(1, REPLICA, service, specification, secrets))
     assert outcome == LaunchFailed(1, REPLICA, f"the environment 'x-mine' {why}")
 
 
-async def test_an_object_larger_than_its_owner_signed_is_not_unpacked(tmp_path: Path) -> None:
+async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) -> None:
     source = tmp_path / "site"
     source.mkdir()
     (source / "page").write_bytes(bytes(5000))
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
     try:
         stored = await store.put(source)
-        replicas = Replicas(tmp_path / "run", store, lambda event: None, lambda: False)
+        replicas = ReplicaManager(tmp_path / "run", store, lambda event: None, lambda: False)
         cast(Any, replicas)._clients["static"] = SimpleNamespace(info=SimpleNamespace(capabilities=()))
         specification = SignedSpecification(
             name="web",
@@ -102,7 +102,7 @@ async def test_an_object_larger_than_its_owner_signed_is_not_unpacked(tmp_path: 
         await store.close()
 
 
-async def test_an_environment_rests_while_it_runs_nothing(
+async def test_idle_environment_is_stopped_and_restarted_on_demand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("colla.node.replicas.REST_AFTER_S", 0.01)
@@ -118,24 +118,26 @@ async def test_an_environment_rests_while_it_runs_nothing(
         object_bytes=stored.size,
         environment="static",
     )
-    replicas = Replicas(tmp_path / "run", store, told.append, lambda: False)
+    replicas = ReplicaManager(tmp_path / "run", store, told.append, lambda: False)
     on_call: list[str] = []
-    resting = asyncio.create_task(replicas.let_rest(on_call.__contains__))
+    resting = asyncio.create_task(replicas.stop_idle_environments(on_call.__contains__))
     try:
         await replicas.set_kinds(("static",))
-        await eventually(replicas.kinds)
+        await eventually(replicas.attached_kinds)
         told.clear()
         for replica in (ReplicaId(b"a" * 16), ReplicaId(b"b" * 16)):
-            await eventually(lambda: not find_by_argument(str(replicas.runtime_of("static"))), "it rests")
+            await eventually(
+                lambda: not find_by_argument(str(replicas.runtime_directory("static"))), "it rests"
+            )
             assert await replicas.survey(SurveyReplicas(1)) == ReplicasSurveyed(1, ())
             await replicas.launch(LaunchReplica(2, replica, ServiceId(b"s" * 16), specification))
             await eventually(lambda one=replica: ReplicaReady(one) in told)
             assert len((await replicas.survey(SurveyReplicas(3))).replicas) == 1
             await replicas.stop(StopReplica(4, replica, 0.0))
-        await eventually(lambda: not find_by_argument(str(replicas.runtime_of("static"))), "it rests")
-        asleep = replicas.info("static")
+        await eventually(lambda: not find_by_argument(str(replicas.runtime_directory("static"))), "it rests")
+        asleep = replicas.get_environment_info("static")
         on_call.append("static")
-        await eventually(lambda: replicas.info("static") != asleep, "it is woken")
+        await eventually(lambda: replicas.get_environment_info("static") != asleep, "it is woken")
         assert not [one for one in told if isinstance(one, EnvironmentsChanged)], "the group notices nothing"
     finally:
         resting.cancel()
@@ -143,7 +145,7 @@ async def test_an_environment_rests_while_it_runs_nothing(
         await store.close()
 
 
-class OldProgram:
+class SurvivingEnvironment:
     """An environment that still runs replicas from before the node restarted."""
 
     def __init__(self, *replicas: ReplicaStatus) -> None:
@@ -157,8 +159,8 @@ class OldProgram:
         self.deleted.append(replica)
 
 
-def status(replica: ReplicaId, labels: dict[str, str], phase: Phase = "ready") -> ReplicaStatus:
-    endpoint = UnixEndpoint(path=f"/run/{replica.hex()}")
+def status(replica: ReplicaId, labels: dict[str, str], phase: ReplicaPhase = "ready") -> ReplicaStatus:
+    endpoint = ReplicaUnixEndpoint(path=f"/run/{replica.hex()}")
     return ReplicaStatus(
         replica=replica.hex(),
         service="web",
@@ -170,37 +172,37 @@ def status(replica: ReplicaId, labels: dict[str, str], phase: Phase = "ready") -
     )
 
 
-async def test_replicas_of_an_earlier_start_are_known_by_their_labels(tmp_path: Path) -> None:
+async def test_replicas_are_recognized_by_labels_after_restart(tmp_path: Path) -> None:
     removed: list[Path] = []
 
     async def remove(path: Path) -> None:
         removed.append(path)
 
-    store = cast(ObjectStore, SimpleNamespace(remove_materialised=remove))
-    replicas = Replicas(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
-    earlier = Replicas(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
-    service, folders = ServiceId(b"s" * 16), tmp_path / "artifacts" / "process"
+    store = cast(ObjectStore, SimpleNamespace(remove_materialized=remove))
+    replicas = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
+    earlier = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
+    service, directories = ServiceId(b"s" * 16), tmp_path / "artifacts" / "process"
     for name in ("used", "left", ".being-made"):
-        (folders / name).mkdir(parents=True)
-    known = Known("process", service, 7, "used")
+        (directories / name).mkdir(parents=True)
+    known = TrackedReplica("process", service, 7, "used")
     ended, nobodys = ReplicaId(b"e" * 16), ReplicaId(b"n" * 16)
-    program = OldProgram(
+    program = SurvivingEnvironment(
         status(REPLICA, known.labels),
         status(ended, known.labels, "exited"),
         status(nobodys, {"version": "one"}),
     )
     inner = cast(Any, replicas)
-    inner._silent["process"] = None
-    await inner._tidy("process")
+    inner._unsurveyed_kinds["process"] = None
+    await inner._remove_unused_artifacts("process")
     assert not removed, "nobody has said yet what runs"
     inner._clients["process"] = program
     assert await replicas.survey(SurveyReplicas(1)) == ReplicasSurveyed(
         1, (SurveyedReplica(REPLICA, service, 7, True), SurveyedReplica(nobodys, ServiceId(b""), 0, True))
     )
-    assert program.deleted == [ended] and removed == [folders / "left"]
+    assert program.deleted == [ended] and removed == [directories / "left"]
     assert str(replicas.endpoint_of(service, REPLICA)).count(REPLICA.hex()) == 1
-    assert replicas.of_token(cast(Any, earlier)._token(REPLICA)) == (REPLICA, service)
-    assert replicas.of_token(cast(Any, earlier)._token(nobodys)) is None
+    assert replicas.find_by_token(cast(Any, earlier)._derive_token(REPLICA)) == (REPLICA, service)
+    assert replicas.find_by_token(cast(Any, earlier)._derive_token(nobodys)) is None
     # A forgotten replica is not adopted again: its launch failed, so whatever remains of it must stop.
     await inner._forget(REPLICA)
     outcome = await replicas.survey(SurveyReplicas(2))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from colla.node.api import ROUTES
-from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, Route, document
+from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, ApiRoute, build_openapi_document
 
 WRITES_NO_RECORD = (
     "connect-back",
@@ -42,10 +42,10 @@ def changing() -> Sequence[str]:
 
 
 @pytest.mark.parametrize("name", changing())
-def test_what_writes_a_record_says_that_there_is_a_bound(name: str) -> None:
+def test_routes_that_write_records_document_write_errors(name: str) -> None:
     (route,) = [route for route in ROUTES if f"{route.method} {route.path}" == name]
-    assert isinstance(route, Route)
+    assert isinstance(route, ApiRoute)
     assert set(WRITE_ERRORS) <= set(route.errors)
-    described = document([route])
+    described = build_openapi_document([route])
     (operation,) = (each for path in described["paths"].values() for each in path.values())
     assert "quota_reached" in operation["responses"][str(STATUS_OF_CODE["quota_reached"])]["description"]

@@ -6,16 +6,16 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from colla.core.services.locating import LocateService
+from colla.core.services.discovery import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.model.service import RunsOn, Service, SignedSpecification, Specification
+from colla.model.service import AllowedNodes, Service, SignedSpecification, Specification
 from colla.node.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
 
 
-class Asking:
+class FakeRequester:
     """Records requests and responds when the test sets `answer`."""
 
     def __init__(self) -> None:
@@ -23,13 +23,13 @@ class Asking:
         self.begun = asyncio.Event()
         self.answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
-    async def ask(self, request: LocateService, timeout_s: float) -> Any:
+    async def submit(self, request: LocateService, timeout_s: float) -> Any:
         self.asked.append(request)
         self.begun.set()
         return await asyncio.shield(self.answer)
 
 
-def resolver(asking: Asking) -> NodeResolver:
+def resolver(asking: FakeRequester) -> NodeResolver:
     service = SimpleNamespace(
         id=SERVICE, active=True, replicas=3, specification=Specification("blog", "static"), name="blog"
     )
@@ -37,13 +37,13 @@ def resolver(asking: Asking) -> NodeResolver:
         catalogue=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
         membership=SimpleNamespace(group_name="club"),
         user=SimpleNamespace(watch=lambda service, now: None, locations=lambda service: ()),
-        shown_name=lambda service: service.name,
+        display_name=lambda service: service.name,
     )
     return NodeResolver(lambda: core, None, asking)  # type: ignore[arg-type]
 
 
-async def test_many_waiting_requests_ask_the_group_once() -> None:
-    asking = Asking()
+async def test_concurrent_lookups_share_one_query() -> None:
+    asking = FakeRequester()
     found = resolver(asking)
     waiting = [asyncio.create_task(found.locate_fresh("blog", 5)) for _ in range(100)]
     await asking.begun.wait()
@@ -55,8 +55,8 @@ async def test_many_waiting_requests_ask_the_group_once() -> None:
     assert await found.locate_fresh("nothing", 5) is None
 
 
-async def test_a_question_without_answer_holds_nobody_longer_than_wanted() -> None:
-    asking = Asking()
+async def test_each_lookup_has_own_timeout() -> None:
+    asking = FakeRequester()
     found = resolver(asking)
     patient = asyncio.create_task(found.locate_fresh("blog", 5))
     assert await found.locate_fresh("blog", 0.01) is not None
@@ -65,14 +65,14 @@ async def test_a_question_without_answer_holds_nobody_longer_than_wanted() -> No
     assert await patient is not None
 
 
-async def test_nobody_takes_the_domain_of_a_service_with_named_computers() -> None:
-    def shop(owner: bytes, runs_on: RunsOn) -> Service:
+async def test_domain_of_restricted_service_cannot_be_hijacked() -> None:
+    def shop(owner: bytes, runs_on: AllowedNodes) -> Service:
         said: Any = {"public": True, "domains": ("shop.example",), "runs_on": runs_on, "owner": owner * 32}
         signed = SignedSpecification("shop", "static", version=1, object=b"", object_bytes=0, **said)
         return Service(ServiceId(owner * 16), signed, True, 1)
 
-    found, services = resolver(Asking()), [shop(b"o", RunsOn(members=("0a" * 32,)))]
-    found._core().catalogue.services = lambda: services
+    found, services = resolver(FakeRequester()), [shop(b"o", AllowedNodes(members=("0a" * 32,)))]
+    found._core().catalog.services = lambda: services
     assert found.locate_domain("shop.example") is not None
-    services.insert(0, shop(b"e", RunsOn()))
+    services.insert(0, shop(b"e", AllowedNodes()))
     assert found.locate_domain("shop.example") is None

@@ -9,26 +9,26 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from colla.core.contract.effects import Durable
-from colla.model.contribution import GIVES_NOTHING
+from colla.core.contract.effects import DurableState
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId
 from colla.model.record import TOPIC_MEMBERSHIP
-from colla.node.group_folder import FOUNDING, add_founding, found_group
-from colla.node.settings import MEMBER_KEY, NODE_KEY, make_key, read_key, read_settings, write_settings
+from colla.node.group_directory import FOUNDING_FILE, create_group, reconcile_founding_records
+from colla.node.settings import MEMBER_KEY, NODE_KEY, generate_key, read_key, read_settings, write_settings
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    return found_group(tmp_path, "choir", "hashing", "ana", "attic", GIVES_NOTHING)
+def directory(tmp_path: Path) -> Path:
+    return create_group(tmp_path, "choir", "hashing", "ana", "attic", NO_CONTRIBUTION)
 
 
-def test_what_was_written_is_read(folder: Path) -> None:
-    settings = read_settings(folder)
+def test_settings_round_trip(directory: Path) -> None:
+    settings = read_settings(directory)
     assert (settings.group_name, settings.member_name, settings.node_name) == ("choir", "ana", "attic")
-    write_settings(folder, settings)
-    assert read_settings(folder) == settings
-    assert (folder / "settings.toml").stat().st_mode & 0o077 == 0
+    write_settings(directory, settings)
+    assert read_settings(directory) == settings
+    assert (directory / "settings.toml").stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.parametrize(
@@ -47,8 +47,8 @@ def test_what_was_written_is_read(folder: Path) -> None:
         ('agents = ["cook"]', "agents"),
     ],
 )
-def test_a_wrong_line_is_named(folder: Path, line: str, field: str) -> None:
-    path = folder / "settings.toml"
+def test_invalid_setting_is_named_in_error(directory: Path, line: str, field: str) -> None:
+    path = directory / "settings.toml"
     name = line.partition(" ")[0]
     kept = []
     skipping = False
@@ -64,7 +64,7 @@ def test_a_wrong_line_is_named(folder: Path, line: str, field: str) -> None:
     text = "\n".join(kept if line in kept else [line, *kept])
     path.write_text(text)
     with pytest.raises(CollaError) as caught:
-        read_settings(folder)
+        read_settings(directory)
     assert caught.value.code == "bad_settings" and field in caught.value.message and caught.value.hint
     assert path.read_text() == text
 
@@ -80,7 +80,7 @@ def test_a_wrong_line_is_named(folder: Path, line: str, field: str) -> None:
         ('[contribution]\nmin_isolation = "bublewrap"', "bublewrap", "bubblewrap"),
     ],
 )
-def test_a_misspelt_word_is_refused_with_the_likely_right_one(
+def test_misspelled_word_is_rejected_with_suggestion(
     tmp_path: Path, addition: str, wrong: str, right: str
 ) -> None:
     path = tmp_path / "settings.toml"
@@ -92,59 +92,63 @@ def test_a_misspelt_word_is_refused_with_the_likely_right_one(
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe\x00", b"[" * 5000])
-def test_a_file_that_is_no_settings_at_all(folder: Path, content: bytes) -> None:
-    (folder / "settings.toml").write_bytes(content)
+def test_garbage_settings_file_is_rejected(directory: Path, content: bytes) -> None:
+    (directory / "settings.toml").write_bytes(content)
     with pytest.raises(CollaError) as caught:
-        read_settings(folder)
+        read_settings(directory)
     assert caught.value.code == "bad_settings"
 
 
-def test_a_full_disk_leaves_the_old_settings(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = read_settings(folder)
+def test_full_disk_keeps_old_settings(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = read_settings(directory)
 
     def refuse(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", refuse)
-    names = sorted(path.name for path in folder.iterdir())
+    names = sorted(path.name for path in directory.iterdir())
     with pytest.raises(CollaError) as caught:
-        write_settings(folder, settings)
+        write_settings(directory, settings)
     assert caught.value.code == "disk_full" and caught.value.hint
-    assert read_settings(folder) == settings
-    assert sorted(path.name for path in folder.iterdir()) == names
+    assert read_settings(directory) == settings
+    assert sorted(path.name for path in directory.iterdir()) == names
 
 
 @pytest.mark.parametrize("content", [None, b"", b"zz", b"\xff" * 32, b"ab" * 31, b"ab" * 33])
-def test_a_key_that_is_gone_or_damaged(folder: Path, content: bytes | None) -> None:
-    path = folder / NODE_KEY
+def test_missing_or_corrupt_key_is_reported(directory: Path, content: bytes | None) -> None:
+    path = directory / NODE_KEY
     path.unlink()
     if content is not None:
         path.write_bytes(content)
     with pytest.raises(CollaError) as caught:
-        read_key(folder, NODE_KEY)
+        read_key(directory, NODE_KEY)
     assert caught.value.code == "bad_key" and str(path) in caught.value.message and caught.value.hint
 
 
-def test_a_key_is_for_its_owner_only(tmp_path: Path) -> None:
-    secret = make_key(tmp_path, MEMBER_KEY)
+def test_key_file_is_private(tmp_path: Path) -> None:
+    secret = generate_key(tmp_path, MEMBER_KEY)
     assert read_key(tmp_path, MEMBER_KEY).seed == secret.seed
     assert (tmp_path / MEMBER_KEY).stat().st_mode & 0o077 == 0
 
 
-def test_the_founders_records_are_added_where_the_database_lacks_them(folder: Path) -> None:
-    durable = Durable()
-    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable, print)
+def test_bootstrap_records_are_added_if_missing(directory: Path) -> None:
+    durable = DurableState()
+    reconcile_founding_records(
+        directory, GroupId(bytes.fromhex(read_settings(directory).group)), durable, print
+    )
     assert durable.records and all(topic == TOPIC_MEMBERSHIP for topic, _ in durable.records)
     before = dict(durable.records)
-    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable, print)
+    reconcile_founding_records(
+        directory, GroupId(bytes.fromhex(read_settings(directory).group)), durable, print
+    )
     assert durable.records == before
 
 
 @pytest.mark.parametrize("damage", ["flipped", "truncated", "emptied", "of another group"])
-def test_damaged_founding_records_do_not_lose_the_group_in_silence(folder: Path, damage: str) -> None:
-    path = folder / FOUNDING
+def test_corrupt_bootstrap_records_are_reported_or_restored(directory: Path, damage: str) -> None:
+    path = directory / FOUNDING_FILE
     data = bytearray(path.read_bytes())
-    group = bytes.fromhex(read_settings(folder).group)
+    group = bytes.fromhex(read_settings(directory).group)
     match damage:
         case "flipped":
             data[len(data) // 2] ^= 0x01
@@ -154,14 +158,14 @@ def test_damaged_founding_records_do_not_lose_the_group_in_silence(folder: Path,
             data.clear()
         case _:
             group = bytes(32)
-    sound, durable = path.read_bytes(), Durable()
-    own = GroupId(bytes.fromhex(read_settings(folder).group))
-    assert add_founding(folder, own, durable, print), "the database is to have them too"
+    sound, durable = path.read_bytes(), DurableState()
+    own = GroupId(bytes.fromhex(read_settings(directory).group))
+    assert reconcile_founding_records(directory, own, durable, print), "the database is to have them too"
     path.write_bytes(data)
     with pytest.raises(CollaError) as caught:
-        add_founding(folder, GroupId(group), Durable(), print)
+        reconcile_founding_records(directory, GroupId(group), DurableState(), print)
     assert caught.value.code == "damaged" and caught.value.hint
-    assert not add_founding(folder, own, durable, print) and path.read_bytes() == sound
+    assert not reconcile_founding_records(directory, own, durable, print) and path.read_bytes() == sound
 
 
 def test_keys_of_version_1_are_migrated(tmp_path: Path) -> None:

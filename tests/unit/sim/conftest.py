@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from colla.sim.network import LAN, Network
-from colla.sim.world import World
+from sim.network import LAN, SimNetwork
+from sim.world import SimWorld
 
 
 @pytest.fixture
-def world() -> World:
-    return World(7)
+def world() -> SimWorld:
+    return SimWorld(7)
 
 
 @pytest.fixture
-def network(world: World) -> Network:
-    return Network(world)
+def network(world: SimWorld) -> SimNetwork:
+    return SimNetwork(world)
 
 
 assert LAN.loss == 0.0  # These tests rely on links without random loss.

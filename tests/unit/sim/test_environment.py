@@ -8,7 +8,7 @@ import pytest
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
-    Event,
+    CoreEvent,
     LaunchFailed,
     ReplicaExited,
     ReplicaLaunched,
@@ -20,8 +20,8 @@ from colla.core.contract.events import (
 )
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import HealthCheck, SignedSpecification
-from colla.sim.environment import Behaviour, Environment
-from colla.sim.world import World
+from sim.environment import ReplicaBehavior, SimEnvironment
+from sim.world import SimWorld
 
 SERVICE = ServiceId(b"service")
 REPLICA = ReplicaId(b"replica")
@@ -33,42 +33,42 @@ SPECIFICATION = SignedSpecification(
     object=ObjectId(b"o"),
     object_bytes=1,
     environment="static",
-    health=HEALTH,
+    healthcheck=HEALTH,
 )
 LAUNCH = LaunchReplica(1, REPLICA, SERVICE, SPECIFICATION)
 
 
-class Bench:
-    def __init__(self, world: World) -> None:
+class EnvironmentHarness:
+    def __init__(self, world: SimWorld) -> None:
         self.world = world
-        self.heard: list[Event] = []
-        self.environment = Environment(world, Random(1), self.heard.append)
+        self.heard: list[CoreEvent] = []
+        self.environment = SimEnvironment(world, Random(1), self.heard.append)
 
     def launch(self, *, has_object: bool = True) -> None:
         self.environment.launch(LAUNCH, has_object, self.heard.append)
 
-    def take(self) -> list[Event]:
+    def take(self) -> list[CoreEvent]:
         heard = list(self.heard)
         self.heard.clear()
         return heard
 
 
 @pytest.fixture
-def bench(world: World) -> Bench:
-    return Bench(world)
+def bench(world: SimWorld) -> EnvironmentHarness:
+    return EnvironmentHarness(world)
 
 
-def test_a_replica_is_launched_then_ready(bench: Bench) -> None:
+def test_replica_is_launched_then_ready(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.world.run(0.09)
     assert bench.take() == [ReplicaLaunched(1, REPLICA)]
-    assert not bench.environment.of(SERVICE)[0].serves
+    assert not bench.environment.get_replicas(SERVICE)[0].is_serving
     bench.world.run(1.0)
     assert bench.take() == [ReplicaReady(REPLICA)]
-    assert bench.environment.of(SERVICE)[0].serves
+    assert bench.environment.get_replicas(SERVICE)[0].is_serving
 
 
-def test_launching_is_idempotent(bench: Bench) -> None:
+def test_launching_is_idempotent(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.world.run(1.0)
     bench.take()
@@ -79,11 +79,16 @@ def test_launching_is_idempotent(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(
-    ("behaviour", "has_object", "why"),
-    [(Behaviour(), False, "object"), (Behaviour(fails_to_launch="no such command"), True, "no such command")],
+    ("behavior", "has_object", "why"),
+    [
+        (ReplicaBehavior(), False, "object"),
+        (ReplicaBehavior(launch_error="no such command"), True, "no such command"),
+    ],
 )
-def test_launching_fails(bench: Bench, behaviour: Behaviour, has_object: bool, why: str) -> None:
-    bench.environment.behaviour = behaviour
+def test_launch_failure_is_reported(
+    bench: EnvironmentHarness, behavior: ReplicaBehavior, has_object: bool, why: str
+) -> None:
+    bench.environment.behavior = behavior
     bench.launch(has_object=has_object)
     bench.world.run(1.0)
     (failed,) = bench.take()
@@ -91,8 +96,8 @@ def test_launching_fails(bench: Bench, behaviour: Behaviour, has_object: bool, w
     assert not bench.environment.replicas
 
 
-def test_a_replica_that_never_listens_is_given_up(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(never_listens=True)
+def test_replica_that_never_listens_is_terminated(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(never_listens=True)
     bench.launch()
     bench.world.run(9.0)
     assert bench.take() == [ReplicaLaunched(1, REPLICA)]
@@ -101,19 +106,19 @@ def test_a_replica_that_never_listens_is_given_up(bench: Bench) -> None:
     assert not bench.environment.replicas
 
 
-def test_a_replica_crashes(bench: Bench) -> None:
-    bench.environment.behaviours["web"] = Behaviour(crash_after_s=2.0)
+def test_replica_crash_is_reported(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior_by_service["web"] = ReplicaBehavior(crash_after_s=2.0)
     bench.launch()
     bench.world.run(5.0)
     assert [type(event) for event in bench.take()] == [ReplicaLaunched, ReplicaReady, ReplicaExited]
 
 
-def test_a_replica_hangs_and_recovers(bench: Bench) -> None:
+def test_hung_replica_becomes_unhealthy_and_recovers(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.world.run(1.0)
     bench.take()
     bench.environment.hang(SERVICE)
-    assert not bench.environment.of(SERVICE)[0].serves
+    assert not bench.environment.get_replicas(SERVICE)[0].is_serving
     bench.world.run(5.0)
     assert bench.take() == []
     bench.world.run(2.0)
@@ -122,32 +127,32 @@ def test_a_replica_hangs_and_recovers(bench: Bench) -> None:
     assert bench.take() == [ReplicaReady(REPLICA)]
 
 
-def test_a_replica_flaps(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(flap_s=(5.0, 20.0))
+def test_flapping_replica_alternates_health(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(flap_s=(5.0, 20.0))
     bench.launch()
     bench.world.run(60.0)
     kinds = [type(event) for event in bench.take()]
     assert kinds == [ReplicaLaunched, ReplicaReady, *([ReplicaUnhealthy, ReplicaReady] * 2)]
 
 
-def test_one_that_is_ill_for_a_moment_only_is_never_told(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(flap_s=(3.5, 4.0))
+def test_brief_unhealthiness_is_not_reported(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(flap_s=(3.5, 4.0))
     bench.launch()
     bench.world.run(60.0)
     assert [type(event) for event in bench.take()] == [ReplicaLaunched, ReplicaReady]
 
 
-def test_a_replica_hangs_some_time_after_its_start(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(hang_after_s=5.0)
+def test_replica_hangs_after_configured_delay(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(hang_after_s=5.0)
     bench.launch()
     bench.world.run(4.0)
-    assert bench.environment.of(SERVICE)[0].serves
+    assert bench.environment.get_replicas(SERVICE)[0].is_serving
     bench.world.run(10.0)
     assert [type(event) for event in bench.take()] == [ReplicaLaunched, ReplicaReady, ReplicaUnhealthy]
 
 
-def test_some_launches_fail(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(fails_to_launch="out of luck", fails_share=0.5)
+def test_configured_share_of_launches_fails(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(launch_error="out of luck", launch_error_probability=0.5)
     for number in range(40):
         launch = LaunchReplica(number, ReplicaId(b"%d" % number), SERVICE, SPECIFICATION)
         bench.environment.launch(launch, True, bench.heard.append)
@@ -156,8 +161,8 @@ def test_some_launches_fail(bench: Bench) -> None:
     assert 10 < len(failed) < 30
 
 
-def test_without_its_program_nothing_is_asked_or_told(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(crash_after_s=5.0)
+def test_detached_environment_fails_requests_and_reports_nothing(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(crash_after_s=5.0)
     bench.launch()
     bench.world.run(2.0)
     bench.take()
@@ -167,12 +172,12 @@ def test_without_its_program_nothing_is_asked_or_told(bench: Bench) -> None:
     bench.environment.survey(SurveyReplicas(3), bench.heard.append)
     bench.world.run(0.1)
     assert [type(event) for event in bench.take()] == [StopFailed, LaunchFailed, ReplicasSurveyed]
-    assert bench.environment.of(SERVICE)[0].serves
+    assert bench.environment.get_replicas(SERVICE)[0].is_serving
     bench.world.run(5.0)
     assert bench.take() == [] and not bench.environment.replicas, "it ended unheard"
 
 
-def test_stopping(bench: Bench) -> None:
+def test_stop_is_idempotent(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.world.run(1.0)
     bench.take()
@@ -183,8 +188,8 @@ def test_stopping(bench: Bench) -> None:
     assert bench.take() == [ReplicaStopped(3, REPLICA)]
 
 
-def test_one_that_ignores_the_signal_is_killed_after_the_grace(bench: Bench) -> None:
-    bench.environment.behaviour = Behaviour(ignores_stop=True)
+def test_replica_ignoring_stop_is_killed_after_grace_period(bench: EnvironmentHarness) -> None:
+    bench.environment.behavior = ReplicaBehavior(ignores_stop=True)
     bench.launch()
     bench.world.run(1.0)
     bench.take()
@@ -195,7 +200,7 @@ def test_one_that_ignores_the_signal_is_killed_after_the_grace(bench: Bench) -> 
     assert bench.take() == [ReplicaStopped(2, REPLICA)]
 
 
-def test_stopping_one_that_starts(bench: Bench) -> None:
+def test_stop_during_launch_fails_launch(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.environment.stop(StopReplica(2, REPLICA, 5.0), bench.heard.append)
     bench.world.run(1.0)
@@ -203,7 +208,7 @@ def test_stopping_one_that_starts(bench: Bench) -> None:
     assert not bench.environment.replicas
 
 
-def test_a_survey_lists_what_runs_until_the_power_goes(bench: Bench) -> None:
+def test_survey_lists_replicas_until_power_off(bench: EnvironmentHarness) -> None:
     bench.launch()
     bench.world.run(1.0)
     bench.take()

@@ -8,56 +8,71 @@ from typing import Any
 
 import pytest
 
-from colla.core.contract.codec import Codec, Message, Timer
-from colla.core.contract.effects import Effect, Notice, Notify, Persist, Send, StoreCell, WakeAt
-from colla.core.contract.events import Event, Persisted, PersistFailed, Resumed, StopRequested, TimerDue
+from colla.core.contract.codec import MessageCodec, PeerMessage, Timer
+from colla.core.contract.effects import (
+    Effect,
+    LocalEvent,
+    Notify,
+    Persist,
+    SendToPeer,
+    StoreLocalEntry,
+    WakeAt,
+)
+from colla.core.contract.events import (
+    CoreEvent,
+    NodeResumed,
+    Persisted,
+    PersistFailed,
+    StopRequested,
+    TimerDue,
+)
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId
-from colla.sim.node_process import TURN_S, Process
-from colla.sim.world import Clock, World
+from sim.node_process import TIMER_JITTER_S, SimProcess
+from sim.world import SimClock, SimWorld
 
 
-class Ring(Timer, frozen=True):
+class NumberedTimer(Timer, frozen=True):
     number: int = 0
 
 
-class Word(Message, frozen=True):
+class TextMessage(PeerMessage, frozen=True):
     text: str
 
 
-def send(text: str, *, unbarriered: bool = False) -> Send:
-    return Send(NodeId(b"other"), Word(text), unbarriered=unbarriered)
+def send(text: str, *, unbarriered: bool = False) -> SendToPeer:
+    return SendToPeer(NodeId(b"other"), TextMessage(text), unbarriered=unbarriered)
 
 
 def persist(number: int) -> Persist:
-    return Persist(number, (StoreCell("name", b"%d" % number),))
+    return Persist(number, (StoreLocalEntry("name", b"%d" % number),))
 
 
 class FakeCore:
     """A core that responds to each event with the next list of effects in its script."""
 
     def __init__(self, script: list[list[Effect]]) -> None:
-        self.codec = Codec([Word], 1000)
+        self.codec = MessageCodec([TextMessage], 1000)
         self.script = script
-        self.events: list[tuple[Event, float]] = []
+        self.events: list[tuple[CoreEvent, float]] = []
 
     def start(self, now: Instant) -> list[Effect]:
         return []
 
-    def step(self, event: Event, now: Instant) -> list[Effect]:
+    def step(self, event: CoreEvent, now: Instant) -> list[Effect]:
         self.events.append((event, now.boot_s))
         return self.script.pop(0) if self.script else []
 
 
-class Surroundings:
+class ProcessHarness:
     """The host of a process. It records performed effects and lets the test complete persists."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimWorld) -> None:
         self.cores: list[FakeCore] = []
         self.performed: list[Any] = []
         self.asked: list[tuple[Persist, Callable[[Persisted | PersistFailed], None]]] = []
         self.script: list[list[Effect]] = []
-        self.process = Process(world, Clock(world), Random(1), self)
+        self.process = SimProcess(world, SimClock(world), Random(1), self)
 
     @property
     def core(self) -> FakeCore:
@@ -68,120 +83,124 @@ class Surroundings:
         return self.core
 
     def perform(self, effect: Effect) -> None:
-        self.performed.append(effect.message.text if isinstance(effect, Send) else effect)
+        self.performed.append(effect.message.text if isinstance(effect, SendToPeer) else effect)
 
     def persist(self, effect: Persist, done: Callable[[Persisted | PersistFailed], None]) -> None:
         self.asked.append((effect, done))
 
-    def will_step(self, event: Event) -> None: ...
-    def stepped(self, event: Event, effects: list[Effect]) -> None: ...
-    def restarted(self, why: str) -> None:
-        self.performed.append(f"restarted: {why}")
+    def before_step(self, event: CoreEvent) -> None: ...
+    def after_step(self, event: CoreEvent, effects: list[Effect]) -> None: ...
+    def on_core_restarted(self, reason: str) -> None:
+        self.performed.append(f"restarted: {reason}")
 
 
 @pytest.fixture
-def around(world: World) -> Surroundings:
-    around = Surroundings(world)
-    around.process.start()
-    return around
+def harness(world: SimWorld) -> ProcessHarness:
+    harness = ProcessHarness(world)
+    harness.process.start()
+    return harness
 
 
 GO = StopRequested()
 
 
-def test_what_follows_a_persist_waits_for_it(around: Surroundings) -> None:
-    around.script += [[send("a"), persist(1), send("b"), persist(2), send("c")], [send("d")]]
-    around.process.post(GO)
-    around.process.post(GO)
-    assert around.performed == ["a"]
-    (first, first_done), (second, second_done) = around.asked
+def test_effects_wait_for_earlier_persist(harness: ProcessHarness) -> None:
+    harness.script += [[send("a"), persist(1), send("b"), persist(2), send("c")], [send("d")]]
+    harness.process.post(GO)
+    harness.process.post(GO)
+    assert harness.performed == ["a"]
+    (first, first_done), (second, second_done) = harness.asked
     second_done(Persisted(second.id))
-    assert around.performed == ["a"]
+    assert harness.performed == ["a"]
     first_done(Persisted(first.id))
-    assert around.performed == ["a", "b", "c", "d"]
-    assert [event for event, _ in around.core.events] == [GO, GO, Persisted(1), Persisted(2)]
+    assert harness.performed == ["a", "b", "c", "d"]
+    assert [event for event, _ in harness.core.events] == [GO, GO, Persisted(1), Persisted(2)]
 
 
-def test_what_needs_no_disk_does_not_wait(around: Surroundings) -> None:
-    around.script += [[persist(1), send("heartbeat", unbarriered=True), WakeAt(1.0, Ring()), send("late")]]
-    around.process.post(GO)
-    assert around.performed == ["heartbeat"]
-    around.process._world.run(2.0)
-    assert isinstance(around.core.events[-1][0], TimerDue)
-    assert around.performed == ["heartbeat"]
+def test_heartbeats_and_timers_bypass_barrier(harness: ProcessHarness) -> None:
+    harness.script += [
+        [persist(1), send("heartbeat", unbarriered=True), WakeAt(1.0, NumberedTimer()), send("late")]
+    ]
+    harness.process.post(GO)
+    assert harness.performed == ["heartbeat"]
+    harness.process._world.run(2.0)
+    assert isinstance(harness.core.events[-1][0], TimerDue)
+    assert harness.performed == ["heartbeat"]
 
 
-def test_a_failed_persist_drops_what_waited_and_restarts_the_agents(around: Surroundings) -> None:
-    timer = WakeAt(1.0, Ring())
-    around.script += [[timer, persist(1), send("a")], [persist(2), send("b")], [send("new")]]
-    around.process.post(GO)
-    around.process.post(GO)
-    old = around.core
-    (_, first_done), (_, second_done) = around.asked
+def test_failed_persist_drops_waiting_effects_and_restarts_core(harness: ProcessHarness) -> None:
+    timer = WakeAt(1.0, NumberedTimer())
+    harness.script += [[timer, persist(1), send("a")], [persist(2), send("b")], [send("new")]]
+    harness.process.post(GO)
+    harness.process.post(GO)
+    old = harness.core
+    (_, first_done), (_, second_done) = harness.asked
     first_done(PersistFailed(1, "full"))
     second_done(PersistFailed(2, "full"))
-    assert around.performed == ["restarted: full"]
-    assert around.core is not old
-    around.process.post(GO)
-    around.process._world.run(5.0)
-    assert around.performed == ["restarted: full", "new"]
+    assert harness.performed == ["restarted: full"]
+    assert harness.core is not old
+    harness.process.post(GO)
+    harness.process._world.run(5.0)
+    assert harness.performed == ["restarted: full", "new"]
     # Neither the old core's timer nor the outcome of its second persist reaches the new core.
-    assert [event for event, _ in around.core.events] == [GO]
+    assert [event for event, _ in harness.core.events] == [GO]
 
 
-def test_timers_follow_the_boot_clock_and_never_come_early(around: Surroundings) -> None:
-    around.script += [[WakeAt(3.0, Ring(3)), WakeAt(1.0, Ring(1))]]
-    around.process.post(GO)
-    around.process._world.run(0.5)
-    around.process._clock.drift(-200_000.0)
-    around.process._world.run(10.0)
-    due = [(event.timer, at_s) for event, at_s in around.core.events if isinstance(event, TimerDue)]
-    assert [timer for timer, _ in due] == [Ring(1), Ring(3)]
+def test_timers_follow_boot_clock_and_never_fire_early(harness: ProcessHarness) -> None:
+    harness.script += [[WakeAt(3.0, NumberedTimer(3)), WakeAt(1.0, NumberedTimer(1))]]
+    harness.process.post(GO)
+    harness.process._world.run(0.5)
+    harness.process._clock.set_drift(-200_000.0)
+    harness.process._world.run(10.0)
+    due = [(event.timer, at_s) for event, at_s in harness.core.events if isinstance(event, TimerDue)]
+    assert [timer for timer, _ in due] == [NumberedTimer(1), NumberedTimer(3)]
     for (timer, at_s), expected_s in zip(due, (1.0, 3.0), strict=True):
-        assert expected_s <= at_s <= expected_s + 2 * TURN_S, timer
+        assert expected_s <= at_s <= expected_s + 2 * TIMER_JITTER_S, timer
 
 
 @pytest.mark.parametrize(("seconds", "resumed"), [(2.0, False), (30.0, True)])
-def test_standing_still(around: Surroundings, seconds: float, resumed: bool) -> None:
-    around.script += [[WakeAt(1.0, Ring(1)), WakeAt(0.5, Ring(0)), persist(1), send("a")]]
-    around.process.post(GO)
-    around.process.stand_still()
-    world = around.process._world
+def test_stalled_process_queues_events_until_resumed(
+    harness: ProcessHarness, seconds: float, resumed: bool
+) -> None:
+    harness.script += [[WakeAt(1.0, NumberedTimer(1)), WakeAt(0.5, NumberedTimer(0)), persist(1), send("a")]]
+    harness.process.post(GO)
+    harness.process.pause()
+    world = harness.process._world
     world.run(seconds)
-    around.process.post(GO)
-    around.asked[0][1](Persisted(1))
-    assert around.performed == []
-    assert len(around.core.events) == 1
-    around.process.go_on()
-    events = [event for event, _ in around.core.events[1:]]
+    harness.process.post(GO)
+    harness.asked[0][1](Persisted(1))
+    assert harness.performed == []
+    assert len(harness.core.events) == 1
+    harness.process.resume()
+    events = [event for event, _ in harness.core.events[1:]]
     if resumed:
-        assert isinstance(events.pop(0), Resumed)
+        assert isinstance(events.pop(0), NodeResumed)
     assert [type(event) for event in events] == [TimerDue, TimerDue, StopRequested, Persisted]
-    assert [event.timer for event in events[:2]] == [Ring(0), Ring(1)]  # type: ignore[attr-defined]
+    assert [event.timer for event in events[:2]] == [NumberedTimer(0), NumberedTimer(1)]  # type: ignore[attr-defined]
     assert events[0].late_s == pytest.approx(seconds - 0.5)  # type: ignore[attr-defined]
-    assert around.performed == ["a"]
+    assert harness.performed == ["a"]
 
 
 @pytest.mark.parametrize("number", range(5))
-def test_it_can_die_between_any_two_effects(around: Surroundings, number: int) -> None:
-    effects: list[Effect] = [send("a"), Notify(Notice("x", "")), persist(1), send("b"), send("c")]
-    around.script += [effects, [send("never")]]
+def test_process_can_die_between_any_two_effects(harness: ProcessHarness, number: int) -> None:
+    effects: list[Effect] = [send("a"), Notify(LocalEvent("x", "")), persist(1), send("b"), send("c")]
+    harness.script += [effects, [send("never")]]
     left = number
 
     def trap(effect: Effect) -> bool:
         nonlocal left
         if not left:
-            around.process.die()
+            harness.process.kill()
             return True
         left -= 1
         return False
 
-    around.process.trap = trap
-    around.process.post(GO)
-    for effect, done in around.asked:
+    harness.process.crash_hook = trap
+    harness.process.post(GO)
+    for effect, done in harness.asked:
         done(Persisted(effect.id))
-    around.process.post(GO)
-    done_effects = len(around.performed) + len(around.asked)
+    harness.process.post(GO)
+    done_effects = len(harness.performed) + len(harness.asked)
     assert done_effects == number
-    assert not around.process.alive
-    assert "never" not in around.performed
+    assert not harness.process.alive
+    assert "never" not in harness.performed

@@ -9,45 +9,49 @@ import msgspec
 import pytest
 
 from colla.model.errors import CollaError
-from colla.sim.scenario import AnyAct, PresencePattern, Scenario, read_scenario, write_scenario
-from colla.sim.scenario_acts import Act, PowerOff, Suspend
-from lab import data
-from lab.chaos import compose
+from lab import volumes
+from lab.chaos import generate_chaos_scenario
+from sim.scenario import AnyAction, PresencePattern, Scenario, format_scenario, parse_scenario
+from sim.scenario_actions import Action, PowerOff, Suspend
 
-KINDS = get_args(AnyAct)
+KINDS = get_args(AnyAction)
 
 
-def all_acts(base: type[Act]) -> list[type[Act]]:
+def all_acts(base: type[Action]) -> list[type[Action]]:
     """Return the concrete action classes, which are those without subclasses."""
     below = base.__subclasses__()
     return [base] if not below else [kind for one in below for kind in all_acts(one)]
 
 
-def test_every_kind_of_act_can_be_written_and_says_what_it_is() -> None:
-    assert set(all_acts(Act)) == set(KINDS)
+def test_every_action_is_serializable_and_documented() -> None:
+    assert set(all_acts(Action)) == set(KINDS)
     assert all(kind.__doc__ for kind in KINDS)
     assert len({kind.__struct_config__.tag for kind in KINDS}) == len(KINDS)
 
 
 @pytest.mark.parametrize("seed", range(0, 200, 5))
-def test_what_is_written_is_read_again(seed: int) -> None:
-    scenario = compose(seed)
-    assert read_scenario(write_scenario(scenario)) == scenario
+def test_scenario_survives_toml_round_trip(seed: int) -> None:
+    scenario = generate_chaos_scenario(seed)
+    assert parse_scenario(format_scenario(scenario)) == scenario
 
 
-def test_what_is_as_usual_is_not_written() -> None:
-    written = write_scenario(Scenario(acts=(PowerOff(at_s=1.0, node="n1"),)))
+def test_defaults_are_omitted_from_toml() -> None:
+    written = format_scenario(Scenario(actions=(PowerOff(at_s=1.0, node="n1"),)))
     assert " ".join(written.split()) == 'acts = [ { act = "power-off", at_s = 1.0, node = "n1" }, ]'
 
 
-def test_all_kinds_are_composed() -> None:
-    kinds = {act.kind for seed in range(400) for act in compose(seed).acts + data.scenario_of(seed).acts}
+def test_generators_produce_every_action_kind() -> None:
+    kinds = {
+        act.kind
+        for seed in range(400)
+        for act in generate_chaos_scenario(seed).actions + volumes.generate_volume_scenario(seed).actions
+    }
     # No generator emits "start", because nodes start when another action ends.
     assert {str(kind.__struct_config__.tag) for kind in KINDS} - kinds == {"start"}
 
 
-def test_a_seed_composes_the_same_again() -> None:
-    assert compose(12) == compose(12) != compose(14)
+def test_scenario_generation_is_deterministic() -> None:
+    assert generate_chaos_scenario(12) == generate_chaos_scenario(12) != generate_chaos_scenario(14)
 
 
 @pytest.mark.parametrize(
@@ -70,25 +74,25 @@ def test_a_seed_composes_the_same_again() -> None:
         ("[config]\n'presence.watchers' = 1.5", "`$.presence.watchers`"),
     ],
 )
-def test_errors_name_the_place(text: str, said: str) -> None:
+def test_errors_name_location(text: str, said: str) -> None:
     with pytest.raises(CollaError) as caught:
-        read_scenario(text, "some.toml")
+        parse_scenario(text, "some.toml")
     assert caught.value.code == "bad_scenario"
     assert said in caught.value.message
 
 
-def test_configuration_is_changed_by_name() -> None:
-    scenario = read_scenario("[config]\n'presence.silence_s' = 9.0\ngoodbye_s = 2")
-    config = scenario.configuration()
+def test_config_is_overridden_by_name() -> None:
+    scenario = parse_scenario("[config]\n'presence.silence_s' = 9.0\ngoodbye_s = 2")
+    config = scenario.build_config()
     assert (config.presence.silence_s, config.goodbye_s) == (9.0, 2.0)
-    assert config.presence.watchers == Scenario().configuration().presence.watchers
+    assert config.presence.watchers == Scenario().build_config().presence.watchers
 
 
-def test_presence_by_the_hours_of_the_week() -> None:
+def test_presence_pattern_follows_weekly_hours() -> None:
     pattern = PresencePattern(
-        nodes=("n1",), weekdays=((18.0, 22.0),), weekend=((10.0, 24.0),), day_s=24.0, unpunctual_h=0.0
+        nodes=("n1",), weekdays=((18.0, 22.0),), weekend=((10.0, 24.0),), day_s=24.0, jitter_h=0.0
     )
-    acts = pattern.acts(Random(1), 7 * 24.0)
+    acts = pattern.make_actions(Random(1), 7 * 24.0)
     assert all(isinstance(act, Suspend) for act in acts)
     begins = [act.at_s for act in acts]
     ends = [act.at_s + act.lasts_s for act in acts]  # type: ignore[attr-defined]
@@ -96,17 +100,17 @@ def test_presence_by_the_hours_of_the_week() -> None:
     assert ends == pytest.approx([18.0, 42.0, 66.0, 90.0, 114.0, 130.0, 154.0])
 
 
-def test_who_has_no_hours_is_away() -> None:
+def test_node_without_hours_is_always_offline() -> None:
     pattern = PresencePattern(nodes=("n1",), weekdays=(), weekend=(), day_s=10.0, away="power-off")
-    assert pattern.acts(Random(1), 30.0) == [PowerOff(at_s=0.0, node="n1", lasts_s=30.0)]
+    assert pattern.make_actions(Random(1), 30.0) == [PowerOff(at_s=0.0, node="n1", lasts_s=30.0)]
 
 
-def test_patterns_are_part_of_the_acts_in_order() -> None:
-    scenario = read_scenario(
+def test_patterns_are_merged_into_actions_in_time_order() -> None:
+    scenario = parse_scenario(
         "ends_s = 48.0\n[[presence]]\nnodes = ['n1']\nweekdays = [[0, 12]]\nweekend = []\n"
         "[[acts]]\nact = 'stall'\nat_s = 20.0\nnode = 'n2'\nseconds = 1.0"
     )
-    acts = scenario.all_acts(Random(3))
+    acts = scenario.get_all_actions(Random(3))
     assert [act.at_s for act in acts] == sorted(act.at_s for act in acts)
     assert {act.kind for act in acts} == {"stall", "suspend"}
-    assert msgspec.structs.replace(scenario, presence=()).all_acts(Random(3)) == list(scenario.acts)
+    assert msgspec.structs.replace(scenario, presence=()).get_all_actions(Random(3)) == list(scenario.actions)

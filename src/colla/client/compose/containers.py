@@ -14,36 +14,36 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from colla.client.compose.reading import (
-    UNKNOWN,
-    Reading,
-    Table,
-    Unfit,
-    flag,
-    number,
-    seconds,
-    size_bytes,
-    table,
-    text,
-    texts,
+from colla.client.compose.context import (
+    UNKNOWN_KEY_MESSAGE,
+    ComposeContext,
+    ComposeValueError,
+    YamlMapping,
+    as_mapping,
+    as_text,
+    as_texts,
+    parse_bool,
+    parse_int,
+    parse_seconds,
+    parse_size_bytes,
 )
-from colla.client.compose.variables import ADDRESS, Variables
+from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.model.service import (
-    FURTHER_CAPABILITIES,
+    DEFAULT_CAPABILITIES,
+    EXTRA_CAPABILITIES,
     SECONDS_MAX,
-    USUAL_CAPABILITIES,
     Condition,
+    ContainerSpec,
     HealthCheck,
-    Limits,
-    Program,
+    ResourceLimits,
 )
 
-ELSEWHERE: Final = (
+KEYS_READ_ELSEWHERE: Final = (
     "image build platform environment env_file ports expose volumes volumes_from tmpfs configs secrets profiles scale"
     " stop_grace_period cap_drop container_name cpus mem_limit pids_limit links"
 )
 """The keys that are read together with another key, or for the whole pod."""
-OTHERWISE: Final = {
+IGNORED_KEYS_BY_REASON: Final = {
     "ignored, because `colla logs` shows the output": "logging log_driver log_opt attach",
     "ignored, because the tools that read them are not present": "labels label_file annotations develop",
     "ignored; images are pulled when they are missing or tagged `latest`": "pull_policy pull_refresh_after",
@@ -54,7 +54,7 @@ OTHERWISE: Final = {
 }
 """The keys that have no effect in colla, grouped by the note that explains why."""
 NO_DEVICES: Final = "services cannot access a node's devices"
-REFUSED: Final = {
+UNSUPPORTED_KEYS: Final = {
     "privileged": "a privileged container could take over another member's machine",
     "use_api_socket": "access to the container engine would give full control of another member's machine",
     "devices": NO_DEVICES,
@@ -63,18 +63,21 @@ REFUSED: Final = {
     "runtime": "the node that runs the service chooses the runtime",
     "external_links": "list other services of the group in `x-colla: {uses: [NAME]}` instead",
     **dict.fromkeys(
-        ("pid", "ipc", "uts", "cgroup"), "a container cannot share this namespace with the host or with another container"
+        ("pid", "ipc", "uts", "cgroup"),
+        "a container cannot share this namespace with the host or with another container",
     ),
-    **dict.fromkeys(("post_start", "pre_stop"), "hooks are not supported; use a separate service with `depends_on`"),
+    **dict.fromkeys(
+        ("post_start", "pre_stop"), "hooks are not supported; use a separate service with `depends_on`"
+    ),
 }
-HARMLESS: Final = ("false", "no", "private", "shareable", "runc")
+HARMLESS_VALUES: Final = ("false", "no", "private", "shareable", "runc")
 """The values with which an unsupported key requests nothing, and so is accepted."""
 CONDITIONS: Final = {
     "service_started": "started",
     "service_healthy": "healthy",
     "service_completed_successfully": "completed",
 }
-RESTARTS: Final = {
+RESTART_POLICIES: Final = {
     "always": "always",
     "unless-stopped": "always",
     "any": "always",
@@ -85,7 +88,7 @@ RESTARTS: Final = {
 }
 
 
-class Image(msgspec.Struct, frozen=True):
+class ImageSource(msgspec.Struct, frozen=True):
     """Where a container's image comes from: it is pulled by `name`, or built from the directory `context`.
 
     Attributes:
@@ -95,24 +98,26 @@ class Image(msgspec.Struct, frozen=True):
     name: str
     platform: str = ""
     context: Path | None = None
-    recipe: Path | str | None = None
+    dockerfile: Path | str | None = None
     args: tuple[tuple[str, str], ...] = ()
     target: str = ""
     repository: str = ""
     """For a remote build context, the Git repository as `URL#REVISION:DIRECTORY`."""
 
 
-def environment_of(reading: Reading, variables: Variables, name: str, service: Table) -> Table:
+def read_environment(
+    compose_context: ComposeContext, variables: ComposeVariables, name: str, service: YamlMapping
+) -> YamlMapping:
     """Return a Compose service's environment variables, including `env_file` entries and values for bare
     names.
 
     Coolify's address variables, such as `SERVICE_URL_APP`, stay unresolved because they declare ports.
     """
-    found: Table = {}
+    found: YamlMapping = {}
     for entry in service.get("env_file", ()):
-        with reading.at(f"{name}.env_file"):
-            path = reading.beside(entry["path"])
-            if not path.exists() and not flag(entry.get("required"), True):
+        with compose_context.collect_errors(f"{name}.env_file"):
+            path = compose_context.resolve_path(entry["path"])
+            if not path.exists() and not parse_bool(entry.get("required"), True):
                 continue
             # Two files may define the same name with different values.
             prefix = (
@@ -121,58 +126,74 @@ def environment_of(reading: Reading, variables: Variables, name: str, service: T
                 else re.sub("[^A-Z0-9]+", "_", entry["path"].upper() + "_").lstrip("_")
             )
             for key, value in variables.read_env(path, raw=entry.get("format") == "raw").items():
-                found[key] = variables.kept(prefix + key, value)
-    for key, said in service.get("environment", {}).items():
-        with reading.at(f"{name}.environment.{key}"):
-            if said is not None or ADDRESS.fullmatch(key):
-                found[key] = text(said)
-            elif (known := variables.value(key)) is not None:
+                found[key] = variables.store_secret(prefix + key, value)
+    for key, raw in service.get("environment", {}).items():
+        with compose_context.collect_errors(f"{name}.environment.{key}"):
+            if raw is not None or ADDRESS_VARIABLE.fullmatch(key):
+                found[key] = as_text(raw)
+            elif (known := variables.resolve(key)) is not None:
                 found[key] = known
             elif key not in found:
-                variables.ask(key)
+                variables.add_prompt(key)
     return found
 
 
-def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
+def read_image_source(
+    compose_context: ComposeContext, variables: ComposeVariables, service: YamlMapping
+) -> ImageSource:
     """Return the image that a Compose service pulls or builds.
 
     Raises:
         ComposeValueError: The service names no image, or its build is not supported.
     """
-    name, build = text(service.get("image")).strip(), table(service.get("build"))
-    named = Image(name, text(service.get("platform")))
+    name, build = as_text(service.get("image")).strip(), as_mapping(service.get("build"))
+    named = ImageSource(name, as_text(service.get("platform")))
     if not build:
         if not name:
-            raise Unfit("it has neither `image` nor `build`")
+            raise ComposeValueError("it has neither `image` nor `build`")
         return named
-    where = text(build.get("context")) or "."
+    where = as_text(build.get("context")) or "."
     remote = "://" in where or where.startswith("git@")
-    context = Path(where.partition("#")[2].partition(":")[2]) if remote else reading.beside(where)
-    usual = texts(build.get("dockerfile")) or ("Dockerfile", "Containerfile")
-    files = [Path(one) if remote else reading.beside(one, context) for one in usual]
-    recipe = text(build.get("dockerfile_inline")) or next(
+    context = (
+        Path(where.partition("#")[2].partition(":")[2]) if remote else compose_context.resolve_path(where)
+    )
+    usual = as_texts(build.get("dockerfile")) or ("Dockerfile", "Containerfile")
+    files = [Path(one) if remote else compose_context.resolve_path(one, context) for one in usual]
+    dockerfile = as_text(build.get("dockerfile_inline")) or next(
         (one for one in files if remote or one.is_file()), None
     )
-    if name and (recipe is None or reading.circumstances.within or service.get("pull_policy") == "always"):
+    if name and (
+        dockerfile is None or compose_context.inputs.confined_to or service.get("pull_policy") == "always"
+    ):
         return named
-    if recipe is None:
-        raise reading.missing(files[0])
-    if reading.circumstances.within is not None:
-        raise Unfit("building runs commands on this machine, which only `colla deploy` may do")
-    if beyond := [
+    if dockerfile is None:
+        raise compose_context.missing_file_error(files[0])
+    if compose_context.inputs.confined_to is not None:
+        raise ComposeValueError("building runs commands on this machine, which only `colla deploy` may do")
+    if unsupported := [
         key
         for key in ("secrets", "ssh", "additional_contexts", "privileged", "entitlements")
         if build.get(key)
     ]:
-        raise Unfit(f"colla cannot build with {', '.join(beyond)}; build the image yourself and set `image`")
-    args = {key: variables.value(key) if said is None else text(said) for key, said in build["args"].items()}
-    given = tuple((key, variables.clear(value)) for key, value in args.items() if value is not None)
-    return Image(
-        name, named.platform, context, recipe, given, text(build.get("target")), where if remote else ""
+        raise ComposeValueError(
+            f"colla cannot build with {', '.join(unsupported)}; build the image yourself and set `image`"
+        )
+    args = {
+        key: variables.resolve(key) if raw is None else as_text(raw) for key, raw in build["args"].items()
+    }
+    given = tuple((key, variables.reveal_secrets(value)) for key, value in args.items() if value is not None)
+    return ImageSource(
+        name,
+        named.platform,
+        context,
+        dockerfile,
+        given,
+        as_text(build.get("target")),
+        where if remote else "",
     )
 
 
-class ProgramReader:
+class ContainerTranslator:
     """Translates one Compose service into a `ContainerSpec`.
 
     Each `_read_...` method takes the value of one key, returns `ContainerSpec` fields, and may raise
@@ -180,124 +201,136 @@ class ProgramReader:
     """
 
     def __init__(
-        self, reading: Reading, variables: Variables, services: Mapping[str, Table], name: str
+        self,
+        compose_context: ComposeContext,
+        variables: ComposeVariables,
+        services: Mapping[str, YamlMapping],
+        name: str,
     ) -> None:
-        self._reading, self._variables, self._services = reading, variables, services
+        self._compose_context, self._variables, self._services = compose_context, variables, services
         self._name, self._service = name, services[name]
 
-    def read(self) -> Program:
+    def read(self) -> ContainerSpec:
         """Return the container's specification, still without its image and mounts."""
-        readers: dict[str, Callable[[Any], Table]] = {
-            "command": lambda said: {"command": self._words(said)},
-            "entrypoint": lambda said: {"entrypoint": None if said is None else self._words(said)},
-            "user": lambda said: {"user": text(said).strip(":")},
-            "group_add": lambda said: {"groups": texts(said)},
-            "working_dir": lambda said: {"workdir": text(said)},
-            "hostname": lambda said: {"hostname": text(said).rpartition("/")[2].partition(":")[0] or None},
-            "read_only": lambda said: {"read_only": flag(said)},
-            "init": lambda said: {"init": flag(said)},
-            "tty": lambda said: {"tty": flag(said)},
-            "stdin_open": lambda said: {"stdin_open": flag(said)},
-            "stop_signal": lambda said: {"stop_signal": text(said).upper()},
-            "shm_size": lambda said: {"shm_bytes": size_bytes(said)},
-            "exclude_from_hc": lambda said: {"essential": not flag(said)},
-            "healthcheck": self._health,
-            "deploy": self._deploy,
-            "restart": self._restart,
-            "networks": self._networks,
-            "network_mode": self._network_mode,
-            "extra_hosts": self._extra_hosts,
-            "depends_on": self._after,
-            "cap_add": self._capabilities,
-            "security_opt": self._security,
-            "ulimits": self._ulimits,
-            "sysctls": self._sysctls,
+        readers: dict[str, Callable[[Any], YamlMapping]] = {
+            "command": lambda raw: {"command": self._split_command(raw)},
+            "entrypoint": lambda raw: {"entrypoint": None if raw is None else self._split_command(raw)},
+            "user": lambda raw: {"user": as_text(raw).strip(":")},
+            "group_add": lambda raw: {"groups": as_texts(raw)},
+            "working_dir": lambda raw: {"workdir": as_text(raw)},
+            "hostname": lambda raw: {"hostname": as_text(raw).rpartition("/")[2].partition(":")[0] or None},
+            "read_only": lambda raw: {"read_only": parse_bool(raw)},
+            "init": lambda raw: {"init": parse_bool(raw)},
+            "tty": lambda raw: {"tty": parse_bool(raw)},
+            "stdin_open": lambda raw: {"stdin_open": parse_bool(raw)},
+            "stop_signal": lambda raw: {"stop_signal": as_text(raw).upper()},
+            "shm_size": lambda raw: {"shm_bytes": parse_size_bytes(raw)},
+            "exclude_from_hc": lambda raw: {"essential": not parse_bool(raw)},
+            "healthcheck": self._read_healthcheck,
+            "deploy": self._read_deploy,
+            "restart": self._read_restart,
+            "networks": self._read_networks,
+            "network_mode": self._read_network_mode,
+            "extra_hosts": self._read_extra_hosts,
+            "depends_on": self._read_depends_on,
+            "cap_add": self._read_capabilities,
+            "security_opt": self._read_security_opt,
+            "ulimits": self._read_ulimits,
+            "sysctls": self._read_sysctls,
         }
-        fields: Table = {}
+        fields: YamlMapping = {}
         for key, read in readers.items():
-            with self._reading.at(f"{self._name}.{key}"):
+            with self._compose_context.collect_errors(f"{self._name}.{key}"):
                 fields |= read(self._service.get(key))
-        for key, said in self._service.items():
-            if key in readers or key in ELSEWHERE.split() or key.startswith("x-") or not said:
+        for key, raw in self._service.items():
+            if key in readers or key in KEYS_READ_ELSEWHERE.split() or key.startswith("x-") or not raw:
                 continue
-            if why := next((why for why, keys in OTHERWISE.items() if key in keys.split()), ""):
+            if why := next((why for why, keys in IGNORED_KEYS_BY_REASON.items() if key in keys.split()), ""):
                 self._note(key, why)
-            elif key not in REFUSED or said not in HARMLESS:
-                self._reading.refuse(f"{self._name}.{key}", REFUSED.get(key, UNKNOWN))
-        return Program(self._name, env=self._service["environment"], **fields)
+            elif key not in UNSUPPORTED_KEYS or raw not in HARMLESS_VALUES:
+                self._compose_context.add_error(
+                    f"{self._name}.{key}", UNSUPPORTED_KEYS.get(key, UNKNOWN_KEY_MESSAGE)
+                )
+        return ContainerSpec(self._name, env=self._service["environment"], **fields)
 
     def _note(self, key: str, why: str) -> None:
-        self._reading.note(f"{self._name}.{key}", why)
+        self._compose_context.add_note(f"{self._name}.{key}", why)
 
-    def _words(self, said: Any) -> tuple[str, ...]:
-        if isinstance(said, list):
-            return texts(said)
+    def _split_command(self, raw: Any) -> tuple[str, ...]:
+        if isinstance(raw, list):
+            return as_texts(raw)
         try:
-            return tuple(shlex.split(self._variables.for_splitting(text(said))))
+            return tuple(shlex.split(self._variables.reveal_multiword_values(as_text(raw))))
         except ValueError as error:
-            raise Unfit(str(error).lower()) from None
+            raise ComposeValueError(str(error).lower()) from None
 
-    def _health(self, said: Any) -> Table:
-        check = table(said)
+    def _read_healthcheck(self, raw: Any) -> YamlMapping:
+        check = as_mapping(raw)
         test = check.get("test")
-        kind, *words = ("CMD-SHELL", test) if isinstance(test, str) else texts(test) or ("",)
-        if flag(check.get("disable")) or kind == "NONE":
-            return {"health": HealthCheck()}
+        kind, *words = ("CMD-SHELL", test) if isinstance(test, str) else as_texts(test) or ("",)
+        if parse_bool(check.get("disable")) or kind == "NONE":
+            return {"healthcheck": HealthCheck()}
         if not kind:
             if set(check) - {"disable"}:
-                self._note("healthcheck", "without a `test`, the image's own health check and timings are used")
+                self._note(
+                    "healthcheck", "without a `test`, the image's own health check and timings are used"
+                )
             return {}
         if kind not in ("CMD", "CMD-SHELL") or not words:
-            raise Unfit("`test` must be a string, or a list that starts with CMD, CMD-SHELL or NONE")
+            raise ComposeValueError(
+                "`test` must be a string, or a list that starts with CMD, CMD-SHELL or NONE"
+            )
         health = HealthCheck(
             command=tuple(words) if kind == "CMD" else ("/bin/sh", "-c", *words),
-            interval_s=min(seconds(check.get("interval"), 30.0), SECONDS_MAX),
-            timeout_s=seconds(check.get("timeout"), 30.0),
-            start_period_s=seconds(check.get("start_period"), 0.0),
-            failures_max=min(number(check.get("retries")) or 3, 1000),
+            interval_s=min(parse_seconds(check.get("interval"), 30.0), SECONDS_MAX),
+            timeout_s=parse_seconds(check.get("timeout"), 30.0),
+            start_period_s=parse_seconds(check.get("start_period"), 0.0),
+            retries=min(parse_int(check.get("retries")) or 3, 1000),
         )
-        return {"health": health}
+        return {"healthcheck": health}
 
-    def _deploy(self, said: Any) -> Table:
-        deploy, service = table(said), self._service
-        resources = table(deploy.get("resources"))
-        limits, reserved = table(resources.get("limits")), table(resources.get("reservations"))
+    def _read_deploy(self, raw: Any) -> YamlMapping:
+        deploy, service = as_mapping(raw), self._service
+        resources = as_mapping(deploy.get("resources"))
+        limits, reserved = as_mapping(resources.get("limits")), as_mapping(resources.get("reservations"))
         if reserved.get("devices") or reserved.get("generic_resources"):
-            raise Unfit(NO_DEVICES)
+            raise ComposeValueError(NO_DEVICES)
         for key in deploy:
             if key not in ("resources", "replicas", "restart_policy"):
                 self._note(f"deploy.{key}", "ignored, because colla manages this itself")
-        cpus = text(limits.get("cpus", service.get("cpus"))) or "0"
+        cpus = as_text(limits.get("cpus", service.get("cpus"))) or "0"
         if not re.fullmatch(r"[0-9]*\.?[0-9]+", cpus):
-            raise Unfit(f"{cpus!r} is not a valid number of CPUs")
-        memory_bytes = size_bytes(limits.get("memory", service.get("mem_limit")))
-        processes = max(0, number(limits.get("pids", service.get("pids_limit"))))
-        restart = self._restart(table(deploy.get("restart_policy")).get("condition"))
-        return {"limits": Limits(float(cpus), memory_bytes, processes), **restart}
+            raise ComposeValueError(f"{cpus!r} is not a valid number of CPUs")
+        memory_bytes = parse_size_bytes(limits.get("memory", service.get("mem_limit")))
+        processes = max(0, parse_int(limits.get("pids", service.get("pids_limit"))))
+        restart = self._read_restart(as_mapping(deploy.get("restart_policy")).get("condition"))
+        return {"limits": ResourceLimits(float(cpus), memory_bytes, processes), **restart}
 
-    def _restart(self, said: Any) -> Table:
-        word = text(said).partition(":")[0]
-        if word and word not in RESTARTS:
-            raise Unfit("the value must be no, always, on-failure or unless-stopped")
-        return {"restart": RESTARTS[word]} if word else {}
+    def _read_restart(self, raw: Any) -> YamlMapping:
+        word = as_text(raw).partition(":")[0]
+        if word and word not in RESTART_POLICIES:
+            raise ComposeValueError("the value must be no, always, on-failure or unless-stopped")
+        return {"restart": RESTART_POLICIES[word]} if word else {}
 
-    def _networks(self, said: Any) -> Table:
-        names = [text(self._service.get("container_name"))]
-        for options in map(table, table(said).values()):
-            names += texts(options.get("aliases"))
+    def _read_networks(self, raw: Any) -> YamlMapping:
+        names = [as_text(self._service.get("container_name"))]
+        for options in map(as_mapping, as_mapping(raw).values()):
+            names += as_texts(options.get("aliases"))
             if options.get("ipv4_address") or options.get("ipv6_address"):
                 self._note(
                     "networks", "the fixed IP address is ignored; other containers reach this one by its name"
                 )
-        links = [link.partition(":") for one in self._services.values() for link in texts(one.get("links"))]
+        links = [
+            link.partition(":") for one in self._services.values() for link in as_texts(one.get("links"))
+        ]
         names += [alias for service, _, alias in links if service == self._name]
         aliases = tuple(dict.fromkeys(name for name in names if re.match(r"\w", name) and name != self._name))
-        return {"networks": tuple(said or ("default",)), "aliases": aliases}
+        return {"networks": tuple(raw or ("default",)), "aliases": aliases}
 
-    def _network_mode(self, said: Any) -> Table:
-        kind, _, other = text(said).partition(":")
+    def _read_network_mode(self, raw: Any) -> YamlMapping:
+        kind, _, other = as_text(raw).partition(":")
         if kind == "host":
-            raise Unfit("host networking is not supported; list the `ports` instead")
+            raise ComposeValueError("host networking is not supported; list the `ports` instead")
         if kind == "none":
             return {"networks": ()}
         if not other:
@@ -305,13 +338,13 @@ class ProgramReader:
         for name, service in self._services.items():
             if other in (name, service.get("container_name")):
                 return {"network_of": name}
-        raise Unfit(f"{other} is not a service in this file")
+        raise ComposeValueError(f"{other} is not a service in this file")
 
-    def _extra_hosts(self, said: Any) -> Table:
+    def _read_extra_hosts(self, raw: Any) -> YamlMapping:
         lines = (
-            [f"{name}={one}" for name in said for one in texts(said[name])]
-            if isinstance(said, dict)
-            else texts(said)
+            [f"{name}={one}" for name in raw for one in as_texts(raw[name])]
+            if isinstance(raw, dict)
+            else as_texts(raw)
         )
         found = {}
         for line in lines:
@@ -324,52 +357,58 @@ class ProgramReader:
                 )
         return {"extra_hosts": found}
 
-    def _after(self, said: Any) -> Table:
+    def _read_depends_on(self, raw: Any) -> YamlMapping:
         implied = [
             one.partition(":")[0]
             for key in ("links", "volumes_from")
-            for one in texts(self._service.get(key))
+            for one in as_texts(self._service.get(key))
         ]
         after: dict[str, Condition] = {}
-        for name, how in (dict.fromkeys(implied) | table(said)).items():
-            condition = text(table(how).get("condition")) or "service_started"
+        for name, how in (dict.fromkeys(implied) | as_mapping(raw)).items():
+            condition = as_text(as_mapping(how).get("condition")) or "service_started"
             if name not in self._services:
-                raise Unfit(f"there is no service called {name}")
+                raise ComposeValueError(f"there is no service called {name}")
             if condition not in CONDITIONS:
-                raise Unfit(f"the condition must be one of {', '.join(CONDITIONS)}")
+                raise ComposeValueError(f"the condition must be one of {', '.join(CONDITIONS)}")
             after[name] = cast(Condition, CONDITIONS[condition])
-        return {"after": after}
+        return {"depends_on": after}
 
-    def _capabilities(self, said: Any) -> Table:
+    def _read_capabilities(self, raw: Any) -> YamlMapping:
         added, dropped = (
-            [one.upper().removeprefix("CAP_") for one in texts(each)]
-            for each in (said, self._service.get("cap_drop"))
+            [one.upper().removeprefix("CAP_") for one in as_texts(each)]
+            for each in (raw, self._service.get("cap_drop"))
         )
-        if beyond := [one for one in added if one not in USUAL_CAPABILITIES + FURTHER_CAPABILITIES]:
-            raise Unfit(f"{', '.join(beyond)} would give too much access to another member's machine")
-        usual = [one for one in USUAL_CAPABILITIES if one not in dropped and "ALL" not in dropped]
+        if unsupported := [one for one in added if one not in DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES]:
+            raise ComposeValueError(
+                f"{', '.join(unsupported)} would give too much access to another member's machine"
+            )
+        usual = [one for one in DEFAULT_CAPABILITIES if one not in dropped and "ALL" not in dropped]
         return {"capabilities": tuple(dict.fromkeys(usual + added))}
 
-    def _security(self, said: Any) -> Table:
-        options = texts(said)
+    def _read_security_opt(self, raw: Any) -> YamlMapping:
+        options = as_texts(raw)
         if any(not one.startswith("no-new-privileges") for one in options):
-            self._note("security_opt", "ignored; the standard confinement applies, which works for most programs")
+            self._note(
+                "security_opt", "ignored; the standard confinement applies, which works for most programs"
+            )
         return {
             "no_new_privileges": any(re.fullmatch("no-new-privileges([:=]true)?", one) for one in options)
         }
 
-    def _ulimits(self, said: Any) -> Table:
+    def _read_ulimits(self, raw: Any) -> YamlMapping:
         both = {
             name: one if isinstance(one, dict) else {"soft": one, "hard": one}
-            for name, one in table(said).items()
+            for name, one in as_mapping(raw).items()
         }
         return {
             "ulimits": {
-                name: (number(one.get("soft")), number(one.get("hard"))) for name, one in both.items()
+                name: (parse_int(one.get("soft")), parse_int(one.get("hard"))) for name, one in both.items()
             }
         }
 
-    def _sysctls(self, said: Any) -> Table:
-        if beyond := [name for name in table(said) if not name.startswith("net.")]:
-            raise Unfit(f"{', '.join(beyond)} would affect the host; only net.… sysctls are allowed")
-        return {"sysctls": {name: text(value).strip() for name, value in table(said).items()}}
+    def _read_sysctls(self, raw: Any) -> YamlMapping:
+        if unsupported := [name for name in as_mapping(raw) if not name.startswith("net.")]:
+            raise ComposeValueError(
+                f"{', '.join(unsupported)} would affect the host; only net.… sysctls are allowed"
+            )
+        return {"sysctls": {name: as_text(value).strip() for name, value in as_mapping(raw).items()}}

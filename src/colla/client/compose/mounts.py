@@ -21,47 +21,47 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from colla.client.compose.reading import (
-    Reading,
-    Table,
-    Unfit,
-    flag,
-    mode,
-    number,
-    pairs,
-    size_bytes,
-    table,
-    text,
-    texts,
+from colla.client.compose.context import (
+    ComposeContext,
+    ComposeValueError,
+    YamlMapping,
+    as_mapping,
+    as_pairs,
+    as_text,
+    as_texts,
+    parse_bool,
+    parse_file_mode,
+    parse_int,
+    parse_size_bytes,
 )
-from colla.client.compose.variables import Variables
-from colla.model.service import SECRET_MARK, Mount
+from colla.client.compose.variables import ComposeVariables
+from colla.model.service import SECRET_PLACEHOLDER, ContainerMount
 
-LOOKED_AT_MAX: Final = 5000
+SCANNED_ENTRIES_MAX: Final = 5000
 """The most directory entries that are inspected to decide whether a directory holds data."""
 PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
 _TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
 _IN_EVERY_IMAGE: Final = re.compile(
     r"/dev/(u?random|null|shm)|/etc/(ssl/certs|ca-certificates|pki|hosts|resolv\.conf|machine-id|TZ)(/.*)?|/usr/share/zoneinfo.*"
 )
-_ENGINE: Final = re.compile(r".*(docker|podman|containerd)\.sock|/var/lib/docker(/.*)?")
-_OF_THE_COMPUTER: Final = re.compile(
+_ENGINE_PATH: Final = re.compile(r".*(docker|podman|containerd)\.sock|/var/lib/docker(/.*)?")
+_HOST_SYSTEM_PATH: Final = re.compile(
     r"/(dev|proc|sys|run|var/run|boot|lib/modules|tmp/\.X11-unix)(/.*)?|/(etc|var|usr|usr/src|var/log|etc/passwd|etc/group)?|.*\.sock"
 )
-_A_FILE: Final = re.compile(
+_FILE_NAME: Final = re.compile(
     r".*(\.(ya?ml|json|toml|ini|conf|cnf|cfg|xml|env|sh|sql|js|py|php|txt|pem|crt|key|html|css|png|ico|svg|log|db|sqlite3?|properties|template)"
     r"|Caddyfile|\w\.config)"
 )
-_DATA: Final = re.compile(
+_DATA_DIRECTORY_NAME: Final = re.compile(
     r"(?i)(?<![a-z])(\w*data|db|database|uploads?|media|storage|backups?|var/lib)(?![a-z])"
 )
-_DATA_INSIDE: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|uploads|.*\.(db|sqlite3?|rdb|aof)")
-_CODE_INSIDE: Final = re.compile(
+_DATA_FILE_NAME: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|uploads|.*\.(db|sqlite3?|rdb|aof)")
+_CODE_FILE_NAME: Final = re.compile(
     r"Dockerfile|package\.json|.*\.(py|[jt]sx?|php|rb|go|rs|java|vue|html|sh|sql)"
 )
 
 
-class Mounts:
+class ComposeMounts:
     """The mounts of one Compose project.
 
     Attributes:
@@ -69,12 +69,18 @@ class Mounts:
         volumes: A description of each persistent volume for users, by the volume's name.
     """
 
-    def __init__(self, reading: Reading, variables: Variables, whole: Table, own: Table) -> None:
-        self._reading, self._variables, self._whole = reading, variables, whole
+    def __init__(
+        self,
+        compose_context: ComposeContext,
+        variables: ComposeVariables,
+        document: YamlMapping,
+        extension: YamlMapping,
+    ) -> None:
+        self._compose_context, self._variables, self._document = compose_context, variables, document
         self.files: dict[str, Path | bytes] = {}
-        self.kept: dict[str, str] = {}
-        self._services: Mapping[str, Table] = whole["services"]
-        known = reading.circumstances
+        self.volumes: dict[str, str] = {}
+        self._services: Mapping[str, YamlMapping] = document["services"]
+        inputs = compose_context.inputs
         binds = [
             one
             for service in self._services.values()
@@ -82,185 +88,228 @@ class Mounts:
             if one["type"] == "bind"
         ]
         self._inline = {one["source"]: one["content"] for one in binds if isinstance(one.get("content"), str)}
-        self._written_at: dict[str, list[str]] = {_plain(one["source"]): [] for one in binds if one["source"]}
+        self._writable_targets: dict[str, list[str]] = {
+            _normalize_source(one["source"]): [] for one in binds if one["source"]
+        }
         for one in binds:
-            if one["source"] and not flag(one.get("read_only")):
-                self._written_at[_plain(one["source"])].append(text(one.get("target")))
-        programs = known.before.programs if known.before else ()
-        self._kept_before = {one.source.partition("/")[0] for program in programs for one in program.mounts}
-        self._said_kept = (*known.said.keep, *texts(own.get("volume.paths")))
-        self._to_keep = self._kept_before | {_volume_for(_plain(one)) for one in self._said_kept}
-        self._kept_at: set[str] = set()
+            if one["source"] and not parse_bool(one.get("read_only")):
+                self._writable_targets[_normalize_source(one["source"])].append(as_text(one.get("target")))
+        programs = inputs.previous.containers if inputs.previous else ()
+        self._previous_volumes = {
+            one.source.partition("/")[0] for program in programs for one in program.mounts
+        }
+        self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
+        self._required_volumes = self._previous_volumes | {
+            _make_volume_name(_normalize_source(one)) for one in self._requested_paths
+        }
+        self._volume_targets: set[str] = set()
 
-    def check_kept(self) -> None:
+    def check_requested_volumes(self) -> None:
         """Report an error for each path that the user asked to persist but that is not in a volume.
 
         Call this after all mounts are read. Without the check, the user would wrongly rely on the path for
         data.
         """
-        kept = [PurePosixPath(_plain(one)) for one in (*self.kept.values(), *sorted(self._kept_at))]
-        for asked in self._said_kept:
-            path = PurePosixPath(_plain(asked))
-            around = not path.is_absolute() and any(one.is_relative_to(path) for one in kept)
-            if not around and not any(map(path.is_relative_to, kept)):
+        volumes = [
+            PurePosixPath(_normalize_source(one))
+            for one in (*self.volumes.values(), *sorted(self._volume_targets))
+        ]
+        for requested in self._requested_paths:
+            path = PurePosixPath(_normalize_source(requested))
+            around = not path.is_absolute() and any(one.is_relative_to(path) for one in volumes)
+            if not around and not any(map(path.is_relative_to, volumes)):
                 how = "use a directory as it appears left of the colon under `volumes`, or add it there"
-                self._reading.refuse(f"volume {asked}", f"the file mounts no such directory: {how}")
+                self._compose_context.add_error(
+                    f"volume {requested}", f"the file mounts no such directory: {how}"
+                )
 
-    def of(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[Mount, ...]:
+    def read_mounts(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[ContainerMount, ...]:
         """Return the mounts of the Compose service `name`. If two have the same target, the later one wins.
 
         Args:
             borrowers: The services that led here through `volumes_from`, used to detect cycles.
         """
-        service, found = self._services[name], list[Mount]()
-        with self._reading.at(f"{name}.volumes_from"):
-            for entry in texts(service.get("volumes_from")):
+        service, found = self._services[name], list[ContainerMount]()
+        with self._compose_context.collect_errors(f"{name}.volumes_from"):
+            for entry in as_texts(service.get("volumes_from")):
                 lender, _, how = entry.partition(":")
                 if lender not in self._services or lender in borrowers or len(borrowers) > 2:
-                    raise Unfit(f"{entry} is not a service in this file with its own volumes")
-                lent = self.of(lender, (*borrowers, name))
+                    raise ComposeValueError(f"{entry} is not a service in this file with its own volumes")
+                lent = self.read_mounts(lender, (*borrowers, name))
                 found += [
                     replace(one, read_only=one.read_only or how == "ro")
                     for one in lent
                     if one.kind != "tmpfs"
                 ]
-        readers = {"volumes": self._volume, "tmpfs": self._tmpfs}
+        readers = {"volumes": self._read_volume, "tmpfs": self._read_tmpfs}
         if not borrowers:
-            readers |= {"configs": self._config, "secrets": self._secret}
+            readers |= {"configs": self._read_config, "secrets": self._read_secret}
         for key, read in readers.items():
             for entry in service.get(key, ()):
-                with self._reading.at(f"{name}.{key}"):
+                with self._compose_context.collect_errors(f"{name}.{key}"):
                     found += read(name, entry)
         mounts = tuple({one.target: one for one in found}.values())
-        self._kept_at.update(one.target for one in mounts if one.kind == "volume")
+        self._volume_targets.update(one.target for one in mounts if one.kind == "volume")
         return mounts
 
-    def _volume(self, name: str, entry: Any) -> Iterator[Mount]:
-        kind, source, options = entry["type"], entry["source"], table(entry.get("volume"))
-        mount = Mount("volume", _target(entry.get("target")), read_only=flag(entry.get("read_only")))
-        declared = table(self._whole["volumes"].get(source)) if kind == "volume" else {}
-        driver = table(declared.get("driver_opts"))
+    def _read_volume(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        kind, source, options = entry["type"], entry["source"], as_mapping(entry.get("volume"))
+        mount = ContainerMount(
+            "volume", _target(entry.get("target")), read_only=parse_bool(entry.get("read_only"))
+        )
+        declared = as_mapping(self._document["volumes"].get(source)) if kind == "volume" else {}
+        driver = as_mapping(declared.get("driver_opts"))
         if kind == "tmpfs":
-            said = table(entry.get("tmpfs"))
-            yield Mount(
-                "tmpfs", mount.target, mode=mode(said.get("mode")), size_bytes=size_bytes(said.get("size"))
+            tmpfs = as_mapping(entry.get("tmpfs"))
+            yield ContainerMount(
+                "tmpfs",
+                mount.target,
+                mode=parse_file_mode(tmpfs.get("mode")),
+                size_bytes=parse_size_bytes(tmpfs.get("size")),
             )
         elif kind == "bind" and source:
-            yield from self._bind(source, mount, entry)
+            yield from self._read_bind(source, mount, entry)
         elif kind not in ("volume", "bind"):
-            raise Unfit(f"the mount type {kind} is not supported; use volume, bind or tmpfs")
+            raise ComposeValueError(f"the mount type {kind} is not supported; use volume, bind or tmpfs")
         elif driver.get("type") not in (None, "", "none", "tmpfs", "bind", "local") or declared.get(
             "driver"
         ) not in (None, "local"):
-            raise Unfit(
-                f"{source} is remote or needs a volume driver; remove `driver` and `driver_opts` to let colla store it"
+            raise ComposeValueError(
+                f"{source} is remote or needs a volume driver; remove `driver` and `driver_opts` to let "
+                "colla store it"
             )
         else:
             if declared.get("external") not in (None, "false") or driver:
-                self._reading.note(source, "replaced by a colla volume, which starts empty")
-            whole = _safe(source or f"{name}{mount.target}".replace("/", "-"))
-            self.kept.setdefault(whole, source or f"{mount.target} of {name}")
-            part = _safe(posixpath.normpath(posixpath.join(whole, text(options.get("subpath")).lstrip("/"))))
-            yield replace(mount, source=part, no_copy=flag(options.get("nocopy")))
+                self._compose_context.add_note(source, "replaced by a colla volume, which starts empty")
+            whole = _escape_path(source or f"{name}{mount.target}".replace("/", "-"))
+            self.volumes.setdefault(whole, source or f"{mount.target} of {name}")
+            part = _escape_path(
+                posixpath.normpath(posixpath.join(whole, as_text(options.get("subpath")).lstrip("/")))
+            )
+            yield replace(mount, source=part, no_copy=parse_bool(options.get("nocopy")))
 
-    def _bind(self, source: str, mount: Mount, entry: Table) -> Iterator[Mount]:
-        reading, content = self._reading, entry.get("content", self._inline.get(source))
-        source = _plain(source)
-        a_folder = flag(entry.get("is_directory", entry.get("isDirectory")))
-        a_file = not a_folder and _A_FILE.fullmatch(source) and _A_FILE.fullmatch(mount.target)
-        if content is not None and not a_folder:
-            runs = text(content).startswith("#!") or source.endswith(".sh")
-            yield self._written(
-                replace(mount, mode=mode(entry.get("mode")) or (0o755 if runs else 0o644)), content
+    def _read_bind(self, source: str, mount: ContainerMount, entry: YamlMapping) -> Iterator[ContainerMount]:
+        compose_context, content = self._compose_context, entry.get("content", self._inline.get(source))
+        source = _normalize_source(source)
+        is_directory = parse_bool(entry.get("is_directory", entry.get("isDirectory")))
+        is_file = not is_directory and _FILE_NAME.fullmatch(source) and _FILE_NAME.fullmatch(mount.target)
+        if content is not None and not is_directory:
+            is_executable = as_text(content).startswith("#!") or source.endswith(".sh")
+            yield self._mount_text(
+                replace(
+                    mount, mode=parse_file_mode(entry.get("mode")) or (0o755 if is_executable else 0o644)
+                ),
+                content,
             )
         elif source in _TIME_ZONE and Path(source).is_file():
-            yield self._content(mount, Path(source).read_bytes())
+            yield self._mount_content(mount, Path(source).read_bytes())
         elif source in _TIME_ZONE or _IN_EVERY_IMAGE.fullmatch(source):
-            reading.note(source, "not mounted, because the container has its own")
-        elif _ENGINE.fullmatch(source):
-            raise Unfit(f"{source} would expose the container engine, and so give full control of another member's machine")
-        elif _OF_THE_COMPUTER.fullmatch(source):
-            raise Unfit(f"{source} is a host system path, which services cannot access")
+            compose_context.add_note(source, "not mounted, because the container has its own")
+        elif _ENGINE_PATH.fullmatch(source):
+            raise ComposeValueError(
+                f"{source} would expose the container engine, and so give full control of another "
+                "member's machine"
+            )
+        elif _HOST_SYSTEM_PATH.fullmatch(source):
+            raise ComposeValueError(f"{source} is a host system path, which services cannot access")
         elif source.startswith(("/", "~")):
-            if a_file:
-                raise Unfit(
-                    f"the host file {source} cannot be mounted; copy it next to the Compose file and use ./{posixpath.basename(source)}"
+            if is_file:
+                raise ComposeValueError(
+                    f"the host file {source} cannot be mounted; copy it next to the Compose file and use "
+                    f"./{posixpath.basename(source)}"
                 )
-            reading.note(source, "replaced by a colla volume, which starts empty")
-            yield self._kept(mount, source)
-        elif (path := reading.beside(source)).is_file():
-            yield self._file(mount, path)
+            compose_context.add_note(source, "replaced by a colla volume, which starts empty")
+            yield self._make_volume_mount(mount, source)
+        elif (path := compose_context.resolve_path(source)).is_file():
+            yield self._mount_file(mount, path)
         elif path.is_dir() and any(path.iterdir()):
-            yield self._folder(mount, source, path)
-        elif a_file and not path.is_dir():
-            raise reading.missing(path)
+            yield self._mount_directory(mount, source, path)
+        elif is_file and not path.is_dir():
+            raise compose_context.missing_file_error(path)
         else:
-            yield self._kept(mount, source)
+            yield self._make_volume_mount(mount, source)
 
-    def _kept(self, mount: Mount, source: str) -> Mount:
+    def _make_volume_mount(self, mount: ContainerMount, source: str) -> ContainerMount:
         """Return a volume mount.
 
         A directory inside a persistent one shares its volume, unless it had its own before.
         """
         path = PurePosixPath(source)
         around = [str(one) for one in (path, *path.parents)]
-        before = [one for one in around if _volume_for(one) in self._kept_before]
-        outer = [one for one in around[1:] if one in self._written_at and self._holds_data(one)]
+        before = [one for one in around if _make_volume_name(one) in self._previous_volumes]
+        outer = [one for one in around[1:] if one in self._writable_targets and self._holds_data(one)]
         whole = (before or outer[-1:] or around)[0]
-        self.kept.setdefault(_volume_for(whole), whole if whole[0] in "/~." else f"./{whole}")
-        return replace(mount, source=str(_volume_for(whole) / path.relative_to(whole)))
+        self.volumes.setdefault(_make_volume_name(whole), whole if whole[0] in "/~." else f"./{whole}")
+        return replace(mount, source=str(_make_volume_name(whole) / path.relative_to(whole)))
 
     def _holds_data(self, source: str) -> bool:
         """Guess whether a bind-mounted directory holds data or code. A Compose file does not say which."""
         path = PurePosixPath(source)
-        if source[0] in "/~" or any(_volume_for(str(one)) in self._to_keep for one in (path, *path.parents)):
+        if source[0] in "/~" or any(
+            _make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)
+        ):
             return True
-        entries = itertools.islice(self._reading.beside(source).rglob("*"), LOOKED_AT_MAX)
+        entries = itertools.islice(self._compose_context.resolve_path(source).rglob("*"), SCANNED_ENTRIES_MAX)
         inside, written = (
             [one.name for one in entries if "node_modules" not in one.parts],
-            self._written_at[source],
+            self._writable_targets[source],
         )
         if not inside or not written:
             return not inside
-        if any(map(_DATA_INSIDE.fullmatch, inside)):
+        if any(map(_DATA_FILE_NAME.fullmatch, inside)):
             return True
         if all(re.match(r"/etc/|/docker-entrypoint", one) for one in written):
             return False
-        return any(map(_DATA.search, (path.name, *written))) or not any(map(_CODE_INSIDE.fullmatch, inside))
+        return any(map(_DATA_DIRECTORY_NAME.search, (path.name, *written))) or not any(
+            map(_CODE_FILE_NAME.fullmatch, inside)
+        )
 
-    def _folder(self, mount: Mount, source: str, path: Path) -> Mount:
-        content = self._content(mount, path)
+    def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
+        content = self._mount_content(mount, path)
         if self._holds_data(source):
-            how = "becomes a volume that starts with the current files (which every member can read); later deployments do not overwrite it"
-            self._reading.note(source, how)
-            return replace(self._kept(mount, source), seed=content.source)
-        if self._written_at[source]:
-            how = "replaced by each deployment; the program's writes there are lost unless you pass it to --volume"
-            self._reading.note(source, how)
+            how = (
+                "becomes a volume that starts with the current files (which every member can read); later "
+                "deployments do not overwrite it"
+            )
+            self._compose_context.add_note(source, how)
+            return replace(self._make_volume_mount(mount, source), seed=content.source)
+        if self._writable_targets[source]:
+            how = (
+                "replaced by each deployment; the program's writes there are lost unless you pass "
+                "it to --volume"
+            )
+            self._compose_context.add_note(source, how)
         return content
 
-    def _file(self, mount: Mount, path: Path) -> Mount:
-        shown = self._reading.shown(path)
-        if _DATA_INSIDE.fullmatch(path.name) and not mount.read_only:
-            raise Unfit(
-                f"{shown} is a file, but only directories can be persistent; mount a directory and store the file in it"
+    def _mount_file(self, mount: ContainerMount, path: Path) -> ContainerMount:
+        shown = self._compose_context.display_path(path)
+        if _DATA_FILE_NAME.fullmatch(path.name) and not mount.read_only:
+            raise ComposeValueError(
+                f"{shown} is a file, but only directories can be persistent; mount a directory and store "
+                "the file in it"
             )
         if not mount.read_only:
-            self._reading.note(shown, "replaced by each deployment; the program's writes to it are lost")
-        if PRIVATE_FILE.fullmatch(path.name) or path in self._reading.private:
-            return self._written(
+            self._compose_context.add_note(
+                shown, "replaced by each deployment; the program's writes to it are lost"
+            )
+        if PRIVATE_FILE.fullmatch(path.name) or path in self._compose_context.secret_files:
+            return self._mount_text(
                 mount,
-                self._variables.kept(_capitals(f"file {shown}"), self._reading.text_of(path), private=True)
+                self._variables.store_secret(
+                    _to_variable_name(f"file {shown}"), self._compose_context.read_text(path), private=True
+                )
                 or "",
             )
-        return self._content(mount, path)
+        return self._mount_content(mount, path)
 
-    def _written(self, mount: Mount, content: str) -> Mount:
-        return replace(self._content(mount, content.encode()), filled=bool(SECRET_MARK.search(content)))
+    def _mount_text(self, mount: ContainerMount, content: str) -> ContainerMount:
+        return replace(
+            self._mount_content(mount, content.encode()), has_secrets=bool(SECRET_PLACEHOLDER.search(content))
+        )
 
-    def _content(self, mount: Mount, what: Path | bytes) -> Mount:
+    def _mount_content(self, mount: ContainerMount, what: Path | bytes) -> ContainerMount:
         named = (
-            self._reading.shown(what).encode()
+            self._compose_context.display_path(what).encode()
             if isinstance(what, Path)
             else b"\0%r\0%b" % ((mount.mode, mount.owner), what)
         )
@@ -268,81 +317,93 @@ class Mounts:
         self.files[place] = what
         return replace(mount, kind="content", source=place)
 
-    def _tmpfs(self, name: str, entry: Any) -> Iterator[Mount]:
-        target, _, said = text(entry).partition(":")
-        options = pairs(said.split(","))
-        owner = (number(options.get("uid")), number(options.get("gid")))
-        yield Mount(
+    def _read_tmpfs(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        target, _, options_text = as_text(entry).partition(":")
+        options = as_pairs(options_text.split(","))
+        owner = (parse_int(options.get("uid")), parse_int(options.get("gid")))
+        yield ContainerMount(
             "tmpfs",
             _target(target),
-            mode=mode(options.get("mode")),
-            size_bytes=size_bytes(options.get("size")),
+            mode=parse_file_mode(options.get("mode")),
+            size_bytes=parse_size_bytes(options.get("size")),
             owner=owner,
         )
 
-    def _declared(self, section: str, entry: Any, folder: str) -> tuple[str, Table, Mount]:
+    def _find_declaration(
+        self, section: str, entry: Any, directory: str
+    ) -> tuple[str, YamlMapping, ContainerMount]:
         use = entry if isinstance(entry, dict) else {"source": entry}
-        source = text(use.get("source"))
-        if source not in self._whole[section]:
-            raise Unfit(f"{source!r} is not defined in the top-level `{section}` section")
-        target = _target(posixpath.join(folder, text(use.get("target")) or source))
-        owner = (number(use.get("uid")), number(use.get("gid")))
-        mount = Mount("content", target, read_only=True, mode=mode(use.get("mode")) or 0o444, owner=owner)
-        return source, table(self._whole[section][source]), mount
+        source = as_text(use.get("source"))
+        if source not in self._document[section]:
+            raise ComposeValueError(f"{source!r} is not defined in the top-level `{section}` section")
+        target = _target(posixpath.join(directory, as_text(use.get("target")) or source))
+        owner = (parse_int(use.get("uid")), parse_int(use.get("gid")))
+        mount = ContainerMount(
+            "content", target, read_only=True, mode=parse_file_mode(use.get("mode")) or 0o444, owner=owner
+        )
+        return source, as_mapping(self._document[section][source]), mount
 
-    def _config(self, name: str, entry: Any) -> Iterator[Mount]:
-        source, declared, mount = self._declared("configs", entry, "/")
+    def _read_config(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        source, declared, mount = self._find_declaration("configs", entry, "/")
         if declared.get("file"):
-            path = self._reading.beside(declared["file"])
+            path = self._compose_context.resolve_path(declared["file"])
             if not path.exists():
-                raise self._reading.missing(path)
-            yield self._file(mount, path)
+                raise self._compose_context.missing_file_error(path)
+            yield self._mount_file(mount, path)
         else:
-            yield self._written(
-                mount, text(declared["content"]) if "content" in declared else self._asked(source, declared)
-            )
-
-    def _secret(self, name: str, entry: Any) -> Iterator[Mount]:
-        source, declared, mount = self._declared("secrets", entry, "/run/secrets")
-        path = self._reading.beside(declared["file"]) if declared.get("file") else None
-        if path is not None and path.is_file():
-            self._reading.private.add(path)
-            yield self._written(
+            yield self._mount_text(
                 mount,
-                self._variables.kept(_capitals(source), self._reading.text_of(path), private=True) or "",
+                as_text(declared["content"])
+                if "content" in declared
+                else self._resolve_content(source, declared),
+            )
+
+    def _read_secret(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        source, declared, mount = self._find_declaration("secrets", entry, "/run/secrets")
+        path = self._compose_context.resolve_path(declared["file"]) if declared.get("file") else None
+        if path is not None and path.is_file():
+            self._compose_context.secret_files.add(path)
+            yield self._mount_text(
+                mount,
+                self._variables.store_secret(
+                    _to_variable_name(source), self._compose_context.read_text(path), private=True
+                )
+                or "",
             )
         else:
-            yield self._written(mount, self._asked(source, declared))
+            yield self._mount_text(mount, self._resolve_content(source, declared))
 
-    def _asked(self, source: str, declared: Table) -> str:
-        variable = text(declared.get("environment")) or _capitals(source)
-        if value := self._variables.value(variable):
+    def _resolve_content(self, source: str, declared: YamlMapping) -> str:
+        variable = as_text(declared.get("environment")) or _to_variable_name(source)
+        if value := self._variables.resolve(variable):
             return value
         if re.fullmatch(r"(DB|DATABASE|POSTGRES|MYSQL|MARIADB|MONGO|REDIS)\w*PASS(WORD)?", variable):
             return self._variables.generate(variable)
-        self._variables.ask(variable, required=True, about=f"the content of {declared.get('file') or source}")
+        self._variables.add_prompt(
+            variable, required=True, description=f"the content of {declared.get('file') or source}"
+        )
         return ""
 
 
-def _capitals(name: str) -> str:
+def _to_variable_name(name: str) -> str:
     return re.sub("[^A-Z0-9]+", "_", name.upper())
 
 
-def _plain(source: str) -> str:
+def _normalize_source(source: str) -> str:
     return re.sub("^/+", "/", posixpath.normpath(source))
 
 
-def _volume_for(source: str) -> str:
+def _make_volume_name(source: str) -> str:
     words = re.sub("[^A-Za-z0-9]+", "-", source)[-80:].strip("-") or "folder"
     return f"{words}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
 
 
-def _safe(path: str) -> str:
+def _escape_path(path: str) -> str:
     return re.sub(r"[^A-Za-z0-9_./-]|(?<![^/])[.-]", lambda odd: f"_{ord(odd[0]):x}", path)
 
 
-def _target(said: Any) -> str:
-    path = posixpath.normpath("/" + text(said).strip().lstrip("/"))
+def _target(options_text: Any) -> str:
+    path = posixpath.normpath("/" + as_text(options_text).strip().lstrip("/"))
     if path == "/":
-        raise Unfit(f"{text(said)!r} is not a valid mount target")
+        raise ComposeValueError(f"{as_text(options_text)!r} is not a valid mount target")
     return path

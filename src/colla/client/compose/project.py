@@ -17,69 +17,74 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.api.types import AppVariable, NodeSummary
 from colla.client import engine
-from colla.client.compose.containers import Image, ProgramReader, environment_of, image_of
-from colla.client.compose.document import Document, bad_compose
-from colla.client.compose.doors import NOT_HTTP, USUAL_HTTP, Doors
-from colla.client.compose.mounts import PRIVATE_FILE, Mounts
-from colla.client.compose.reading import (
-    OWN_KEY,
-    UNKNOWN,
-    Circumstances,
-    Reading,
-    Table,
-    Unfit,
-    flag,
-    number,
-    seconds,
-    size_bytes,
-    table,
-    text,
-    texts,
+from colla.client.compose.containers import (
+    ContainerTranslator,
+    ImageSource,
+    read_environment,
+    read_image_source,
 )
-from colla.client.compose.variables import ADDRESS, Variables
-from colla.client.deploying import CONTAINER, DeployPlan, name_like
-from colla.client.images import exposed, volumes
-from colla.client.keeps import KeepsSettings, keeps_of
-from colla.client.types import ComputerReport, Question
+from colla.client.compose.context import (
+    EXTENSION_KEY,
+    UNKNOWN_KEY_MESSAGE,
+    ComposeContext,
+    ComposeInputs,
+    ComposeValueError,
+    YamlMapping,
+    as_mapping,
+    as_text,
+    as_texts,
+    parse_bool,
+    parse_int,
+    parse_seconds,
+    parse_size_bytes,
+)
+from colla.client.compose.document import ComposeLoader, bad_compose_error
+from colla.client.compose.mounts import PRIVATE_FILE, ComposeMounts
+from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
+from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
+from colla.client.deploy_plan import CONTAINER, DeployPlan, to_dns_label
+from colla.client.images import read_exposed_ports, read_image_volumes
+from colla.client.volumes import VolumeSettings, build_volume_spec
 from colla.model import legacy_names
-from colla.model.contribution import STRANGER_PROCESSES_MAX
+from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.service import (
-    OUTGOING_USE,
+    EGRESS_USE,
     PROGRAMS_MAX,
-    SECRET_MARK,
+    SECRET_PLACEHOLDER,
     SECRETS_MAX,
     USED_PATTERN,
     VOLUMES,
+    ContainerPort,
+    ContainerSpec,
     HealthCheck,
-    Limits,
-    Port,
-    Program,
+    ResourceLimits,
     Specification,
     check_origins,
-    secret_mark,
+    secret_placeholder,
 )
 
-OWN_KEYS: Final = (
+EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size",
 )  # fmt: skip
-MEMORY_EACH_BYTES: Final = 256 << 20
+DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
 
 It is doubled if the group has plenty.
 """
-START_S: Final = 600.0
+START_PERIOD_S: Final = 600.0
 """The time allowed for all containers to start. A first start may create and migrate databases."""
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
 """The largest specification that fits in one record together with its signed metadata."""
-NOTHING_KNOWN: Final = Circumstances()
+DEFAULT_INPUTS: Final = ComposeInputs()
 
 
-class Project(msgspec.Struct, frozen=True):
+class ComposeProject(msgspec.Struct, frozen=True):
     """The result of translating a Compose file.
 
     `plan` still lacks its directory and the metadata from the images. `stage_project` adds both.
@@ -92,32 +97,32 @@ class Project(msgspec.Struct, frozen=True):
     """
 
     plan: DeployPlan
-    images: dict[str, Image]
+    images: dict[str, ImageSource]
     files: dict[str, Path | bytes]
     """The files to upload. Like `images`, they are keyed by their path in the stored object."""
-    private: frozenset[Path]
+    secret_files: frozenset[Path]
     """The files that are uploaded as secrets, and are therefore excluded from uploaded directories."""
     secrets: dict[str, str]
     """The secrets to set with this deployment: those for which the group does not have this value yet."""
     generated: tuple[str, ...]
-    questions: tuple[Question, ...]
-    kept: tuple[str, ...]
+    variables: tuple[AppVariable, ...]
+    volumes: tuple[str, ...]
     notes: tuple[str, ...]
-    fronts: tuple[str, ...]
+    containers_by_rank: tuple[str, ...]
     """The names of the containers, starting with the ones that are most likely user-facing."""
 
     def __repr__(self) -> str:
         return f"Project({self.plan.specification.name})"
 
-    def check_answered(self) -> None:
+    def check_required_variables(self) -> None:
         """Check that every required variable has a value.
 
         Raises:
             CollaError: `values_missing`, with a list of the variables.
         """
-        if lacking := [one for one in self.questions if one.required]:
-            lines = [f"- {one.name}" + (f": {one.about}" if one.about else "") for one in lacking]
-            hint = f"Set each one with --env {lacking[0].name}=…, or in a file passed with --secrets."
+        if missing := [one for one in self.variables if one.required]:
+            lines = [f"- {one.name}" + (f": {one.description}" if one.description else "") for one in missing]
+            hint = f"Set each one with --env {missing[0].name}=…, or in a file passed with --secrets."
             raise CollaError(
                 "values_missing",
                 "\n".join([f"{self.plan.specification.name} needs values for:", *lines]),
@@ -125,199 +130,228 @@ class Project(msgspec.Struct, frozen=True):
             )
 
 
-def room_bytes(computers: Sequence[ComputerReport]) -> int:
+def find_max_container_memory(nodes: Sequence[NodeSummary]) -> int:
     """Return the most memory, in bytes, that any node with the container environment contributes."""
-    return max((one.memory_bytes for one in computers if CONTAINER in one.environments), default=0)
+    return max((one.memory_bytes for one in nodes if CONTAINER in one.environments), default=0)
 
 
-def project_name(path: Path, known: Circumstances) -> str:
+def read_project_name(path: Path, inputs: ComposeInputs) -> str:
     """Return the service name for a Compose file. Raises the same `CollaError` codes as `read_compose`."""
-    reading = Reading(path, known)
-    return known.said.name or _name(reading, Document(reading, Variables(reading, sparing=True)).read())
+    compose_context = ComposeContext(path, inputs)
+    return inputs.options.name or _choose_name(
+        compose_context,
+        ComposeLoader(compose_context, ComposeVariables(compose_context, minimize_secrets=True)).read(),
+    )
 
 
-def _name(reading: Reading, whole: Table) -> str:
-    stem = reading.path.name.partition(".")[0]
-    named = whole.get("name") or (reading.folder.name if "compose" in stem else stem)
-    return check_name("service", reading.circumstances.said.name or name_like(named))
+def _choose_name(compose_context: ComposeContext, document: YamlMapping) -> str:
+    stem = compose_context.path.name.partition(".")[0]
+    named = document.get("name") or (compose_context.directory.name if "compose" in stem else stem)
+    return check_name("service", compose_context.inputs.options.name or to_dns_label(named))
 
 
-def read_compose(path: Path, known: Circumstances = NOTHING_KNOWN) -> Project:
+def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeProject:
     """Translate the Compose file at `path` into a deployable project, without pulling or building images.
 
     Raises:
-        CollaError: `bad_compose` (with the line), `compose_unsupported` (with every offending key),
+        CollaError: `bad_compose_error` (with the line), `compose_unsupported` (with every offending key),
             `bad_name`, `bad_volume` or `not_installed`.
     """
     try:
-        reader = _Reader(Reading(path, known), sparing=False)
-        if len(reader.variables.values.keys() | known.held.keys()) > SECRETS_MAX:
-            reader = _Reader(Reading(path, known), sparing=True)
-            why = f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like passwords can be read by every member."
-            reader.reading.warnings[why] = None
-        return reader.project()
-    except Unfit as why:
-        raise bad_compose(path, str(why)) from None
+        reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=False)
+        if len(reader.variables.values.keys() | inputs.stored_secrets.keys()) > SECRETS_MAX:
+            reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=True)
+            why = (
+                f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like "
+                "passwords can be read by every member."
+            )
+            reader.compose_context.warnings[why] = None
+        return reader.build_project()
+    except ComposeValueError as why:
+        raise bad_compose_error(path, str(why)) from None
 
 
-class _Reader:
-    def __init__(self, reading: Reading, *, sparing: bool) -> None:
-        self.reading, self.known = reading, reading.circumstances
-        self.variables = variables = Variables(reading, sparing=sparing)
-        whole = Document(reading, variables).read()
-        if len(whole["services"]) > PROGRAMS_MAX:
-            raise Unfit(f"it has more than {PROGRAMS_MAX} services")
-        self.name, self.own = _name(reading, whole), self._own(whole)
-        for name, service in whole["services"].items():
-            service["environment"] = environment_of(reading, variables, name, service)
-        self.doors = Doors(reading, variables, whole["services"], self.name, self.own)
-        for service in whole["services"].values():
-            for key, said in service["environment"].items():
-                if ADDRESS.fullmatch(key) and said[:1] in ("", "/"):
-                    service["environment"][key] = f"{variables.value(key)}{said.rstrip('/')}"
-        whole = self.doors.told_all(whole)
-        self.services: dict[str, Table] = whole["services"]
-        self.fronts = tuple(
+class _ProjectReader:
+    def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
+        self.compose_context, self.inputs = compose_context, compose_context.inputs
+        self.variables = variables = ComposeVariables(compose_context, minimize_secrets=minimize_secrets)
+        document = ComposeLoader(compose_context, variables).read()
+        if len(document["services"]) > PROGRAMS_MAX:
+            raise ComposeValueError(f"it has more than {PROGRAMS_MAX} services")
+        self.name, self.extension = _choose_name(compose_context, document), self._read_extension(document)
+        for name, service in document["services"].items():
+            service["environment"] = read_environment(compose_context, variables, name, service)
+        self.ports = ComposePorts(compose_context, variables, document["services"], self.name, self.extension)
+        for service in document["services"].values():
+            for key, requested in service["environment"].items():
+                if ADDRESS_VARIABLE.fullmatch(key) and requested[:1] in ("", "/"):
+                    service["environment"][key] = f"{variables.resolve(key)}{requested.rstrip('/')}"
+        document = self.ports.substitute_all_urls(document)
+        self.services: dict[str, YamlMapping] = document["services"]
+        self.containers_by_rank = tuple(
             dict.fromkeys(
-                [*(one.program for one in self.doors.ports[:1]), *sorted(self.services, key=self.doors.rank)]
+                [
+                    *(one.container for one in self.ports.ports[:1]),
+                    *sorted(self.services, key=self.ports.rank),
+                ]
             )
         )
-        self.mounts = Mounts(reading, variables, whole, self.own)
-        self.images: dict[Image, str] = {}
-        self.programs = self._programs()
-        self.mounts.check_kept()
-        self._add_given()
-        for name, network in whole["networks"].items():
-            if table(network).get("external") not in (None, "false"):
-                reading.note(
+        self.mounts = ComposeMounts(compose_context, variables, document, self.extension)
+        self.images: dict[ImageSource, str] = {}
+        self.containers = self._read_containers()
+        self.mounts.check_requested_volumes()
+        self._add_extra_env()
+        for name, network in document["networks"].items():
+            if as_mapping(network).get("external") not in (None, "false"):
+                compose_context.add_note(
                     f"networks.{name}",
-                    "only this file's containers join this network; colla's gateway acts as their reverse proxy",
+                    "only this file's containers join this network; colla's gateway acts as their "
+                    "reverse proxy",
                 )
 
-    def _own(self, whole: Table) -> Table:
-        own: Table = {}
-        for section in (whole[OWN_KEY], *(table(one.get(OWN_KEY)) for one in whole["services"].values())):
-            own |= {key: value for key, value in section.items() if key != "volume"}
-            with self.reading.at(f"{OWN_KEY}.volume"):
-                own |= {f"volume.{key}": value for key, value in table(section.get("volume")).items()}
-        if own.get("protocol") not in (None, "http", "tcp"):
-            self.reading.refuse(f"{OWN_KEY}.protocol", "the value must be `http` or `tcp`")
-        for key in own:
+    def _read_extension(self, document: YamlMapping) -> YamlMapping:
+        extension: YamlMapping = {}
+        for section in (
+            document[EXTENSION_KEY],
+            *(as_mapping(one.get(EXTENSION_KEY)) for one in document["services"].values()),
+        ):
+            extension |= {key: value for key, value in section.items() if key != "volume"}
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.volume"):
+                extension |= {
+                    f"volume.{key}": value for key, value in as_mapping(section.get("volume")).items()
+                }
+        if extension.get("protocol") not in (None, "http", "tcp"):
+            self.compose_context.add_error(f"{EXTENSION_KEY}.protocol", "the value must be `http` or `tcp`")
+        for key in extension:
             if new_key := legacy_names.COMPOSE_KEYS.get(key):
-                self.reading.refuse(f"{OWN_KEY}.{key}", f"this key was renamed to `{new_key}`")
-            elif key not in OWN_KEYS:
-                self.reading.refuse(f"{OWN_KEY}.{key}", f"{UNKNOWN}; the supported keys are {', '.join(OWN_KEYS)}")
-            elif self.known.template and key not in ("port", "memory", "volume.exclude", "protocol"):
-                self.reading.refuse(
-                    f"{OWN_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.{key}", f"this key was renamed to `{new_key}`"
                 )
-        if self.known.template and (before := self.known.before):
-            own |= {"public": str(before.public), "domains": list(before.domains)}
-        return own
+            elif key not in EXTENSION_KEYS:
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.{key}",
+                    f"{UNKNOWN_KEY_MESSAGE}; the supported keys are {', '.join(EXTENSION_KEYS)}",
+                )
+            elif self.inputs.from_catalog and key not in ("port", "memory", "volume.exclude", "protocol"):
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
+                )
+        if self.inputs.from_catalog and (before := self.inputs.previous):
+            extension |= {"public": str(before.public), "domains": list(before.domains)}
+        return extension
 
-    def _programs(self) -> tuple[Program, ...]:
-        images: dict[str, Image] = {}
+    def _read_containers(self) -> tuple[ContainerSpec, ...]:
+        images: dict[str, ImageSource] = {}
         for name, service in self.services.items():
-            with self.reading.at(f"{name}.{'build' if service.get('build') else 'image'}"):
-                images[name] = image_of(self.reading, self.variables, service)
+            with self.compose_context.collect_errors(
+                f"{name}.{'build' if service.get('build') else 'image'}"
+            ):
+                images[name] = read_image_source(self.compose_context, self.variables, service)
         built = {one.name: one for one in images.values() if one.context}
-        programs = []
+        containers = []
         for name in self.services:
-            image = images.get(name, Image(""))
+            image = images.get(name, ImageSource(""))
             image = image if image.context else built.get(image.name, image)
-            program = ProgramReader(self.reading, self.variables, self.services, name).read()
-            folder = self.images.setdefault(image, f"images/{len(self.images)}")
-            programs.append(replace(program, folder=folder, mounts=self.mounts.of(name)))
-            self._check(name, programs[-1])
+            container = ContainerTranslator(self.compose_context, self.variables, self.services, name).read()
+            directory = self.images.setdefault(image, f"images/{len(self.images)}")
+            containers.append(replace(container, image_dir=directory, mounts=self.mounts.read_mounts(name)))
+            self._validate(name, containers[-1])
         try:
-            graphlib.TopologicalSorter({one.name: one.after for one in programs}).prepare()
+            graphlib.TopologicalSorter({one.name: one.depends_on for one in containers}).prepare()
         except graphlib.CycleError as circle:
-            self.reading.refuse("depends_on", f"these services depend on each other in a cycle: {', '.join(circle.args[1][1:])}")
-        return tuple(programs)
+            self.compose_context.add_error(
+                "depends_on",
+                f"these services depend on each other in a cycle: {', '.join(circle.args[1][1:])}",
+            )
+        return tuple(containers)
 
-    def _check(self, place: str, value: Program | Specification) -> None:
+    def _validate(self, place: str, value: ContainerSpec | Specification) -> None:
         """Report an error if `value` violates the constraints declared on the model's fields."""
         try:
             msgspec.json.decode(msgspec.json.encode(value), type=type(value))
         except msgspec.ValidationError as error:
-            self.reading.refuse(place, f"a value is out of range ({error})")
+            self.compose_context.add_error(place, f"a value is out of range ({error})")
 
-    def _add_given(self) -> None:
+    def _add_extra_env(self) -> None:
         """Add the `--env` values, current or earlier, that are not variables of the file.
 
         Each goes to the containers that already set a variable of that name, or else to the main container.
         """
         earlier = [
-            key for one in (self.known.before.programs if self.known.before else ())
-            for key, value in one.env.items() if value == secret_mark(f"GIVEN_{key}")
+            key for one in (self.inputs.previous.containers if self.inputs.previous else ())
+            for key, value in one.env.items() if value == secret_placeholder(f"GIVEN_{key}")
         ]  # fmt: skip
-        for key in dict.fromkeys([*self.known.said.env, *earlier]):
-            if key in self.variables.named or key in self.variables.values:
+        for key in dict.fromkeys([*self.inputs.options.env, *earlier]):
+            if key in self.variables.referenced or key in self.variables.values:
                 continue
-            value = self.variables.give(f"GIVEN_{key}", self.known.said.env.get(key))
-            having = [one for one in self.programs if key in one.env]
-            for program in having or [one for one in self.programs if one.name == self.fronts[0]]:
+            value = self.variables.store_explicit(f"GIVEN_{key}", self.inputs.options.env.get(key))
+            having = [one for one in self.containers if key in one.env]
+            for container in having or [
+                one for one in self.containers if one.name == self.containers_by_rank[0]
+            ]:
                 if value is not None:
-                    program.env[key] = value
+                    container.env[key] = value
 
-    def project(self) -> Project:
-        reading, said, own = self.reading, self.known.said, self.own
-        reading.check()
-        seats, bytes_max = (
-            said.replicas or number(own.get("volume.replicas")),
-            size_bytes(own.get("volume.size")),
+    def build_project(self) -> ComposeProject:
+        compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
+        compose_context.raise_errors()
+        volume_replicas, bytes_max = (
+            requested.replicas or parse_int(extension.get("volume.replicas")),
+            parse_size_bytes(extension.get("volume.size")),
         )
-        keeps = KeepsSettings(
+        volume_settings = VolumeSettings(
             VOLUMES,
-            said.writes or text(own.get("volume.consistency")),
-            seats or None,
-            texts(own.get("volume.exclude")),
+            requested.consistency or as_text(extension.get("volume.consistency")),
+            volume_replicas or None,
+            as_texts(extension.get("volume.exclude")),
             bytes_max or None,
         )
-        specification = self._specification()
-        if self.mounts.kept:
-            specification = replace(specification, keeps=keeps_of(keeps, CONTAINER, reading.folder))
-        self._check(self.name, specification)
+        specification = self._build_specification()
+        if self.mounts.volumes:
+            specification = replace(
+                specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
+            )
+        self._validate(self.name, specification)
         if len(msgspec.msgpack.encode(specification)) > SPECIFICATION_BYTES_MAX:
-            reading.refuse(
+            compose_context.add_error(
                 "services",
                 f"the variables and commands exceed {SPECIFICATION_BYTES_MAX >> 10} KiB in total",
             )
-        reading.check()
-        copies = said.replicas or self._copies()
-        self._note_ways(specification)
+        compose_context.raise_errors()
+        replicas = requested.replicas or self._read_replicas()
+        self._note_ports(specification)
         plan = DeployPlan(
-            reading.path, f"a Compose file ({', '.join(self.services)})", specification, copies or 1, said.activate,
-            replicas_said=bool(copies), warnings=tuple(reading.warnings), runs_on=said.runs_on or texts(own.get("runs_on")),
-            keeps_said=keeps,
+            compose_context.path, ("a Compose file " f"({', '.join(self.services)})"), specification, replicas or 1, requested.activate,
+            replicas_specified=bool(replicas), warnings=tuple(compose_context.warnings), runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
+            volume_settings=volume_settings,
         )  # fmt: skip
-        return Project(
+        return ComposeProject(
             plan,
-            images={folder: image for image, folder in self.images.items()},
+            images={directory: image for image, directory in self.images.items()},
             files=self.mounts.files,
             secrets={
                 name: value
                 for name, value in self.variables.values.items()
-                if value and self.known.held.get(name) != value
+                if value and self.inputs.stored_secrets.get(name) != value
             },
-            private=frozenset(reading.private),
+            secret_files=frozenset(compose_context.secret_files),
             generated=tuple(self.variables.generated),
-            questions=tuple(self.variables.questions.values()),
-            kept=tuple(self.mounts.kept.values()),
-            notes=reading.notes,
-            fronts=self.fronts,
+            variables=tuple(self.variables.prompts.values()),
+            volumes=tuple(self.mounts.volumes.values()),
+            notes=compose_context.notes,
+            containers_by_rank=self.containers_by_rank,
         )
 
-    def _specification(self) -> Specification:
-        said, own, ports = self.known.said, self.own, self.doors.ports
+    def _build_specification(self) -> Specification:
+        requested, extension, ports = self.inputs.options, self.extension, self.ports.ports
         written = [
-            msgspec.json.encode(self.programs),
+            msgspec.json.encode(self.containers),
             *(one for one in self.mounts.files.values() if isinstance(one, bytes)),
         ]
-        raw = (own.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
+        raw = (extension.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
         if ports and ports[0].protocol != "udp":
             ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
-        starts_s = sum(one.health.start_period_s for one in self.programs if one.health)
+        starts_s = sum(one.healthcheck.start_period_s for one in self.containers if one.healthcheck)
         # Pages served on one of the app's ports may send requests to its other ports.
         further = [
             f"http://{one.published or one.number}.{self.name}.localhost"
@@ -327,81 +361,98 @@ class _Reader:
         return Specification(
             name=self.name,
             environment=CONTAINER,
-            programs=self.programs,
+            containers=self.containers,
             ports=ports,
-            raw=raw,
-            home=None if raw else self.doors.home,
-            secrets=tuple(sorted(set(SECRET_MARK.findall(b" ".join(written).decode(errors="replace"))))),
-            limits=self._limits(),
-            health=HealthCheck(path=said.health_path or "", start_period_s=START_S + starts_s),
-            stop_grace_s=max(seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()),
-            uses=self._uses(),
-            used_by=texts(own["used_by"]) if "used_by" in own else None,
-            origins=(
-                *check_origins(texts(own.get("allowed_origins"))),
+            raw_tcp=raw,
+            base_url=None if raw else self.ports.base_url,
+            secrets=tuple(
+                sorted(set(SECRET_PLACEHOLDER.findall(b" ".join(written).decode(errors="replace"))))
+            ),
+            limits=self._compute_limits(),
+            healthcheck=HealthCheck(
+                path=requested.health_path or "", start_period_s=START_PERIOD_S + starts_s
+            ),
+            stop_grace_s=max(
+                parse_seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()
+            ),
+            uses=self._read_uses(),
+            used_by=as_texts(extension["used_by"]) if "used_by" in extension else None,
+            allowed_origins=(
+                *check_origins(as_texts(extension.get("allowed_origins"))),
                 *([f"http://{self.name}.localhost", *further[:7]] if further else ()),
             ),
-            public=flag(own.get("public")) if said.public is None else said.public,
-            domains=said.domains or texts(own.get("domains")),
-            labels={name: text(value) for name, value in table(own.get("labels")).items()},
+            public=parse_bool(extension.get("public")) if requested.public is None else requested.public,
+            domains=requested.domains or as_texts(extension.get("domains")),
+            labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
         )
 
-    def _uses(self) -> tuple[str, ...]:
-        uses, internet = texts(self.own.get("uses")), self.known.said.internet
+    def _read_uses(self) -> tuple[str, ...]:
+        uses, internet = as_texts(self.extension.get("uses")), self.inputs.options.internet
         for name in uses:
-            if not USED_PATTERN.fullmatch(name) and name != OUTGOING_USE:
-                self.reading.refuse(f"{OWN_KEY}.uses", f"{name!r} is neither a valid service name nor {OUTGOING_USE}")
+            if not USED_PATTERN.fullmatch(name) and name != EGRESS_USE:
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.uses", f"{name!r} is neither a valid service name nor {EGRESS_USE}"
+                )
         if internet is None:
-            before = self.known.before
-            internet = OUTGOING_USE in uses if "uses" in self.own else before is not None and before.outgoing
-        return (*(one for one in uses if one != OUTGOING_USE), *([OUTGOING_USE] if internet else ()))
+            before = self.inputs.previous
+            internet = (
+                EGRESS_USE in uses if "uses" in self.extension else before is not None and before.needs_egress
+            )
+        return (*(one for one in uses if one != EGRESS_USE), *([EGRESS_USE] if internet else ()))
 
-    def _limits(self) -> Limits:
-        known, each = self.known, [one.limits for one in self.programs]
+    def _compute_limits(self) -> ResourceLimits:
+        inputs, each = self.inputs, [one.limits for one in self.containers]
         unbounded = sum(not one.memory_bytes for one in each)
-        guessed = (unbounded + bool(unbounded)) * MEMORY_EACH_BYTES
+        guessed = (unbounded + bool(unbounded)) * DEFAULT_CONTAINER_MEMORY_BYTES
         memory = sum(one.memory_bytes for one in each) + guessed * (
-            2 if known.room_bytes >= 4 * guessed else 1
+            2 if inputs.max_node_memory_bytes >= 4 * guessed else 1
         )
-        if unbounded and known.before and len(known.before.programs) == len(each):
-            memory = max(known.before.limits.memory_bytes, *(one.memory_bytes for one in each))
-        elif memory // 2 <= known.room_bytes < memory:
+        if unbounded and inputs.previous and len(inputs.previous.containers) == len(each):
+            memory = max(inputs.previous.limits.memory_bytes, *(one.memory_bytes for one in each))
+        elif memory // 2 <= inputs.max_node_memory_bytes < memory:
             # Limits are worst cases, and the containers rarely all reach them at once.
-            memory = known.room_bytes
-        return Limits(
-            memory_bytes=known.said.memory_bytes or size_bytes(self.own.get("memory")) or memory,
+            memory = inputs.max_node_memory_bytes
+        return ResourceLimits(
+            memory_bytes=inputs.options.memory_bytes
+            or parse_size_bytes(self.extension.get("memory"))
+            or memory,
             # With a higher limit, only the owner's nodes would run the service.
-            processes=number(self.own.get("processes"), STRANGER_PROCESSES_MAX),
+            processes=parse_int(self.extension.get("processes"), UNTRUSTED_PROCESSES_MAX),
         )
 
-    def _copies(self) -> int:
+    def _read_replicas(self) -> int:
         """Return the number of replicas of the whole pod, or 0 if the file does not specify one."""
         wanted = {
-            name: number(table(one.get("deploy")).get("replicas", one.get("scale")))
+            name: parse_int(as_mapping(one.get("deploy")).get("replicas", one.get("scale")))
             for name, one in self.services.items()
         }
-        copies = 0 if self.mounts.kept else min(wanted.values())
+        replicas = 0 if self.mounts.volumes else min(wanted.values())
         for name, count in wanted.items():
-            if count > max(copies, 1):
-                self.reading.note(f"{name}.replicas", "ignored, because a pod runs one instance of each container")
-        return copies
+            if count > max(replicas, 1):
+                self.compose_context.add_note(
+                    f"{name}.replicas", "ignored, because a pod runs one instance of each container"
+                )
+        return replicas
 
-    def _note_ways(self, specification: Specification) -> None:
+    def _note_ports(self, specification: Specification) -> None:
         for at, port in enumerate(specification.ports):
-            place = f"{port.program}:{port.number}" if port.number else port.program
+            place = f"{port.container}:{port.number}" if port.number else port.container
             if port.protocol != "http":
                 asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
-                self.reading.note(place, f"reached by `colla port-forward {self.name} --to {asked}`")
+                self.compose_context.add_note(
+                    place, f"reached by `colla port-forward {self.name} --to {asked}`"
+                )
             elif at:
-                self.reading.note(place, f"reached at {self.doors.address(port)}")
-            elif len(specification.ports) > 1 and not self.known.template:
-                self.reading.note(
-                    place, "this is the service's main port; choose another with `x-colla: {port: SERVICE:PORT}`"
+                self.compose_context.add_note(place, f"reached at {self.ports.get_url(port)}")
+            elif len(specification.ports) > 1 and not self.inputs.from_catalog:
+                self.compose_context.add_note(
+                    place,
+                    "this is the service's main port; choose another with `x-colla: {port: SERVICE:PORT}`",
                 )
 
 
 @contextmanager
-def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
+def stage_project(project: ComposeProject, report: engine.ProgressReporter) -> Iterator[DeployPlan]:
     """Pull and build the project's images into a temporary directory, and yield the complete deploy plan.
 
     This blocks. The directory is deleted when the context exits.
@@ -411,15 +462,15 @@ def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
     Raises:
         CollaError: A required variable has no value, or an image could not be pulled or built.
     """
-    project.check_answered()
+    project.check_required_variables()
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
-        folder = Path(temporary) / "files"
-        left_out = write_content(project, folder)
+        directory = Path(temporary) / "files"
+        left_out = write_content(project, directory)
         for place, image in project.images.items():
             if image.context is None:
-                engine.pull_image(image.name, folder / place, say, image.platform)
+                engine.pull_image(image.name, directory / place, report, image.platform)
             else:
-                _build(image, image.context, folder / place, say)
+                _build(image, image.context, directory / place, report)
         warnings = [
             f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
             for one in left_out
@@ -427,30 +478,32 @@ def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
         plan = project.plan
         yield replace(
             plan,
-            path=folder,
-            specification=_with_images(project, folder),
+            path=directory,
+            specification=_apply_image_metadata(project, directory),
             warnings=(*plan.warnings, *warnings),
         )
 
 
-def _build(image: Image, context: Path, folder: Path, say: engine.Say) -> None:
+def _build(image: ImageSource, context: Path, directory: Path, report: engine.ProgressReporter) -> None:
     with tempfile.TemporaryDirectory(prefix="colla-build-") as temporary:
-        recipe = image.recipe
+        recipe = image.dockerfile
         if isinstance(recipe, str):
             (inline := Path(temporary) / "Dockerfile").write_text(recipe)
             recipe = inline
         if image.repository:
-            say(f"Fetching {image.repository}")
+            report(f"Fetching {image.repository}")
             _check_out(image.repository, source := Path(temporary) / "source")
             context = source / str(context).lstrip("/")
-        engine.build_image(context, folder, say, recipe, dict(image.args), image.target, image.platform)
+        engine.build_image(context, directory, report, recipe, dict(image.args), image.target, image.platform)
 
 
-def _check_out(repository: str, folder: Path) -> None:
+def _check_out(repository: str, directory: Path) -> None:
     address, _, rest = repository.partition("#")
     if not shutil.which("git"):
-        raise CollaError("not_installed", f"Fetching {address} requires git, which is not installed.", "Install git.")
-    folder.mkdir()
+        raise CollaError(
+            "not_installed", f"Fetching {address} requires git, which is not installed.", "Install git."
+        )
+    directory.mkdir()
     fetch = ["fetch", "--depth=1", "--", address, rest.partition(":")[0] or "HEAD"]
     for words in (
         ["init"],
@@ -458,37 +511,41 @@ def _check_out(repository: str, folder: Path) -> None:
         ["checkout", "FETCH_HEAD"],
         ["submodule", "update", "--init", "--recursive"],
     ):
-        done = subprocess.run(["git", *words], cwd=folder, capture_output=True, errors="replace")
+        done = subprocess.run(["git", *words], cwd=directory, capture_output=True, errors="replace")
         if done.returncode:
             why = f"{repository} cannot be fetched: {done.stderr.strip()[-400:]}"
-            raise CollaError("image_not_built", why, "Check the URL, or clone the repository and use its directory as the build context.")
+            raise CollaError(
+                "image_not_built",
+                why,
+                "Check the URL, or clone the repository and use its directory as the build context.",
+            )
 
 
-def write_content(project: Project, folder: Path) -> list[Path]:
+def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     """Copy the project's mounted files into `directory`, and return the private files that were skipped."""
     left_out: list[Path] = []
 
-    def staying(within: str, names: list[str]) -> list[str]:
+    def ignore_names(within: str, names: list[str]) -> list[str]:
         paths = [Path(within, name) for name in names]
         private = [
             one
             for one in paths
-            if (PRIVATE_FILE.fullmatch(one.name) or one in project.private)
+            if (PRIVATE_FILE.fullmatch(one.name) or one in project.secret_files)
             and "node_modules" not in one.parts
         ]
         left_out.extend(private)
-        odd = [one for one in paths if not (one.is_symlink() or one.is_dir() or one.is_file())]
-        return [".git", ".venv", ".ssh", *(one.name for one in private + odd)]
+        special_files = [one for one in paths if not (one.is_symlink() or one.is_dir() or one.is_file())]
+        return [".git", ".venv", ".ssh", *(one.name for one in private + special_files)]
 
     for place, what in project.files.items():
-        (folder / place).parent.mkdir(parents=True, exist_ok=True)
+        (directory / place).parent.mkdir(parents=True, exist_ok=True)
         try:
             if isinstance(what, bytes):
-                (folder / place).write_bytes(what)
+                (directory / place).write_bytes(what)
             elif what.is_dir():
-                shutil.copytree(what, folder / place, symlinks=True, ignore=staying)
+                shutil.copytree(what, directory / place, symlinks=True, ignore=ignore_names)
             else:
-                shutil.copy(what, folder / place)
+                shutil.copy(what, directory / place)
         except OSError as error:
             why = error.args[0][0][2] if isinstance(error, shutil.Error) else error
             hint = "Make it readable, or move it away to start without it."
@@ -498,28 +555,31 @@ def write_content(project: Project, folder: Path) -> list[Path]:
     return left_out
 
 
-def _with_images(project: Project, folder: Path) -> Specification:
+def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
     """Return the specification with the images' `VOLUME`s, and with an exposed port if the file opens
     none.
     """
     specification = project.plan.specification
-    programs = {one.name: one for one in specification.programs}
+    containers = {one.name: one for one in specification.containers}
     if any(
-        set(volumes(folder / one.folder)) - {mount.target for mount in one.mounts}
-        for one in programs.values()
+        set(read_image_volumes(directory / one.image_dir)) - {mount.target for mount in one.mounts}
+        for one in containers.values()
     ):
-        specification = replace(specification, keeps=keeps_of(project.plan.keeps_said, CONTAINER, folder))
+        specification = replace(
+            specification, volume=build_volume_spec(project.plan.volume_settings, CONTAINER, directory)
+        )
     if specification.ports:
         return specification
     found = [
-        Port(name, port, "tcp" if port in NOT_HTTP else "http")
-        for name in project.fronts
+        ContainerPort(name, port, "tcp" if port in NON_HTTP_PORTS else "http")
+        for name in project.containers_by_rank
         for port in sorted(
-            exposed(folder / programs[name].folder), key=lambda one: (one in NOT_HTTP, one not in USUAL_HTTP)
+            read_exposed_ports(directory / containers[name].image_dir),
+            key=lambda one: (one in NON_HTTP_PORTS, one not in COMMON_HTTP_PORTS),
         )
         # A database next to an app stays unpublished.
-        if port not in NOT_HTTP or len(programs) == 1
+        if port not in NON_HTTP_PORTS or len(containers) == 1
     ]
     if found and found[0].protocol == "http":
         return replace(specification, ports=(found[0],))
-    return replace(specification, ports=tuple(found[:1]), raw=bool(found), home=None)
+    return replace(specification, ports=tuple(found[:1]), raw_tcp=bool(found), base_url=None)

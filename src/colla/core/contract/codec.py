@@ -14,10 +14,10 @@ from typing import Union
 
 import msgspec
 
-from colla.model.errors import UNDECODABLE
+from colla.model.errors import DECODE_ERRORS
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class PeerMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The base class of all messages between nodes. The wire tag is the class name unless `tag` is given."""
 
 
@@ -29,7 +29,7 @@ class Timer(msgspec.Struct, frozen=True, tag=True):
     """
 
 
-class Proof(msgspec.Struct, frozen=True):
+class LivenessProof(msgspec.Struct, frozen=True):
     """A pair of nonces that proves two-way connectivity between two nodes.
 
     `nonce` is the sender's latest nonce. `echo` is the latest nonce that the sender got from the receiver, or
@@ -40,69 +40,69 @@ class Proof(msgspec.Struct, frozen=True):
     echo: int = 0
 
 
-NO_PROOF = Proof()
+NO_PROOF = LivenessProof()
 NONCE_MAX = 2**16 - 1
 _ENVELOPE = struct.Struct(">HH")
 
 
-class UnknownMessage(ValueError):
+class UnknownMessageError(ValueError):
     """A well-formed message has a type that this version does not know.
 
     The sender is newer; ignore the message.
     """
 
 
-class Codec:
+class MessageCodec:
     """Converts messages of the given types to and from bytes, checking lengths before decoding.
 
     `decode` and `decode_frame` raise `UnknownMessageError` for an unknown message type, and `ValueError` for
     input that is too long or malformed.
     """
 
-    def __init__(self, types: Sequence[type[Message]], frame_bytes_max: int) -> None:
+    def __init__(self, types: Sequence[type[PeerMessage]], frame_bytes_max: int) -> None:
         self.types = tuple(types)
         self._encoder = msgspec.msgpack.Encoder()
-        self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(
+        self._decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(
             Union[tuple(types)]  # noqa: UP007 (built at run time)
         )
         self._frame_bytes_max = frame_bytes_max
         self._kinds = frozenset(str(kind.__struct_config__.tag) for kind in types)
 
-    def frame(self, message: Message, proof: Proof) -> bytes:
+    def frame(self, message: PeerMessage, proof: LivenessProof) -> bytes:
         """Return the frame to send over a link. Raises `ValueError` if it exceeds the frame size limit."""
         frame = _ENVELOPE.pack(proof.nonce, proof.echo) + self._encoder.encode(message)
-        return self._bounded(frame, message)
+        return self._check_length(frame, message)
 
-    def open(self, frame: bytes) -> tuple[Message, Proof]:
+    def decode_frame(self, frame: bytes) -> tuple[PeerMessage, LivenessProof]:
         """Decode a frame received over a link into its message and its liveness proof."""
         if len(frame) < _ENVELOPE.size:
             raise ValueError(f"a frame of {len(frame)} bytes has no envelope")
-        return self.decode(frame[_ENVELOPE.size :]), Proof(*_ENVELOPE.unpack_from(frame))
+        return self.decode(frame[_ENVELOPE.size :]), LivenessProof(*_ENVELOPE.unpack_from(frame))
 
-    def encode(self, message: Message) -> bytes:
+    def encode(self, message: PeerMessage) -> bytes:
         """Encode a message without a frame header, for embedding in another message."""
-        return self._bounded(self._encoder.encode(message), message)
+        return self._check_length(self._encoder.encode(message), message)
 
-    def _bounded(self, frame: bytes, message: Message) -> bytes:
+    def _check_length(self, frame: bytes, message: PeerMessage) -> bytes:
         if len(frame) > self._frame_bytes_max:
             raise ValueError(f"{type(message).__name__} of {len(frame)} bytes is longer than a frame may be")
         return frame
 
-    def decode(self, frame: bytes) -> Message:
+    def decode(self, frame: bytes) -> PeerMessage:
         """Decode a message that has no frame header. This is the inverse of `encode`."""
         if len(frame) > self._frame_bytes_max:
             raise ValueError(f"a frame of {len(frame)} bytes is too long")
         try:
             return self._decoder.decode(frame)
-        except UNDECODABLE as error:
+        except DECODE_ERRORS as error:
             if self._is_unknown(frame):
-                raise UnknownMessage(f"a message of an unknown kind: {error}") from None
+                raise UnknownMessageError(f"a message of an unknown kind: {error}") from None
             raise ValueError(f"malformed frame: {error}") from None
 
     def _is_unknown(self, frame: bytes) -> bool:
         try:
             fields = msgspec.msgpack.decode(frame, type=list[msgspec.Raw])
             kind = msgspec.msgpack.decode(fields[0], type=str)
-        except (*UNDECODABLE, IndexError):
+        except (*DECODE_ERRORS, IndexError):
             return False
         return kind not in self._kinds

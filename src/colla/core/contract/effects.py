@@ -11,18 +11,18 @@ from typing import Any, assert_never
 
 import msgspec
 
-from colla.core.contract.codec import NO_PROOF, Message, Proof, Timer
+from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
-from colla.model.keeping import Door, PenBallot, Position
 from colla.model.record import SignedRecord
-from colla.model.service import Hidden, SignedSpecification
+from colla.model.service import SecretText, SignedSpecification
+from colla.model.volume import GateState, VolumeBallot, VolumePosition
 
 
 class Effect(msgspec.Struct, frozen=True, tag=True):
     """The base class of all actions that the core asks the runtime to perform."""
 
 
-class Send(Effect, frozen=True):
+class SendToPeer(Effect, frozen=True):
     """Send a message to a node. Delivery is not guaranteed.
 
     A message to this node itself is handled within the same step. The message is sent only after all earlier
@@ -31,10 +31,10 @@ class Send(Effect, frozen=True):
     """
 
     to: NodeId
-    message: Message
+    message: PeerMessage
     datagram: bool = False
     unbarriered: bool = False
-    proof: Proof = NO_PROOF
+    proof: LivenessProof = NO_PROOF
 
 
 class WakeAt(Effect, frozen=True):
@@ -59,7 +59,7 @@ class DropRecord(msgspec.Struct, frozen=True, tag=True):
     slot: bytes
 
 
-class StoreCell(msgspec.Struct, frozen=True, tag=True):
+class StoreLocalEntry(msgspec.Struct, frozen=True, tag=True):
     """A disk write that stores a small, named, node-local value, such as a frontier, a ballot or a replica
     id.
     """
@@ -68,20 +68,20 @@ class StoreCell(msgspec.Struct, frozen=True, tag=True):
     value: bytes
 
 
-class DropCell(msgspec.Struct, frozen=True, tag=True):
+class DropLocalEntry(msgspec.Struct, frozen=True, tag=True):
     """A disk write that deletes a named, node-local value."""
 
     name: str
 
 
-Write = StoreRecord | DropRecord | StoreCell | DropCell
+DiskWrite = StoreRecord | DropRecord | StoreLocalEntry | DropLocalEntry
 
 
 class Persist(Effect, frozen=True):
     """Make the writes durable, atomically and in effect order. Ends in `Persisted` or `PersistFailed`."""
 
     id: int
-    writes: tuple[Write, ...]
+    writes: tuple[DiskWrite, ...]
 
 
 class LaunchReplica(Effect, frozen=True):
@@ -97,7 +97,7 @@ class LaunchReplica(Effect, frozen=True):
     replica: ReplicaId
     service: ServiceId
     specification: SignedSpecification
-    secrets: tuple[tuple[str, Hidden], ...] = ()
+    secrets: tuple[tuple[str, SecretText], ...] = ()
 
 
 class StopReplica(Effect, frozen=True):
@@ -136,7 +136,7 @@ class ForgetObject(Effect, frozen=True):
     object: ObjectId
 
 
-class SeatEffect(Effect, frozen=True):
+class VolumeEffect(Effect, frozen=True):
     """The base class of effects on this node's volume replica of a service: its log, warm cache and branches.
 
     Only ballots and positions pass through the core, never the data. A volume replica is fenced (the state
@@ -154,7 +154,7 @@ class SeatEffect(Effect, frozen=True):
     service: ServiceId
 
 
-class FenceSeat(SeatEffect, frozen=True):
+class FenceVolume(VolumeEffect, frozen=True):
     """Stop all replication, writing and fetching for the local volume replica, then report its contents.
 
     A fetch in progress fails. No segment beyond the reported position was or will be acknowledged. From now
@@ -166,7 +166,7 @@ class FenceSeat(SeatEffect, frozen=True):
     reader: NodeId
 
 
-class FetchState(SeatEffect, frozen=True):
+class FetchVolumeState(VolumeEffect, frozen=True):
     """Copy the state and position of the node `source` into the fenced local volume replica.
 
     Fails if `source` is not at `position` or stops responding.
@@ -174,10 +174,10 @@ class FetchState(SeatEffect, frozen=True):
 
     id: int
     source: NodeId
-    position: Position
+    position: VolumePosition
 
 
-class FollowPen(SeatEffect, frozen=True):
+class ReplicateFromPrimary(VolumeEffect, frozen=True):
     """Accept segments of exactly this ballot from its primary, and from no other node.
 
     The effect ends at once, and creates the volume replica if there is none. The first transfer moves the
@@ -186,10 +186,10 @@ class FollowPen(SeatEffect, frozen=True):
     """
 
     id: int
-    ballot: PenBallot
+    ballot: VolumeBallot
 
 
-class HoldPen(SeatEffect, frozen=True):
+class BecomePrimary(VolumeEffect, frozen=True):
     """Make the local volume replica the primary for `ballot`, creating it if there is none.
 
     The state at position (any ballot, n) is durably relabeled (`ballot`, n), and then the effect ends. From
@@ -202,11 +202,11 @@ class HoldPen(SeatEffect, frozen=True):
     """
 
     id: int
-    ballot: PenBallot
-    ancestors: tuple[Position, ...]
+    ballot: VolumeBallot
+    ancestors: tuple[VolumePosition, ...]
 
 
-class FeedSeats(SeatEffect, frozen=True):
+class ReplicateToStandbys(VolumeEffect, frozen=True):
     """Replace the set of standbys to which the primary of `ballot` replicates.
 
     The runtime brings each standby up to date and keeps it so, retrying for as long as it is listed, even if
@@ -215,11 +215,11 @@ class FeedSeats(SeatEffect, frozen=True):
     this ballot.
     """
 
-    ballot: PenBallot
-    seats: tuple[NodeId, ...]
+    ballot: VolumeBallot
+    standbys: tuple[NodeId, ...]
 
 
-class SetDoor(SeatEffect, frozen=True):
+class SetOutputGate(VolumeEffect, frozen=True):
     """Set the state of the program's output gate. The initial state is `GateState()`.
 
     Segments that the gate marks as confirmed may be applied to the warm cache, both here and on the standbys,
@@ -227,10 +227,10 @@ class SetDoor(SeatEffect, frozen=True):
     `Persist`.
     """
 
-    door: Door
+    gate: GateState
 
 
-class PutAside(SeatEffect, frozen=True):
+class SaveBranch(VolumeEffect, frozen=True):
     """Save the state of the fenced volume replica, including its whole log, as a branch.
 
     Nothing happens if a branch at that position exists. The volume replica itself does not change. The
@@ -243,14 +243,14 @@ class PutAside(SeatEffect, frozen=True):
     until_ms: int
 
 
-class DropSeat(SeatEffect, frozen=True):
+class DropVolumeReplica(VolumeEffect, frozen=True):
     """Delete the log and warm cache of the fenced volume replica, and its branches if `branches` is true."""
 
     id: int
     branches: bool
 
 
-class Dial(Effect, frozen=True):
+class DialPeer(Effect, frozen=True):
     """Open a link to a node at any of the addresses.
 
     Ends in `Dialed` or `DialFailed`, besides `LinkOpened`.
@@ -274,7 +274,7 @@ class CloseLink(Effect, frozen=True):
     reason: str
 
 
-class NoteAddresses(Effect, frozen=True):
+class SetPeerAddresses(Effect, frozen=True):
     """Set the addresses to dial when `SendToPeer` has to open a link to the node."""
 
     node: NodeId
@@ -287,7 +287,7 @@ class KeepLinks(Effect, frozen=True):
     nodes: tuple[NodeId, ...]
 
 
-class Answer(Effect, frozen=True):
+class Respond(Effect, frozen=True):
     """Respond to the API request `id` with a result or a `RequestRefusal`.
 
     `unbarriered` has the same meaning as in `SendToPeer`.
@@ -298,7 +298,7 @@ class Answer(Effect, frozen=True):
     unbarriered: bool = False
 
 
-class Refusal(msgspec.Struct, frozen=True, tag=True):
+class RequestRefusal(msgspec.Struct, frozen=True, tag=True):
     """The reason why an API request was refused. The API raises it as a `CollaError`."""
 
     code: str
@@ -306,10 +306,10 @@ class Refusal(msgspec.Struct, frozen=True, tag=True):
     hint: str = ""
 
 
-class Notice(msgspec.Struct, frozen=True):
+class LocalEvent(msgspec.Struct, frozen=True):
     """A node event for users and logs.
 
-    `kind` is a stable identifier such as `replica_ready` or `took_over`.
+    `kind` is a stable identifier such as `on_replica_ready` or `on_became_master`.
     """
 
     kind: str
@@ -321,10 +321,10 @@ class Notice(msgspec.Struct, frozen=True):
 class Notify(Effect, frozen=True):
     """Publish a node event to the local subscribers: the log, the API's event stream and the demo."""
 
-    notice: Notice
+    notice: LocalEvent
 
 
-class Durable(msgspec.Struct):
+class DurableState(msgspec.Struct):
     """The state that a node loads from disk at start, which is all that survives a crash.
 
     It holds records by (topic, slot) and local entries by name. `apply` is the reference model for every
@@ -332,9 +332,9 @@ class Durable(msgspec.Struct):
     """
 
     records: dict[tuple[str, bytes], SignedRecord] = {}
-    cells: dict[str, bytes] = {}
+    local_entries: dict[str, bytes] = {}
 
-    def apply(self, writes: Iterable[Write]) -> None:
+    def apply(self, writes: Iterable[DiskWrite]) -> None:
         """Apply the writes in order."""
         for write in writes:
             match write:
@@ -342,9 +342,9 @@ class Durable(msgspec.Struct):
                     self.records[topic, slot] = record
                 case DropRecord(topic=topic, slot=slot):
                     self.records.pop((topic, slot), None)
-                case StoreCell(name=name, value=value):
-                    self.cells[name] = value
-                case DropCell(name=name):
-                    self.cells.pop(name, None)
+                case StoreLocalEntry(name=name, value=value):
+                    self.local_entries[name] = value
+                case DropLocalEntry(name=name):
+                    self.local_entries.pop(name, None)
                 case _:
                     assert_never(write)

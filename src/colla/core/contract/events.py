@@ -9,18 +9,18 @@ from typing import ClassVar
 
 import msgspec
 
-from colla.core.contract.codec import NO_PROOF, Message, Proof, Timer
+from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
-from colla.model.keeping import Position, SeatContents
-from colla.model.record import TOPIC_CATALOGUE
+from colla.model.record import TOPIC_CATALOG
+from colla.model.volume import VolumeContents, VolumePosition
 
 
-class Event(msgspec.Struct, frozen=True, tag=True):
+class CoreEvent(msgspec.Struct, frozen=True, tag=True):
     """The base class of all events that the runtime delivers. Events are the core's only input."""
 
 
-class Request(msgspec.Struct, frozen=True, tag=True):
+class CoreRequest(msgspec.Struct, frozen=True, tag=True):
     """The base class of requests from a member or a program to this node.
 
     Each request gets exactly one response: the type named in its docstring, or an `effects.RequestRefusal`.
@@ -33,51 +33,51 @@ class Request(msgspec.Struct, frozen=True, tag=True):
         return False
 
 
-class Change(Request, frozen=True):
+class WriteRequest(CoreRequest, frozen=True):
     """A request that writes records to `topic`. It waits until this node is allowed to write."""
 
-    writes: ClassVar[str] = TOPIC_CATALOGUE
+    record_topic: ClassVar[str] = TOPIC_CATALOG
 
     def needs_disk(self) -> bool:
         return True
 
 
-class MessageReceived(Event, frozen=True):
+class MessageReceived(CoreEvent, frozen=True):
     """A message arrived over the authenticated link to `peer`."""
 
     peer: NodeId
-    message: Message
-    proof: Proof = NO_PROOF
+    message: PeerMessage
+    proof: LivenessProof = NO_PROOF
 
 
-class TimerDue(Event, frozen=True):
+class TimerDue(CoreEvent, frozen=True):
     """A timer set with `WakeAt` has fired. `late_s` is the event loop's delay, in seconds."""
 
     timer: Timer
     late_s: float = 0.0
 
 
-class Resumed(Event, frozen=True):
+class NodeResumed(CoreEvent, frozen=True):
     """The computer slept, or the process was suspended, for `gap_s` seconds, so all soft state is stale."""
 
     gap_s: float
 
 
-class LinkOpened(Event, frozen=True):
+class LinkOpened(CoreEvent, frozen=True):
     """A link to `peer` is open at `addresses`. The peer's key is verified, but its membership is not yet."""
 
     peer: NodeId
     addresses: tuple[str, ...]
 
 
-class LinkClosed(Event, frozen=True):
+class LinkClosed(CoreEvent, frozen=True):
     """The link to `peer` was closed."""
 
     peer: NodeId
     reason: str
 
 
-class PeerFound(Event, frozen=True):
+class PeerFound(CoreEvent, frozen=True):
     """A peer's addresses were learned from LAN discovery, a join token or `colla node connect`.
 
     `node` is empty if the peer's id is unknown.
@@ -87,20 +87,20 @@ class PeerFound(Event, frozen=True):
     addresses: tuple[str, ...]
 
 
-class AddressesChanged(Event, frozen=True):
+class AddressesChanged(CoreEvent, frozen=True):
     """This node's addresses changed. `reachable` is true if peers can connect without NAT traversal."""
 
     addresses: tuple[str, ...]
     reachable: bool = False
 
 
-class DialSlow(Event, frozen=True):
+class DialSlow(CoreEvent, frozen=True):
     """A dial did not connect at once. The peer may be behind NAT, so it should dial this node too."""
 
     node: NodeId
 
 
-class Outcome(Event, frozen=True):
+class EffectOutcome(CoreEvent, frozen=True):
     """The base class of events that report how the effect `id` ended (or progressed: `FetchProgressed`).
 
     An outcome is delivered to the callback that was registered with the effect's id.
@@ -109,11 +109,11 @@ class Outcome(Event, frozen=True):
     id: int
 
 
-class Persisted(Outcome, frozen=True):
+class Persisted(EffectOutcome, frozen=True):
     """The writes of the `Persist` effect are durable."""
 
 
-class PersistFailed(Outcome, frozen=True):
+class PersistFailed(EffectOutcome, frozen=True):
     """The writes failed, and all effects behind them were dropped.
 
     The runtime restarts the core from disk.
@@ -122,53 +122,53 @@ class PersistFailed(Outcome, frozen=True):
     why: str
 
 
-class ReplicaLaunched(Outcome, frozen=True):
+class ReplicaLaunched(EffectOutcome, frozen=True):
     """The environment started the replica. The replica may not be ready yet."""
 
     replica: ReplicaId
 
 
-class LaunchFailed(Outcome, frozen=True):
+class LaunchFailed(EffectOutcome, frozen=True):
     """The environment could not start the replica, or the replica exited before it was ready."""
 
     replica: ReplicaId
     why: str
 
 
-class ReplicaReady(Event, frozen=True):
+class ReplicaReady(CoreEvent, frozen=True):
     """The replica is ready to serve requests."""
 
     replica: ReplicaId
 
 
-class ReplicaUnhealthy(Event, frozen=True):
+class ReplicaUnhealthy(CoreEvent, frozen=True):
     """The replica is running, but its health check fails."""
 
     replica: ReplicaId
     why: str
 
 
-class ReplicaWroteUnkept(Event, frozen=True):
+class ReplicaWroteOutsideVolume(CoreEvent, frozen=True):
     """The replica's program appears to store data in a directory that is lost when the replica ends."""
 
     replica: ReplicaId
-    folder: str
+    directory: str
 
 
-class ReplicaExited(Event, frozen=True):
+class ReplicaExited(CoreEvent, frozen=True):
     """The replica exited without being asked to stop."""
 
     replica: ReplicaId
     why: str
 
 
-class ReplicaStopped(Outcome, frozen=True):
+class ReplicaStopped(EffectOutcome, frozen=True):
     """The replica has stopped, and its scratch directory is deleted."""
 
     replica: ReplicaId
 
 
-class StopFailed(Outcome, frozen=True):
+class StopFailed(EffectOutcome, frozen=True):
     """The replica could not be stopped."""
 
     replica: ReplicaId
@@ -184,19 +184,19 @@ class SurveyedReplica(msgspec.Struct, frozen=True):
     ready: bool
 
 
-class ReplicasSurveyed(Outcome, frozen=True):
+class ReplicasSurveyed(EffectOutcome, frozen=True):
     """The execution environments listed all replicas that they run."""
 
     replicas: tuple[SurveyedReplica, ...]
 
 
-class SurveyFailed(Outcome, frozen=True):
+class SurveyFailed(EffectOutcome, frozen=True):
     """The execution environments could not be queried."""
 
     why: str
 
 
-class EnvironmentsChanged(Event, frozen=True):
+class EnvironmentsChanged(CoreEvent, frozen=True):
     """The set of attached, healthy execution environments changed.
 
     `isolation` holds (kind, isolation level) pairs for the environments that report a level.
@@ -208,83 +208,83 @@ class EnvironmentsChanged(Event, frozen=True):
     """The kinds of environment that cannot limit a program's memory or number of processes."""
 
 
-class ObjectFetched(Outcome, frozen=True):
+class ObjectFetched(EffectOutcome, frozen=True):
     """The object is on this node's disk, verified and durable."""
 
     object: ObjectId
     size_bytes: int = 0
 
 
-class FetchProgressed(Outcome, frozen=True):
+class FetchProgressed(EffectOutcome, frozen=True):
     """A download is still in progress, and `done_bytes` bytes of the object are on this node's disk."""
 
     object: ObjectId
     done_bytes: int
 
 
-class FetchFailed(Outcome, frozen=True):
+class FetchFailed(EffectOutcome, frozen=True):
     """The object could not be fetched from any of the holders."""
 
     object: ObjectId
     why: str
 
 
-class ObjectForgotten(Outcome, frozen=True):
+class ObjectForgotten(EffectOutcome, frozen=True):
     """The object was deleted from this node's disk."""
 
     object: ObjectId
 
 
-class ObjectKept(Outcome, frozen=True):
+class ObjectKept(EffectOutcome, frozen=True):
     """The object was not deleted, because it is being read or fetched on this node."""
 
     object: ObjectId
 
 
-class RemnantLeft(Event, frozen=True):
+class PartialObjectLeft(CoreEvent, frozen=True):
     """A local download was interrupted and left part of the object on this node's disk."""
 
     object: ObjectId
 
 
-class ObjectStored(Event, frozen=True):
+class ObjectStored(CoreEvent, frozen=True):
     """A local user stored an object, which is now durable on this node's disk."""
 
     object: ObjectId
     size_bytes: int
 
 
-class ObjectDamaged(Event, frozen=True):
+class ObjectCorrupted(CoreEvent, frozen=True):
     """A read found the object's data corrupt. The corrupt data were quarantined."""
 
     object: ObjectId
     why: str
 
 
-class SeatStood(Outcome, frozen=True):
+class VolumeOperationSucceeded(EffectOutcome, frozen=True):
     """An operation on the local volume replica is done and durable. `contents` is the resulting state."""
 
-    contents: SeatContents
+    contents: VolumeContents
 
 
-class SeatFailed(Outcome, frozen=True):
+class VolumeOperationFailed(EffectOutcome, frozen=True):
     """An operation on the local volume replica failed. The volume replica is fenced and unchanged."""
 
     why: str
 
 
-class SegmentKept(Event, frozen=True):
+class SegmentStored(CoreEvent, frozen=True):
     """The volume replica on `node` has logged and synced all segments up to `position`.
 
     Only the primary receives this event. `node` may be the primary itself.
     """
 
     service: ServiceId
-    seat: NodeId
-    position: Position
+    node: NodeId
+    position: VolumePosition
 
 
-class SeatChanged(Event, frozen=True):
+class VolumeContentsChanged(CoreEvent, frozen=True):
     """The contents of the local volume replica changed, as primary or as standby.
 
     The event serves status output and disk accounting only, and confirms no write. One event per second is
@@ -292,10 +292,10 @@ class SeatChanged(Event, frozen=True):
     """
 
     service: ServiceId
-    contents: SeatContents
+    contents: VolumeContents
 
 
-class SeatBroke(Event, frozen=True):
+class VolumeReplicaFailed(CoreEvent, frozen=True):
     """The local volume replica fenced itself because its disk is full or failing.
 
     If its data are `corrupted`, its position is now `NO_POSITION`, and it does not vote until it has caught
@@ -304,10 +304,10 @@ class SeatBroke(Event, frozen=True):
 
     service: ServiceId
     why: str
-    damaged: bool = False
+    corrupted: bool = False
 
 
-class WriteAnswered(Event, frozen=True):
+class WriteAcknowledged(CoreEvent, frozen=True):
     """The primary sent `answers` responses to clients that acknowledged new writes.
 
     A response counts if it is the first after a write made since the program became ready. When two histories
@@ -318,35 +318,35 @@ class WriteAnswered(Event, frozen=True):
     answers: int = 1
 
 
-class Dialled(Outcome, frozen=True):
+class Dialed(EffectOutcome, frozen=True):
     """The link to the dialed node is open."""
 
     node: NodeId
 
 
-class DialFailed(Outcome, frozen=True):
+class DialFailed(EffectOutcome, frozen=True):
     """The node did not respond in time at any of the dialed addresses."""
 
     node: NodeId
     why: str
 
 
-class Requested(Event, frozen=True):
+class RequestReceived(CoreEvent, frozen=True):
     """The API received a request. The core must emit exactly one `Respond` effect with the same `id`."""
 
     id: int
-    request: Request
+    request: CoreRequest
 
 
-class StopRequested(Event, frozen=True):
+class StopRequested(CoreEvent, frozen=True):
     """The node is about to stop and should notify its peers."""
 
 
-class Conclusion(msgspec.Struct, frozen=True):
+class InternalEvent(msgspec.Struct, frozen=True):
     """The base class of events that one subsystem emits for other subsystems. They never leave the node."""
 
 
-class PeerAccepted(Conclusion, frozen=True):
+class PeerAccepted(InternalEvent, frozen=True):
     """The peer was verified as a member's node, so its messages are accepted.
 
     The event repeats if the peer restarts on the same link. `start` is the peer's start number.
@@ -356,43 +356,43 @@ class PeerAccepted(Conclusion, frozen=True):
     start: int
 
 
-class Joined(Conclusion, frozen=True):
+class JoinSucceeded(InternalEvent, frozen=True):
     """This node has joined the group. `peer` admitted it."""
 
     peer: NodeId
 
 
-class JoinRefused(Conclusion, frozen=True):
+class JoinRefused(InternalEvent, frozen=True):
     """The attempt to join failed. `code` is a stable error code, and `text` tells the user what to do."""
 
     code: str
     text: str
 
 
-class CarriedHere(Conclusion, frozen=True):
+class MulticastReceived(InternalEvent, frozen=True):
     """A message arrived by multicast. `origin` is only claimed by the forwarding node, not verified."""
 
     origin: NodeId
-    message: Message
+    message: PeerMessage
 
 
-class MembershipChanged(Conclusion, frozen=True):
+class MembershipChanged(InternalEvent, frozen=True):
     """The group's members, nodes or roles changed."""
 
 
-class PresenceChanged(Conclusion, frozen=True):
+class PresenceChanged(InternalEvent, frozen=True):
     """Nodes came online, went offline or changed their announcements."""
 
     changes: tuple[PresenceChange, ...]
 
 
-class RecordsMerged(Conclusion, frozen=True):
+class RecordsMerged(InternalEvent, frozen=True):
     """An anti-entropy session delivered new live records for these keys. The records may be old."""
 
     changes: tuple[RecordChange, ...]
 
 
-class SessionEnded(Conclusion, frozen=True):
+class SessionEnded(InternalEvent, frozen=True):
     """The anti-entropy session with `peer` ended.
 
     `complete` is true if each side received everything that the other had advertised. `equal` is true if the
@@ -405,35 +405,35 @@ class SessionEnded(Conclusion, frozen=True):
     complete: bool
 
 
-class BookOpened(Conclusion, frozen=True):
+class RecordSetWritable(InternalEvent, frozen=True):
     """This node may now be allowed to write records, because it synced with a peer or gave up waiting for
     one.
     """
 
 
-class RoundBegan(Conclusion, frozen=True):
+class RoundBegan(InternalEvent, frozen=True):
     """A periodic maintenance round began."""
 
 
-class RecordsChanged(Conclusion, frozen=True):
+class RecordsChanged(InternalEvent, frozen=True):
     """The records of these keys changed, through a local write or from another node."""
 
     changes: tuple[RecordChange, ...]
 
 
-class CatalogueChanged(Conclusion, frozen=True):
+class CatalogChanged(InternalEvent, frozen=True):
     """These services were created, changed or removed."""
 
     services: tuple[ServiceId, ...]
 
 
-class SeatsTold(Conclusion, frozen=True):
+class VolumeStatusReceived(InternalEvent, frozen=True):
     """A round of status queries to a service's volume replicas has finished."""
 
 
-class NamesChanged(Conclusion, frozen=True):
+class NamesChanged(InternalEvent, frozen=True):
     """Object names now resolve to different objects."""
 
 
-class ContributionChanged(Conclusion, frozen=True):
+class ContributionChanged(InternalEvent, frozen=True):
     """The node's owner changed its contribution, or execution environments were attached or detached."""

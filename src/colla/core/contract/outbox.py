@@ -10,9 +10,19 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
 
-from colla.core.contract.codec import Message, Timer
-from colla.core.contract.effects import Answer, Effect, Notice, Notify, Persist, Send, SetDoor, WakeAt, Write
-from colla.core.contract.events import FetchProgressed, Outcome, Persisted, PersistFailed
+from colla.core.contract.codec import PeerMessage, Timer
+from colla.core.contract.effects import (
+    DiskWrite,
+    Effect,
+    LocalEvent,
+    Notify,
+    Persist,
+    Respond,
+    SendToPeer,
+    SetOutputGate,
+    WakeAt,
+)
+from colla.core.contract.events import EffectOutcome, FetchProgressed, Persisted, PersistFailed
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId, ServiceId
 
@@ -21,7 +31,7 @@ START_SHIFT = 40
 cannot match an effect of this start.
 """
 
-Then = Callable[[Outcome, Instant], None]
+OutcomeCallback = Callable[[EffectOutcome, Instant], None]
 """A callback that receives the outcome of an effect and the current time."""
 
 
@@ -38,7 +48,7 @@ class Outbox:
 
         It then keeps new state in memory and must make no promises.
         """
-        self.persists_asked = 0
+        self.persists_requested = 0
         self.persists_done = 0
         """How many `Persist` effects have completed.
 
@@ -46,55 +56,55 @@ class Outbox:
         """
         self._counter = 0
         self._effects: list[Effect] = []
-        self._askers: dict[int, Then] = {}
+        self._callbacks: dict[int, OutcomeCallback] = {}
 
-    def new_id(self, then: Then | None = None) -> int:
+    def new_id(self, then: OutcomeCallback | None = None) -> int:
         """Return a new effect id, and register `then` as the only callback for that effect's outcome."""
         self._counter += 1
         request = (self.start_number << START_SHIFT) | self._counter
         if then is not None:
-            self._askers[request] = then
+            self._callbacks[request] = then
         return request
 
-    def asker(self, outcome: Outcome) -> Then | None:
+    def take_callback(self, outcome: EffectOutcome) -> OutcomeCallback | None:
         """Return the callback registered for the outcome's effect, or None if there is none.
 
         The callback is unregistered unless the outcome only reports progress.
         """
         if isinstance(outcome, FetchProgressed):
-            return self._askers.get(outcome.id)
+            return self._callbacks.get(outcome.id)
         self.persists_done += isinstance(outcome, Persisted)
-        return self._askers.pop(outcome.id, None)
+        return self._callbacks.pop(outcome.id, None)
 
     def put(self, effect: Effect) -> None:
         """Append an effect to the outbox."""
         self._effects.append(effect)
 
     def send(
-        self, to: NodeId, message: Message, *, unbarriered: bool = False, datagram: bool = False
+        self, to: NodeId, message: PeerMessage, *, unbarriered: bool = False, datagram: bool = False
     ) -> None:
         """Emit a `SendToPeer` effect, whose docstring explains the flags."""
-        self._effects.append(Send(to, message, datagram=datagram, unbarriered=unbarriered))
+        self._effects.append(SendToPeer(to, message, datagram=datagram, unbarriered=unbarriered))
 
     def wake_in(self, seconds: float, timer: Timer, now: Instant) -> None:
         """Schedule `timer` to fire `seconds` after `now`."""
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
 
-    def persist(self, *writes: Write, then: Then | None = None) -> int:
+    def persist(self, *writes: DiskWrite, then: OutcomeCallback | None = None) -> int:
         """Emit a `Persist` effect for the writes, and return its id.
 
         `then` is called with the outcome. If the disk is full, nothing is written and `then` is never called.
         """
         if self.disk_full:
             return self.new_id()
-        self.persists_asked += 1
+        self.persists_requested += 1
         request = self.new_id(then)
         self._effects.append(Persist(request, writes))
         return request
 
     def notify(self, kind: str, text: str, *, service: bytes = b"", node: bytes = b"") -> None:
         """Publish a node event, optionally about a service or a node."""
-        self._effects.append(Notify(Notice(kind, text, ServiceId(service), NodeId(node))))
+        self._effects.append(Notify(LocalEvent(kind, text, ServiceId(service), NodeId(node))))
 
     def drain(self) -> list[Effect]:
         """Remove and return all effects emitted since the last call, in order."""
@@ -105,7 +115,7 @@ class Outbox:
 WriteOutcome = Persisted | PersistFailed
 
 
-class Barrier:
+class PersistBarrier:
     """Holds effects back until the disk writes before them are durable. Timers bypass it.
 
     Every runtime that drives a core, real or simulated, has one barrier. The runtime immediately performs
@@ -117,29 +127,29 @@ class Barrier:
         self._outcomes: dict[int, WriteOutcome | None] = {}
 
     @property
-    def persisting(self) -> bool:
+    def is_persisting(self) -> bool:
         """Whether the outcome of any disk write has not been released yet."""
         return bool(self._outcomes)
 
-    def holds(self, effect: Effect) -> bool:
+    def hold_if_needed(self, effect: Effect) -> bool:
         """Queue the effect and return True if it must wait. A `Persist` always waits for its own outcome."""
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
         elif (
             not self._waiting
-            or isinstance(effect, SetDoor)
-            or (isinstance(effect, (Send, Answer)) and effect.unbarriered)
+            or isinstance(effect, SetOutputGate)
+            or (isinstance(effect, (SendToPeer, Respond)) and effect.unbarriered)
         ):
             return False
         self._waiting.append(effect)
         return True
 
-    def concluded(self, outcome: WriteOutcome) -> None:
+    def record_outcome(self, outcome: WriteOutcome) -> None:
         """Record that a `Persist` has succeeded or failed."""
         if outcome.id in self._outcomes:
             self._outcomes[outcome.id] = outcome
 
-    def released(self) -> Iterator[Effect | WriteOutcome]:
+    def release_ready(self) -> Iterator[Effect | WriteOutcome]:
         """Yield, in order, the effects and write outcomes that no longer have to wait.
 
         After a `PersistFailed`, the caller must call `clear`.
@@ -162,15 +172,15 @@ class Barrier:
         self._outcomes.clear()
 
 
-class Alarm:
+class DeadlineTimer:
     """A timer that fires once, at the earliest deadline that was set since it last fired.
 
     Core timers cannot be canceled, so each carries an epoch, and only the latest epoch is valid.
     """
 
-    def __init__(self, outbox: Outbox, make: Callable[[int], Timer]) -> None:
+    def __init__(self, outbox: Outbox, make_timer: Callable[[int], Timer]) -> None:
         self._outbox = outbox
-        self._make = make
+        self._make_timer = make_timer
         self._epoch = 0
         self._at_s = inf
 
@@ -180,13 +190,13 @@ class Alarm:
             return
         self._at_s = at_s
         self._epoch += 1
-        self._outbox.wake_in(max(0.0, at_s - now.boot_s), self._make(self._epoch), now)
+        self._outbox.wake_in(max(0.0, at_s - now.boot_s), self._make_timer(self._epoch), now)
 
     def clear(self) -> None:
         """Cancel the deadline, so that the pending timer is ignored when it fires."""
         self._at_s = inf
 
-    def rang(self, epoch: int) -> bool:
+    def consume(self, epoch: int) -> bool:
         """Return whether the timer that fired with `epoch` is the valid one, and if so, clear the
         deadline.
         """

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from colla.model.contribution import ALL_AGENTS, AgentKind, Contribution
 
 
-class Right(enum.Enum):
+class Permission(enum.Enum):
     """An action that only some roles may perform."""
 
     OFFER = "offer services and name objects"
-    LET_IN = "invite others, and let them in through its own computers"
+    INVITE = "invite others, and let them in through its own computers"
     ADMINISTER = "decide who belongs, and change what others offer"
 
 
@@ -33,30 +33,30 @@ class Role(enum.StrEnum):
     @property
     def rank(self) -> int:
         """A number of at least 1 that is higher for roles with more permissions."""
-        return len(RIGHTS[self]) + 1
+        return len(PERMISSIONS[self]) + 1
 
-    def may(self, right: Right) -> bool:
-        return right in RIGHTS[self]
+    def has_permission(self, permission: Permission) -> bool:
+        return permission in PERMISSIONS[self]
 
-    def lets_carry(self, agent: AgentKind) -> bool:
+    def allows_agent(self, agent: AgentKind) -> bool:
         """Return whether the nodes of a member with this role may run the agent."""
-        return agent in CARRIED[self]
+        return agent in ALLOWED_AGENTS[self]
 
-    def lets_give(self, contribution: Contribution) -> Contribution:
+    def restrict_contribution(self, contribution: Contribution) -> Contribution:
         """Return the contribution without the agents and the relay that this role may not run."""
-        agents = tuple(agent for agent in contribution.agents if self.lets_carry(agent))
-        if contribution.relay and not self.lets_carry(AgentKind.GROUP):
+        agents = tuple(agent for agent in contribution.agents if self.allows_agent(agent))
+        if contribution.relay and not self.allows_agent(AgentKind.GROUP):
             contribution = replace(contribution, relay="")
         return contribution if agents == contribution.agents else replace(contribution, agents=agents)
 
 
-RIGHTS: dict[Role, tuple[Right, ...]] = {
+PERMISSIONS: dict[Role, tuple[Permission, ...]] = {
     Role.GUEST: (),
-    Role.MEMBER: (Right.OFFER, Right.LET_IN),
-    Role.ADMINISTRATOR: (Right.OFFER, Right.LET_IN, Right.ADMINISTER),
+    Role.MEMBER: (Permission.OFFER, Permission.INVITE),
+    Role.ADMINISTRATOR: (Permission.OFFER, Permission.INVITE, Permission.ADMINISTER),
 }
 
-CARRIED: dict[Role, tuple[AgentKind, ...]] = {
+ALLOWED_AGENTS: dict[Role, tuple[AgentKind, ...]] = {
     Role.GUEST: (AgentKind.USER,),
     Role.MEMBER: ALL_AGENTS,
     Role.ADMINISTRATOR: ALL_AGENTS,

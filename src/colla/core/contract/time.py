@@ -10,11 +10,11 @@ from random import Random
 
 import msgspec
 
-from colla.core.contract.bounds import IterationConfig
+from colla.core.contract.config import IterationConfig
 
 NEVER = -inf
 """A time before all others, on either clock."""
-GRAIN_S = 1e-3
+TIMER_SLACK_S = 1e-3
 """A timer that fires up to this many seconds early is treated as on time."""
 
 
@@ -38,7 +38,7 @@ class Instant(msgspec.Struct, frozen=True, array_like=True):
         return Instant(self.boot_s + seconds, self.wall_s + seconds)
 
 
-class Rhythm:
+class IterationSchedule:
     """Schedules one periodic mechanism of one node to run once per iteration, if iterations are enabled.
 
     Production has no iterations: each mechanism uses its own interval, and events drive most of the work.
@@ -55,17 +55,17 @@ class Rhythm:
         """
         self._config = config
         self._offset_s = offset_s
-        if config.exist and not config.aligned:
+        if config.is_enabled and not config.aligned:
             self._offset_s = rng.random() * config.length_s
 
     @property
-    def given(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether iterations are enabled. If not, the mechanism uses its own interval."""
-        return self._config.exist
+        return self._config.is_enabled
 
     def wait_s(self, now: Instant) -> float:
         """Return the number of seconds until the mechanism's next run, which is never 0."""
         length_s = self._config.length_s
         clock_s = now.wall_s if self._config.aligned else now.boot_s
         wait_s = (self._offset_s - clock_s) % length_s
-        return wait_s if wait_s > GRAIN_S else wait_s + length_s
+        return wait_s if wait_s > TIMER_SLACK_S else wait_s + length_s

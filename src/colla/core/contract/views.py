@@ -11,15 +11,15 @@ from typing import Protocol
 
 import msgspec
 
-from colla.core.contract.roles import Right, Role
+from colla.core.contract.roles import Permission, Role
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
-from colla.model.record import Key, Record
+from colla.model.record import Record, RecordKey
 from colla.model.service import Service, SignedSpecification
 
 
-class Identity(msgspec.Struct, frozen=True):
+class NodeIdentity(msgspec.Struct, frozen=True):
     """The identity of this node: its group and its private key, whose public half is the node id."""
 
     group: GroupId
@@ -30,7 +30,7 @@ class Identity(msgspec.Struct, frozen=True):
         return NodeId(self.secret.public)
 
 
-class Election(enum.StrEnum):
+class ElectionKind(enum.StrEnum):
     """The algorithm that elects masters. The group's founding record selects one for the whole group."""
 
     HASHING = "hashing"
@@ -45,9 +45,9 @@ class MemberInfo(msgspec.Struct, frozen=True):
     role: str
     seniority: int
 
-    def may(self, right: Right) -> bool:
+    def has_permission(self, permission: Permission) -> bool:
         """Return whether the member's role has the permission."""
-        return Role(self.role).may(right)
+        return Role(self.role).has_permission(permission)
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
@@ -58,7 +58,7 @@ class NodeInfo(msgspec.Struct, frozen=True):
     name: str
 
 
-class Writer(msgspec.Struct, frozen=True):
+class RecordAuthor(msgspec.Struct, frozen=True):
     """The member who wrote a record, and the role that the member had at that point in the log."""
 
     member: MemberId
@@ -71,7 +71,7 @@ class MembershipView(Protocol):
     @property
     def group_name(self) -> str: ...
     @property
-    def election(self) -> Election: ...
+    def election(self) -> ElectionKind: ...
     def members(self) -> tuple[MemberInfo, ...]: ...
     def nodes(self) -> tuple[NodeInfo, ...]: ...
     def member(self, member: MemberId) -> MemberInfo | None: ...
@@ -85,13 +85,13 @@ class MembershipView(Protocol):
         revocations).
         """
 
-    def counts_to(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
+    def charged_member(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
         """Return the member who is charged for the resources that `member` uses.
 
         A new member's use is charged to their inviter, unless the inviter is one of `trusted`.
         """
 
-    def writer(self, record: Record) -> Writer | None:
+    def author_of(self, record: Record) -> RecordAuthor | None:
         """Return the member and role behind a record of any topic, or None if the record is not authorized.
 
         A record is not authorized if its node never belonged to the group, or wrote it after the last record
@@ -99,7 +99,7 @@ class MembershipView(Protocol):
         """
 
 
-class Announcement(msgspec.Struct, frozen=True, array_like=True):
+class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     """A node's description of itself, signed with its key over the group id and these bytes.
 
     `start` is the node's persisted start number, which grows by one at each start, and `revision` counts
@@ -121,7 +121,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     reachable: bool = False
     disk_full: bool = False
     began_ms: int = 0
-    steady: bool = True
+    stable: bool = True
 
 
 class PresencePhase(enum.StrEnum):
@@ -143,7 +143,7 @@ class PresenceEntry(msgspec.Struct, frozen=True):
     node: NodeId
     phase: PresencePhase
     since_s: float
-    announcement: Announcement
+    announcement: NodeAnnouncement
     absences: tuple[float, ...] = ()
 
 
@@ -159,13 +159,13 @@ class PresenceView(Protocol):
     """A read-only view of which nodes are online. Lists are sorted by id, and this node is always online."""
 
     def present(self) -> tuple[NodeId, ...]: ...
-    def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]: ...
+    def nodes_with_agent(self, agent: AgentKind) -> tuple[NodeId, ...]: ...
     def entry(self, node: NodeId) -> PresenceEntry | None: ...
     def is_present(self, node: NodeId) -> bool: ...
-    def is_near(self, node: NodeId) -> bool:
+    def is_neighbor(self, node: NodeId) -> bool:
         """Return whether the node monitors this node or is monitored by it."""
 
-    def heard_age_s(self, node: NodeId, now_s: float) -> float | None:
+    def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
         """Return the seconds since the last message from a monitored node or heartbeat partner, else None."""
 
     def echo_age_s(self, node: NodeId, now_s: float) -> float:
@@ -189,7 +189,7 @@ class RecordChange(msgspec.Struct, frozen=True):
     """A key in a topic whose live records changed. Read the records through `RecordsView`."""
 
     topic: str
-    key: Key
+    key: RecordKey
 
 
 class RecordsView(Protocol):
@@ -199,30 +199,30 @@ class RecordsView(Protocol):
     id.
     """
 
-    def winner(self, topic: str, key: Key) -> Record | None: ...
-    def concurrent(self, topic: str, key: Key) -> tuple[Record, ...]:
+    def winner(self, topic: str, key: RecordKey) -> Record | None: ...
+    def concurrent(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
         """Return the key's records that no other record supersedes, with the winner first."""
 
-    def versions(self, topic: str, key: Key) -> tuple[Record, ...]:
+    def versions(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
         """Return all stored records of the key, including superseded ones, sorted by (log, number).
 
         This is for views that check authorization before they choose a winner (see `core/records/topic.py`).
         """
 
-    def keys(self, topic: str, kind: str) -> tuple[Key, ...]:
+    def keys(self, topic: str, kind: str) -> tuple[RecordKey, ...]:
         """Return all keys of the given kind that have a live record, sorted."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]:
         """Return all stored records of the topic, sorted by (log, number)."""
 
-    def contents(self, topic: str) -> bytes:
+    def content_hash(self, topic: str) -> bytes:
         """Return a hash of all stored records of the topic, excluding frontiers.
 
         It is cheap if nothing changed.
         """
 
 
-class CatalogueView(Protocol):
+class CatalogView(Protocol):
     """A read-only view of the services that this node knows."""
 
     def services(self) -> tuple[Service, ...]: ...
@@ -230,7 +230,7 @@ class CatalogueView(Protocol):
     def by_name(self, name: str) -> Service | None:
         """Return the service called `name` or `name--member`, or None if there is none."""
 
-    def eliminated(self, service: ServiceId) -> bool: ...
-    def before(self, service: ServiceId) -> SignedSpecification | None: ...
+    def is_removed(self, service: ServiceId) -> bool: ...
+    def previous_specification(self, service: ServiceId) -> SignedSpecification | None: ...
     def fingerprint(self) -> bytes:
         """Return a hash of the catalog's live records, which is equal on nodes with equal catalogs."""

@@ -1,12 +1,12 @@
 """Group membership: which members and nodes belong to the group, and how new ones join.
 
-    facts          the membership records and the signatures inside them
-    resolution     a pure function that decides which records are valid, and so who belongs
-    membership     the resolved view that all subsystems read, and permission checks for changes
-    admission      the handshake on each link, and the validation of join requests
-    join_tokens    creating, encoding and parsing join tokens
-    access_tokens  credentials with which phones and visitors use services on a member's behalf
-    bootstrap      the first record of a group
-    audit          the membership history, for `colla group audit`
-    requests       handlers for requests from the local API
+facts          the membership records and the signatures inside them
+resolution     a pure function that decides which records are valid, and so who belongs
+membership     the resolved view that all subsystems read, and permission checks for changes
+admission      the handshake on each link, and the validation of join requests
+join_tokens    creating, encoding and parsing join tokens
+access_tokens  credentials with which phones and visitors use services on a member's behalf
+bootstrap      the first record of a group
+audit          the membership history, for `colla group audit`
+requests       handlers for requests from the local API
 """

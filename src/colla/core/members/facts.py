@@ -16,13 +16,13 @@ import msgspec
 from msgspec import Meta
 
 from colla.core.contract.roles import Role
-from colla.core.contract.views import Election
+from colla.core.contract.views import ElectionKind
 from colla.core.records.topic import NUMBER_MAX, log_name
-from colla.model.errors import UNDECODABLE
-from colla.model.ids import KEY, RANDOM_ID, GroupId, MemberId, NodeId, digest, is_name
+from colla.model.errors import DECODE_ERRORS
+from colla.model.ids import KEY, RANDOM_ID, GroupId, MemberId, NodeId, digest, is_valid_name
 from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
-from colla.model.record import TOPIC_MEMBERSHIP, Key, Record, Stamp, encode_body
-from colla.model.sharing import shared
+from colla.model.memoize import memoized
+from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordKey, Stamp, encode_body
 
 SUBJECT_BYTES = 16
 DIGEST_BYTES = 16
@@ -31,30 +31,30 @@ REASON_CHARS_MAX = 200
 HEADS_MAX = 256
 """The most causal heads that one body lists. There is normally one, and more only after a partition."""
 LOGS_NAMED_MAX = 1024
-KEPT_MAX = 1024
+PRESERVED_ADMISSIONS_MAX = 1024
 """The most preserved admissions that one body lists. At 16 bytes each, they fit in a record."""
 USES_MAX = 1000
 
 _SIGNATURE = Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 _Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
-TicketKey: TypeAlias = Annotated[bytes, KEY]
+JoinTokenKey: TypeAlias = Annotated[bytes, KEY]
 """The 32-byte public key derived from a join token's seed. It identifies the token in records."""
-Heads: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=HEADS_MAX)]
+CausalHeads: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=HEADS_MAX)]
 """The record digests of the latest administrative actions that the author knew.
 
 They define its causal past.
 """
 
 
-class Founding(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
+class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
     """The body of a group's first record. The group id is the digest of this body.
 
     `certificate` is the founder's signature over the other fields, which certifies the founder's node.
     """
 
     group_name: _Name
-    election: Election
+    election: ElectionKind
     member: Annotated[MemberId, KEY]
     member_name: _Name
     node: Annotated[NodeId, KEY]
@@ -63,7 +63,7 @@ class Founding(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
     certificate: Annotated[bytes, _SIGNATURE]
 
 
-class Ticket(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
+class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
     """The body of a record that registers a join token.
 
     Attributes:
@@ -75,14 +75,14 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
             the inviter.
     """
 
-    ticket: TicketKey
+    join_token: JoinTokenKey
     inviter: Annotated[MemberId, KEY]
     expires_s: float
-    own_computer: bool
+    own_node: bool
     role: Role = Role.MEMBER
     uses: Annotated[int, Meta(ge=1, le=USES_MAX)] = 1
     member: Annotated[MemberId, Meta(max_length=32)] = MemberId(b"")
-    past: Heads = ()
+    past: CausalHeads = ()
 
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
@@ -98,7 +98,7 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
             node. Claims from earlier versions lack it.
     """
 
-    ticket: TicketKey
+    join_token: JoinTokenKey
     author: Annotated[NodeId, KEY]
     node: Annotated[NodeId, KEY]
     member: Annotated[MemberId, Meta(max_length=32)]
@@ -106,57 +106,57 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
     node_name: _Name
     signature: Annotated[bytes, _SIGNATURE]
     certificate: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)]
-    consent: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)] = b""
+    node_signature: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)] = b""
 
     @property
-    def own_computer(self) -> bool:
+    def own_node(self) -> bool:
         """Whether the claim adds a node for an existing member instead of a new member."""
         return not self.member
 
 
-class Admitted(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
+class AdmissionBody(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
     """The body of a record that admits a node. `admitted_s` is Unix time on the admitting node's clock."""
 
     claim: JoinClaim
     admitted_s: float
-    past: Heads = ()
-    namesakes: tuple[bool, bool] = (False, False)
+    past: CausalHeads = ()
+    name_conflicts: tuple[bool, bool] = (False, False)
     """Whether the member name and the node name were already in use. A name in use gets a suffix."""
 
 
-class Settled(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
+class TokenHolderBody(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
     """The body of a record in which a join token's author confirms a node as a holder of the token.
 
     It resolves the race in which several nodes admit different joiners with the same token.
     """
 
-    ticket: TicketKey
+    join_token: JoinTokenKey
     node: Annotated[NodeId, KEY]
 
 
-class Through(msgspec.Struct, frozen=True, array_like=True, order=True):
+class LogPosition(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The highest record number that the author had seen in one log. `log` is the result of `log_name`."""
 
     log: _Digest
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
 
 
-Places: TypeAlias = Annotated[tuple[Through, ...], Meta(max_length=LOGS_NAMED_MAX)]
-Kept: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=KEPT_MAX)]
+LogPositions: TypeAlias = Annotated[tuple[LogPosition, ...], Meta(max_length=LOGS_NAMED_MAX)]
+PreservedAdmissions: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=PRESERVED_ADMISSIONS_MAX)]
 """Record digests of the admissions that stay valid although the action invalidates their join tokens."""
 
 
-class Appointed(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
+class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
     """The body of a record that changes a member's role, for all of its records after `log_positions`."""
 
     member: Annotated[MemberId, KEY]
     role: Role
-    through: Places
-    kept: Kept
-    past: Heads
+    log_positions: LogPositions
+    preserved_admissions: PreservedAdmissions
+    past: CausalHeads
 
 
-class Removed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
+class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
     """The body of a record that permanently removes a member.
 
     Records that the member's nodes wrote up to `log_positions` stay valid, and later ones are invalid.
@@ -165,12 +165,12 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
     member: Annotated[MemberId, KEY]
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
     removed_s: float
-    through: Places
-    kept: Kept
-    past: Heads
+    log_positions: LogPositions
+    preserved_admissions: PreservedAdmissions
+    past: CausalHeads
 
 
-class Retired(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
+class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
     """The body of a record that permanently removes one node.
 
     Its records after `log_positions` are invalid.
@@ -178,37 +178,39 @@ class Retired(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
 
     node: Annotated[NodeId, KEY]
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
-    retired_s: float
-    through: Places
-    kept: Kept
-    past: Heads
+    removed_s: float
+    log_positions: LogPositions
+    preserved_admissions: PreservedAdmissions
+    past: CausalHeads
 
 
-class Revoked(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
+class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
     """The body of a record that revokes a join token of `author`. Only the listed admissions stay valid."""
 
     author: Annotated[NodeId, KEY]
-    ticket: TicketKey
-    kept: Kept
-    past: Heads
+    join_token: JoinTokenKey
+    preserved_admissions: PreservedAdmissions
+    past: CausalHeads
 
 
-class Renamed(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
+class RenameBody(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
     """The body of a record that renames a member or a node. The highest `revision` wins."""
 
     subject: Annotated[bytes, KEY]
     is_member: bool
     name: _Name
     revision: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
-    past: Heads
+    past: CausalHeads
 
 
-Act: TypeAlias = Appointed | Removed | Retired | Revoked
+AdminAction: TypeAlias = RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody
 """A change of authority.
 
 Actions list the digests of earlier actions, so their order does not depend on clocks.
 """
-Body: TypeAlias = Founding | Ticket | Admitted | Settled | Act | Renamed
+MembershipBody: TypeAlias = (
+    BootstrapBody | JoinTokenBody | AdmissionBody | TokenHolderBody | AdminAction | RenameBody
+)
 KINDS: tuple[str, ...] = (
     "founding",
     "ticket",
@@ -221,32 +223,32 @@ KINDS: tuple[str, ...] = (
     "renamed",
 )
 
-_decoder: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
+_decoder: msgspec.msgpack.Decoder[MembershipBody] = msgspec.msgpack.Decoder(MembershipBody)
 
 
-@shared
-def decode_body(kind: str, data: bytes) -> Body | None:
+@memoized
+def decode_body(kind: str, data: bytes) -> MembershipBody | None:
     """Decode a membership record's body. Return None if it is malformed or its kind is unknown."""
     if kind not in KINDS:
         return None
     try:
         body = _decoder.decode(data)
-    except UNDECODABLE:
+    except DECODE_ERRORS:
         return None
     return body if kind_of(body) == kind else None
 
 
-def kind_of(body: Body) -> str:
+def kind_of(body: MembershipBody) -> str:
     """Return the kind that the key of a record with this body contains."""
     return str(body.__struct_config__.tag)
 
 
-def key_of(body: Body) -> Key:
+def membership_key(body: MembershipBody) -> RecordKey:
     """Return the content-addressed record key for `body`."""
-    return Key(kind_of(body), digest(encode_body(body))[:SUBJECT_BYTES])
+    return RecordKey(kind_of(body), digest(encode_body(body))[:SUBJECT_BYTES])
 
 
-def check_record(record: Record) -> None:
+def validate_membership_record(record: Record) -> None:
     """Check that a record is in the membership topic and that its key contains the digest of its body.
 
     Raises:
@@ -258,39 +260,39 @@ def check_record(record: Record) -> None:
         raise ValueError("the key of a membership record must name the digest of its body")
 
 
-def group_id_of(founding: bytes) -> GroupId:
+def group_id_of(bootstrap: bytes) -> GroupId:
     """Return the group id, which is the digest of the encoded bootstrap body."""
-    return GroupId(digest(founding))
+    return GroupId(digest(bootstrap))
 
 
 # The statements that members, nodes and join tokens sign.
 
 
-def sign_founding(founding: Founding, member: SecretKey) -> Founding:
+def sign_bootstrap(bootstrap: BootstrapBody, member: SecretKey) -> BootstrapBody:
     """Return a copy of `bootstrap` that is signed with the founding member's key."""
-    return msgspec.structs.replace(founding, certificate=member.sign(_founding_statement(founding)))
+    return msgspec.structs.replace(bootstrap, certificate=member.sign(_bootstrap_statement(bootstrap)))
 
 
-def founding_holds(founding: Founding) -> bool:
+def verify_bootstrap(bootstrap: BootstrapBody) -> bool:
     """Return whether the founder's signature and the group, member and node names are valid."""
-    names = (founding.group_name, founding.member_name, founding.node_name)
-    signed = verify(founding.member, _founding_statement(founding), founding.certificate)
-    return signed and all(is_name(name) for name in names)
+    names = (bootstrap.group_name, bootstrap.member_name, bootstrap.node_name)
+    signed = verify(bootstrap.member, _bootstrap_statement(bootstrap), bootstrap.certificate)
+    return signed and all(is_valid_name(name) for name in names)
 
 
-def certify(group: GroupId, member: SecretKey, node: NodeId) -> bytes:
+def certify_node(group: GroupId, member: SecretKey, node: NodeId) -> bytes:
     """Return the signature with which `member` certifies that it owns `node` in `group`."""
     return member.sign(_certificate_statement(group, node))
 
 
-def certificate_holds(group: GroupId, member: MemberId, node: NodeId, certificate: bytes) -> bool:
+def verify_certificate(group: GroupId, member: MemberId, node: NodeId, certificate: bytes) -> bool:
     """Return whether `certificate` is the signature of `member` that it owns `node` in `group`."""
     return verify(member, _certificate_statement(group, node), certificate)
 
 
 def sign_claim(
     group: GroupId,
-    ticket: SecretKey,
+    join_token: SecretKey,
     author: NodeId,
     node: NodeId,
     node_name: str,
@@ -305,37 +307,39 @@ def sign_claim(
     """
     member_id = MemberId(member.public) if member else MemberId(b"")
     claim = JoinClaim(
-        ticket=ticket.public,
+        join_token=join_token.public,
         author=author,
         node=node,
         member=member_id,
         member_name=member_name if member else "",
         node_name=node_name,
         signature=bytes(SIGNATURE_BYTES),
-        certificate=certify(group, member, node) if member else b"",
+        certificate=certify_node(group, member, node) if member else b"",
     )
-    return msgspec.structs.replace(claim, signature=ticket.sign(_claim_statement(group, claim)))
+    return msgspec.structs.replace(claim, signature=join_token.sign(_claim_statement(group, claim)))
 
 
-def consent(group: GroupId, claim: JoinClaim, node: SecretKey) -> JoinClaim:
+def add_node_signature(group: GroupId, claim: JoinClaim, node: SecretKey) -> JoinClaim:
     """Return a copy of `claim` that is also signed with the joining node's own key."""
-    return msgspec.structs.replace(claim, consent=node.sign(_consent_statement(group, claim)))
+    return msgspec.structs.replace(claim, node_signature=node.sign(_consent_statement(group, claim)))
 
 
-def claim_holds(group: GroupId, claim: JoinClaim) -> bool:
+def verify_claim(group: GroupId, claim: JoinClaim) -> bool:
     """Return whether all signatures and names in a join claim are valid."""
-    names_hold = is_name(claim.node_name) and (claim.own_computer or is_name(claim.member_name))
-    if not names_hold or not verify(claim.ticket, _claim_statement(group, claim), claim.signature):
+    names_valid = is_valid_name(claim.node_name) and (claim.own_node or is_valid_name(claim.member_name))
+    if not names_valid or not verify(claim.join_token, _claim_statement(group, claim), claim.signature):
         return False
-    if claim.consent and not verify(claim.node, _consent_statement(group, claim), claim.consent):
+    if claim.node_signature and not verify(
+        claim.node, _consent_statement(group, claim), claim.node_signature
+    ):
         return False
-    if claim.own_computer:
+    if claim.own_node:
         return not claim.certificate and not claim.member_name
-    return certificate_holds(group, claim.member, claim.node, claim.certificate)
+    return verify_certificate(group, claim.member, claim.node, claim.certificate)
 
 
-def _founding_statement(founding: Founding) -> bytes:
-    unsigned = msgspec.structs.replace(founding, certificate=bytes(SIGNATURE_BYTES))
+def _bootstrap_statement(bootstrap: BootstrapBody) -> bytes:
+    unsigned = msgspec.structs.replace(bootstrap, certificate=bytes(SIGNATURE_BYTES))
     return b"colla founding 1" + encode_body(unsigned)
 
 
@@ -344,7 +348,7 @@ def _certificate_statement(group: GroupId, node: NodeId) -> bytes:
 
 
 def _consent_statement(group: GroupId, claim: JoinClaim) -> bytes:
-    return b"colla consent 1" + group + claim.ticket + claim.signature
+    return b"colla consent 1" + group + claim.join_token + claim.signature
 
 
 def _claim_statement(group: GroupId, claim: JoinClaim) -> bytes:
@@ -353,14 +357,14 @@ def _claim_statement(group: GroupId, claim: JoinClaim) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Fact:
+class MembershipFact:
     """A membership record with its decoded body, whose inner signatures are verified.
 
     `log` is its log's name.
     """
 
     record: Record
-    body: Body
+    body: MembershipBody
     log: bytes
 
     @property
@@ -374,22 +378,24 @@ class Fact:
         return self.record.number
 
     @property
-    def past(self) -> Heads:
+    def past(self) -> CausalHeads:
         """The digests of the latest administrative actions that the author knew."""
-        return () if isinstance(self.body, Founding | Settled) else self.body.past
+        return () if isinstance(self.body, BootstrapBody | TokenHolderBody) else self.body.past
 
     @property
-    def is_act(self) -> bool:
+    def is_admin_action(self) -> bool:
         """Whether the fact is a role change, a removal or a token revocation."""
-        return isinstance(self.body, Appointed | Removed | Retired | Revoked)
+        return isinstance(
+            self.body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody
+        )
 
     @property
-    def order(self) -> tuple[Stamp, bytes, int, bytes]:
+    def sort_key(self) -> tuple[Stamp, bytes, int, bytes]:
         """A total order in which most facts follow their dependencies. It does not decide validity."""
         return (self.record.stamp, self.log, self.number, self.record.digest)
 
 
-def read_fact(group: GroupId, record: Record) -> Fact | None:
+def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
     """Decode a membership record and verify the signatures in its body.
 
     Return None if it is invalid or unknown.
@@ -398,98 +404,102 @@ def read_fact(group: GroupId, record: Record) -> Fact | None:
     match body:
         case None:
             return None
-        case Founding() if digest(record.body) != group or record.log.node != body.node:
+        case BootstrapBody() if digest(record.body) != group or record.log.node != body.node:
             return None
-        case Founding() if not founding_holds(body):
+        case BootstrapBody() if not verify_bootstrap(body):
             return None
-        case Admitted(claim=claim) if not claim_holds(group, claim):
+        case AdmissionBody(claim=claim) if not verify_claim(group, claim):
             return None
-        case Renamed(name=name) if not is_name(name):
+        case RenameBody(name=name) if not is_valid_name(name):
             return None
         case _:
-            return Fact(record, body, log_name(record.log))
+            return MembershipFact(record, body, log_name(record.log))
 
 
-def in_order(facts: Iterable[Fact]) -> tuple[Fact, ...]:
+def sort_facts(facts: Iterable[MembershipFact]) -> tuple[MembershipFact, ...]:
     """Return the facts without duplicates, ordered by `sort_key`."""
-    return tuple(sorted({fact.record.digest: fact for fact in facts}.values(), key=lambda fact: fact.order))
+    return tuple(
+        sorted({fact.record.digest: fact for fact in facts}.values(), key=lambda fact: fact.sort_key)
+    )
 
 
-def covers(ticket: Ticket, admitted: Admitted) -> bool:
+def token_covers_admission(join_token: JoinTokenBody, admitted: AdmissionBody) -> bool:
     """Return whether the token is of the type that the admission claims and had not expired at that time."""
-    same_sort = ticket.own_computer == admitted.claim.own_computer
-    return same_sort and admitted.admitted_s <= ticket.expires_s
+    same_sort = join_token.own_node == admitted.claim.own_node
+    return same_sort and admitted.admitted_s <= join_token.expires_s
 
 
-def role_to_invite(ticket: Ticket) -> Role:
+def required_inviter_role(join_token: JoinTokenBody) -> Role:
     """Return the lowest role that a member needs to create this join token."""
-    if ticket.own_computer:
-        own = ticket.member in (b"", ticket.inviter)
+    if join_token.own_node:
+        own = join_token.member in (b"", join_token.inviter)
         return Role.GUEST if own else Role.ADMINISTRATOR
-    return max(Role.MEMBER, ticket.role, key=lambda role: role.rank)
+    return max(Role.MEMBER, join_token.role, key=lambda role: role.rank)
 
 
-ActSet: TypeAlias = int
+ActionSet: TypeAlias = int
 """A bit set of administrative actions. Bit i stands for the fact at index i of the sorted facts."""
 
 
-class Lineage:
+class CausalGraph:
     """The hash DAG of administrative actions, which gives the causal past of each fact.
 
     Each fact lists the digests of the latest actions that its author knew. Digests cannot form cycles, so the
     graph is acyclic even with malicious authors. A listed action that has not arrived yet is skipped.
     """
 
-    def __init__(self, facts: Sequence[Fact]) -> None:
-        self._places = {fact.record.digest: place for place, fact in enumerate(facts) if fact.is_act}
+    def __init__(self, facts: Sequence[MembershipFact]) -> None:
+        self._indexes = {
+            fact.record.digest: index for index, fact in enumerate(facts) if fact.is_admin_action
+        }
         self._facts = facts
-        self._known: list[ActSet | None] = [None] * len(facts)
-        for place in range(len(facts)):
-            self._trace(place)
+        self._known: list[ActionSet | None] = [None] * len(facts)
+        for index in range(len(facts)):
+            self._compute_past(index)
 
-    def known_to(self, place: int) -> ActSet:
+    def past_of(self, index: int) -> ActionSet:
         """Return the administrative actions in the causal past of the fact at `index`."""
-        known = self._known[place]
+        known = self._known[index]
         assert known is not None
         return known
 
-    def up_to(self, heads: Sequence[bytes]) -> ActSet:
+    def closure(self, heads: Sequence[bytes]) -> ActionSet:
         """Return the actions with the record digests `heads`, together with their causal past."""
-        known: ActSet = 0
-        for place in [self._places[one] for one in heads if one in self._places]:
-            known |= self.known_to(place) | 1 << place
+        known: ActionSet = 0
+        for index in [self._indexes[one] for one in heads if one in self._indexes]:
+            known |= self.past_of(index) | 1 << index
         return known
 
     def heads(self) -> tuple[bytes, ...]:
         """Return the sorted digests of the actions that are in no other action's past."""
-        covered: ActSet = 0
-        for place in self._places.values():
-            covered |= self.known_to(place)
-        return tuple(sorted(one for one, place in self._places.items() if not covered >> place & 1))
+        covered: ActionSet = 0
+        for index in self._indexes.values():
+            covered |= self.past_of(index)
+        return tuple(sorted(one for one, index in self._indexes.items() if not covered >> index & 1))
 
-    def _trace(self, start: int) -> None:
+    def _compute_past(self, start: int) -> None:
         # The depth-first search is iterative because a chain of actions may exceed Python's recursion limit.
         stack = [start]
         while stack:
-            place = stack[-1]
-            if self._known[place] is not None:
+            index = stack[-1]
+            if self._known[index] is not None:
                 stack.pop()
                 continue
-            named = [self._places[one] for one in self._facts[place].past if one in self._places]
-            open_ones = [one for one in named if self._known[one] is None]
-            if open_ones:
-                stack += open_ones
+            parents = [self._indexes[one] for one in self._facts[index].past if one in self._indexes]
+            unresolved = [one for one in parents if self._known[one] is None]
+            if unresolved:
+                stack += unresolved
                 continue
-            known: ActSet = 0
-            for one in named:
-                known |= self.known_to(one) | 1 << one
-            self._known[place] = known
+            known: ActionSet = 0
+            for one in parents:
+                known |= self.past_of(one) | 1 << one
+            self._known[index] = known
             stack.pop()
 
 
-def members_of(acts: ActSet) -> Iterator[int]:
+def iter_indexes(actions: ActionSet) -> Iterator[int]:
     """Yield the indexes of the set bits of `actions` in ascending order."""
-    while acts:
-        lowest = acts & -acts
+    while actions:
+        lowest = actions & -actions
         yield lowest.bit_length() - 1
-        acts ^= lowest
+        actions ^= lowest

@@ -11,45 +11,45 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeAlias
 
-from colla.core.contract.effects import StoreCell
-from colla.core.contract.events import Conclusion, MembershipChanged, RecordsChanged, RoundBegan
-from colla.core.contract.hearing import hears
-from colla.core.contract.roles import Right, Role
-from colla.core.contract.setting import Setting
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import StoreLocalEntry
+from colla.core.contract.events import InternalEvent, MembershipChanged, RecordsChanged, RoundBegan
+from colla.core.contract.roles import Permission, Role
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Election, MemberInfo, NodeInfo, RecordChange, Writer
+from colla.core.contract.views import ElectionKind, MemberInfo, NodeInfo, RecordAuthor, RecordChange
 from colla.core.members.facts import (
     HEADS_MAX,
-    KEPT_MAX,
     LOGS_NAMED_MAX,
+    PRESERVED_ADMISSIONS_MAX,
     REASON_CHARS_MAX,
-    Admitted,
-    Appointed,
-    Fact,
-    Heads,
-    Kept,
-    Places,
-    Removed,
-    Renamed,
-    Retired,
-    Revoked,
-    Through,
-    TicketKey,
-    read_fact,
+    AdmissionBody,
+    CausalHeads,
+    JoinTokenKey,
+    LogPosition,
+    LogPositions,
+    MemberRemovalBody,
+    MembershipFact,
+    NodeRemovalBody,
+    PreservedAdmissions,
+    RenameBody,
+    RoleChangeBody,
+    TokenRevocationBody,
+    parse_fact,
 )
-from colla.core.members.resolution import Former, Roster, TicketStanding, proof, resolve
-from colla.core.records.book import NO_QUARANTINE, Quarantine, RecordBook
+from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, build_proof, resolve_membership
+from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest
-from colla.model.record import TOPIC_MEMBERSHIP, Log, Record
+from colla.model.record import TOPIC_MEMBERSHIP, LogName, Record
 
 FINGERPRINT_BYTES = 8
-HEARD_CELL_PREFIX = "first-heard/"
-ROSTERS_MAX = 64
+FIRST_SEEN_ENTRY_PREFIX = "first-heard/"
+ROSTER_CACHE_MAX = 64
 """The size of the roster cache that simulated nodes share. A full cache is cleared."""
 
 
-class HeldRecords(Protocol):
+class RecordSource(Protocol):
     """The part of the record set's interface that `Membership` reads."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]: ...
@@ -61,28 +61,30 @@ class Membership:
     Call `refresh` after the records of the membership topic have changed.
     """
 
-    def __init__(self, group: GroupId, records: HeldRecords, quarantine: Quarantine = NO_QUARANTINE) -> None:
+    def __init__(
+        self, group: GroupId, records: RecordSource, quarantine: RecordQuarantine = NO_QUARANTINE
+    ) -> None:
         self.group = group
         self._quarantine = quarantine
         self._records = records
-        self._facts: dict[bytes, Fact | None] = {}
-        self._held: tuple[bytes, ...] = ()
+        self._facts: dict[bytes, MembershipFact | None] = {}
+        self._digests: tuple[bytes, ...] = ()
         self._fingerprint = b""
         self._roster = Roster()
-        self.rosters: dict[bytes, Roster] | None = None
+        self.roster_cache: dict[bytes, Roster] | None = None
         """A cache of resolved rosters that simulated nodes share, keyed by a hash of the records."""
         self._nodes: tuple[NodeInfo, ...] = ()
         self._members: tuple[MemberInfo, ...] = ()
-        self._unsettled: dict[NodeId, tuple[tuple[TicketKey, NodeId], ...]] = {}
-        self.newcomers: dict[MemberId, MemberId] = {}
+        self._unconfirmed_cache: dict[NodeId, tuple[tuple[JoinTokenKey, NodeId], ...]] = {}
+        self.new_member_inviters: dict[MemberId, MemberId] = {}
         """Maps each recently joined member to its inviter. `NewMemberTracker` writes it."""
         self.refresh()
 
-    @hears(RecordsChanged)
-    def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
         """Resolve the membership again if membership records changed, and report a different result."""
-        concerned = any(change.topic == TOPIC_MEMBERSHIP for change in changes)
-        return [MembershipChanged()] if concerned and self.refresh() else []
+        relevant = any(change.topic == TOPIC_MEMBERSHIP for change in changes)
+        return [MembershipChanged()] if relevant and self.refresh() else []
 
     def refresh(self) -> bool:
         """Resolve the membership again if its records changed.
@@ -90,20 +92,20 @@ class Membership:
         Return whether members, nodes, roles or names changed.
         """
         records = self._records.all_records(TOPIC_MEMBERSHIP)
-        held = tuple(record.digest for record in records)
-        if held == self._held and self._fingerprint:
+        digests = tuple(record.digest for record in records)
+        if digests == self._digests and self._fingerprint:
             return False
-        self._held = held
-        self._fingerprint = digest(b"".join(sorted(held)))[:FINGERPRINT_BYTES]
-        facts = {record.digest: self._fact(record) for record in records}
+        self._digests = digests
+        self._fingerprint = digest(b"".join(sorted(digests)))[:FINGERPRINT_BYTES]
+        facts = {record.digest: self._parse_cached(record) for record in records}
         self._facts = facts
         # If resolution raises, the previous roster stays in effect.
-        roster = self._quarantine.read(
+        roster = self._quarantine.try_read(
             "the membership", self.group, lambda: self._resolve(facts), self._roster
         )
-        changed = _essence(roster) != _essence(self._roster)
+        changed = _observable_state(roster) != _observable_state(self._roster)
         self._roster = roster
-        self._unsettled = {}
+        self._unconfirmed_cache = {}
         self._nodes = tuple(sorted(roster.nodes.values(), key=lambda node: node.id))
         self._members = tuple(sorted(roster.members.values(), key=lambda member: member.id))
         return changed
@@ -113,10 +115,10 @@ class Membership:
     @property
     def group_name(self) -> str:
         """The group's name, or "" while a joining node lacks the bootstrap record."""
-        return self._roster.founding.group_name if self._roster.founding else ""
+        return self._roster.bootstrap.group_name if self._roster.bootstrap else ""
 
     @property
-    def election(self) -> Election:
+    def election(self) -> ElectionKind:
         return self._roster.election
 
     def members(self) -> tuple[MemberInfo, ...]:
@@ -146,51 +148,51 @@ class Membership:
 
     # Validity of records.
 
-    def through(self, log: Log) -> int | None:
+    def valid_through(self, log: LogName) -> int | None:
         """Return the highest valid record number of `log`: None if all records are valid, 0 if none is.
 
         No record is valid if the author is not a member's node yet, or lost the race for a join token. For a
         removed node or member, only the records that the remover had seen are valid.
         """
-        return self._roster.through(log)
+        return self._roster.valid_through(log)
 
-    def writer(self, record: Record) -> Writer | None:
+    def author_of(self, record: Record) -> RecordAuthor | None:
         """Return the member who wrote `record` and its role at that time, or None if the record is
         invalid.
         """
         return self._roster.writer(record)
 
-    def has_room(self, node: NodeId, computers_max: int) -> bool:
+    def is_within_node_limit(self, node: NodeId, nodes_max: int) -> bool:
         """Return whether `node` is among the first `nodes_max` nodes, current or former, of its member.
 
         Only the records of such nodes count against the member's quota instead of the one for unknown
         authors.
         """
-        belonging = self._roster.roles.first_belonging(node)
-        return belonging is not None and self._roster.roles.is_among_eldest(belonging, computers_max)
+        ownership = self._roster.roles.ownership_of(node)
+        return ownership is not None and self._roster.roles.is_among_oldest_nodes(ownership, nodes_max)
 
-    def void_authors(self) -> tuple[NodeId, ...]:
+    def former_node_ids(self) -> tuple[NodeId, ...]:
         """Return the nodes that were admitted once but do not belong now, sorted."""
         return tuple(sorted(self._roster.former_nodes))
 
-    def former(self, node: NodeId) -> Former | None:
+    def former_node(self, node: NodeId) -> Departure | None:
         """Return why an admitted node no longer belongs, or None if it belongs or was never admitted."""
         return self._roster.former_nodes.get(node)
 
-    def former_member(self, member: MemberId) -> Former | None:
+    def former_member(self, member: MemberId) -> Departure | None:
         """Return why a member no longer belongs, or None if it belongs or never did."""
         return self._roster.former_members.get(member)
 
-    def former_members(self) -> tuple[tuple[MemberId, Former], ...]:
+    def former_members(self) -> tuple[tuple[MemberId, Departure], ...]:
         """Return the members who were removed or left, with the reasons, sorted by id."""
         return tuple(sorted(self._roster.former_members.items()))
 
     def nodes_of(self, member: MemberId) -> tuple[NodeId, ...]:
         """Return the member's current and former nodes, most senior first."""
         roles = self._roster.roles
-        return tuple(roles.nodes_of(member)) if roles.knows(member) else ()
+        return tuple(roles.nodes_of(member)) if roles.has_member(member) else ()
 
-    def nodes_beside(self, node: NodeId) -> tuple[NodeId, ...]:
+    def nodes_sharing_quota(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return all nodes whose records share a storage quota with those of `node`, including `node`.
 
         Normally these are the current and former nodes of its member. New members who are accounted to the
@@ -198,57 +200,66 @@ class Membership:
         writing. Administrators and the members whom they invited each have their own quota. A removed member
         no longer counts against the others.
         """
-        belonging = self._roster.roles.first_belonging(node)
-        if belonging is None:
+        ownership = self._roster.roles.ownership_of(node)
+        if ownership is None:
             return (node,)
-        member = belonging[1]
-        trusted = [one.id for one in self._members if one.may(Right.ADMINISTER)]
-        inviter = self.counts_to(member, *trusted)
+        member = ownership[1]
+        trusted = [one.id for one in self._members if one.has_permission(Permission.ADMINISTER)]
+        inviter = self.charged_member(member, *trusted)
         if member in (inviter, *trusted):
             return self.nodes_of(member)
         removed = {one for one, former in self._roster.former_members.items() if former.code == "removed"}
-        beside = [one for one in self.newcomers if one != inviter and (one == member or one not in removed)]
+        sharing = [
+            one
+            for one in self.new_member_inviters
+            if one != inviter and (one == member or one not in removed)
+        ]
         return tuple(
-            each for one in beside if self.counts_to(one, *trusted) == inviter for each in self.nodes_of(one)
+            each
+            for one in sharing
+            if self.charged_member(one, *trusted) == inviter
+            for each in self.nodes_of(one)
         )
 
     # Invitations.
 
-    def arrivals(self) -> dict[MemberId, tuple[MemberId, float]]:
+    def invitations(self) -> dict[MemberId, tuple[MemberId, float]]:
         """Map each invited member, current or former, to its inviter and its reported admission time (Unix
         time).
         """
         roles = self._roster.roles
         return {
-            member: (roles.grounds[belonging].parents[0][1], self.admitted_s(belonging[0]))
+            member: (roles.evidence_by_ownership[ownership].parents[0][1], self.admitted_s(ownership[0]))
             for member in (*self._roster.members, *self._roster.former_members)
-            for belonging in roles.came_with(member)
-            if roles.grounds[belonging].parents
+            for ownership in roles.initial_ownership(member)
+            if roles.evidence_by_ownership[ownership].parents
         }
 
     def admitted_s(self, node: NodeId) -> float:
         """Return the node's reported admission time as Unix time, or infinity if it was never admitted."""
-        belonging = self._roster.roles.first_belonging(node)
-        if belonging is None:
+        ownership = self._roster.roles.ownership_of(node)
+        if ownership is None:
             return math.inf
-        fact = self._roster.roles.grounds[belonging].facts[-1]
-        return fact.body.admitted_s if isinstance(fact.body, Admitted) else fact.record.stamp.wall_ms / 1000
+        fact = self._roster.roles.evidence_by_ownership[ownership].facts[-1]
+        return (
+            fact.body.admitted_s if isinstance(fact.body, AdmissionBody) else fact.record.stamp.wall_ms / 1000
+        )
 
-    def counts_to(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
-        passed = {member, *trusted}
-        while (inviter := self.newcomers.get(member, member)) not in passed:
+    def charged_member(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
+        visited = {member, *trusted}
+        while (inviter := self.new_member_inviters.get(member, member)) not in visited:
             member = inviter
-            passed.add(member)
+            visited.add(member)
         return member
 
-    def invited_by(self, member: MemberId, but: MemberId) -> list[MemberId]:
+    def invited_by(self, member: MemberId, excluded: MemberId) -> list[MemberId]:
         """Return the current members whom `member` invited, directly or through current or former members.
 
         The search skips `excluded` and everyone who was invited through it.
         """
         invited: dict[MemberId, list[MemberId]] = {}
-        for one, (inviter, _) in self.arrivals().items():
-            if one not in (member, but):
+        for one, (inviter, _) in self.invitations().items():
+            if one not in (member, excluded):
                 invited.setdefault(inviter, []).append(one)
         found = invited.pop(member, [])
         for one in found:
@@ -258,9 +269,9 @@ class Membership:
     # For writers of membership records.
 
     @property
-    def heir(self) -> MemberId | None:
+    def acting_admin(self) -> MemberId | None:
         """The member who acts as administrator because the group has no appointed one, or None."""
-        return self._roster.heir
+        return self._roster.acting_admin
 
     def heads(self) -> tuple[bytes, ...]:
         """Return the digests of the latest known administrative actions, the causal past of the next
@@ -268,19 +279,19 @@ class Membership:
         """
         return self._roster.heads
 
-    def acts(self) -> tuple[Fact, ...]:
+    def admin_actions(self) -> tuple[MembershipFact, ...]:
         """Return all stored administrative actions, valid or not."""
-        return self._roster.acts
+        return self._roster.admin_actions
 
-    def valid_acts(self) -> tuple[bytes, ...]:
+    def valid_actions(self) -> tuple[bytes, ...]:
         """Return the record digests of the valid administrative actions, in a deterministic order."""
-        return self._roster.valid_acts
+        return self._roster.valid_actions
 
-    def revision(self, subject: bytes) -> int:
+    def name_revision(self, subject: bytes) -> int:
         """Return the highest rename revision of the member or node with id `subject`, or 0 if there
         is none.
         """
-        return self._roster.renamings.get(subject, 0)
+        return self._roster.name_revisions.get(subject, 0)
 
     def role(self, member: MemberId) -> Role | None:
         """Return the member's current role, or None if it is not a member."""
@@ -293,112 +304,116 @@ class Membership:
         """Return an 8-byte hash that is equal on nodes that store the same membership records."""
         return self._fingerprint
 
-    def ticket(self, author: NodeId, ticket: TicketKey) -> TicketStanding | None:
+    def join_token_status(self, author: NodeId, join_token: JoinTokenKey) -> JoinTokenStatus | None:
         """Return the status of a join token, or None if it is unknown or `author` was not allowed to create
         it.
         """
-        return self._roster.tickets.get((author, ticket))
+        return self._roster.join_tokens.get((author, join_token))
 
-    def tickets(self) -> tuple[tuple[NodeId, TicketKey, TicketStanding], ...]:
+    def join_tokens(self) -> tuple[tuple[NodeId, JoinTokenKey, JoinTokenStatus], ...]:
         """Return (author, token key, status) for every join token, sorted by author and key."""
-        return tuple((*ticket, standing) for ticket, standing in sorted(self._roster.tickets.items()))
+        return tuple((*token_id, status) for token_id, status in sorted(self._roster.join_tokens.items()))
 
-    def unsettled(self, author: NodeId) -> tuple[tuple[TicketKey, NodeId], ...]:
+    def unconfirmed_holders(self, author: NodeId) -> tuple[tuple[JoinTokenKey, NodeId], ...]:
         """Return the (token key, node) pairs of admissions that `author` still has to confirm for its join
         tokens.
 
         The earliest admissions are chosen, up to each token's remaining uses.
         """
-        known = self._unsettled.get(author)
+        known = self._unconfirmed_cache.get(author)
         if known is None:
             # This is called after every session and depends only on the roster, so it is cached.
-            known = self._unsettled[author] = self._look_for_unsettled(author)
+            known = self._unconfirmed_cache[author] = self._find_unconfirmed_holders(author)
         return known
 
-    def _look_for_unsettled(self, author: NodeId) -> tuple[tuple[TicketKey, NodeId], ...]:
-        waiting: list[tuple[TicketKey, NodeId]] = []
-        for (writer, ticket), standing in self._roster.tickets.items():
+    def _find_unconfirmed_holders(self, author: NodeId) -> tuple[tuple[JoinTokenKey, NodeId], ...]:
+        waiting: list[tuple[JoinTokenKey, NodeId]] = []
+        for (writer, join_token), status in self._roster.join_tokens.items():
             if writer != author or author not in self._roster.nodes:
                 continue
-            free = standing.uses - len(standing.holders)
-            unnamed = [
-                node
-                for node in standing.admitted
-                if node in self._roster.nodes and node not in standing.holders
+            free = status.uses - len(status.holders)
+            unconfirmed = [
+                node for node in status.admitted if node in self._roster.nodes and node not in status.holders
             ]
-            waiting += [(ticket, node) for node in unnamed[: max(free, 0)]]
+            waiting += [(join_token, node) for node in unconfirmed[: max(free, 0)]]
         return tuple(sorted(waiting))
 
-    def proof_of(self, *nodes: NodeId) -> tuple[Record, ...]:
+    def membership_proof(self, *nodes: NodeId) -> tuple[Record, ...]:
         """Return the chain of records that proves that `nodes` belong, in dependency order from the bootstrap
         record.
         """
-        return self._enough(proof(self._roster, nodes), nodes, belong=True)
+        return self._ensure_sufficient_proof(build_proof(self._roster, nodes), nodes, belong=True)
 
-    def proof_against(self, node: NodeId) -> tuple[Record, ...]:
+    def removal_proof(self, node: NodeId) -> tuple[Record, ...]:
         """Return the records that prove the removal of `node`, with their dependencies.
 
         Empty if it was not removed.
         """
-        belonging = self._roster.roles.first_belonging(node)
-        if belonging is None or node in self._roster.nodes:
+        ownership = self._roster.roles.ownership_of(node)
+        if ownership is None or node in self._roster.nodes:
             return ()
-        member = belonging[1]
-        ends = [
-            place
-            for place, fact in enumerate(self._roster.facts)
-            if (isinstance(fact.body, Removed) and fact.body.member == member)
-            or (isinstance(fact.body, Retired) and fact.body.node == node)
+        member = ownership[1]
+        removals = [
+            index
+            for index, fact in enumerate(self._roster.facts)
+            if (isinstance(fact.body, MemberRemovalBody) and fact.body.member == member)
+            or (isinstance(fact.body, NodeRemovalBody) and fact.body.node == node)
         ]
-        return self._enough(proof(self._roster, (node,), ends), (node,), belong=False) if ends else ()
+        return (
+            self._ensure_sufficient_proof(build_proof(self._roster, (node,), removals), (node,), belong=False)
+            if removals
+            else ()
+        )
 
-    def suppose(self, more: Iterable[Record]) -> Roster:
+    def resolve_with(self, more: Iterable[Record]) -> Roster:
         """Return the roster that would result if the records `more` were stored too, without storing them."""
         facts = dict(self._facts)
         for record in more:
             if record.digest not in facts:
-                facts[record.digest] = self._fact(record)
-        return resolve(fact for fact in facts.values() if fact is not None)
+                facts[record.digest] = self._parse_cached(record)
+        return resolve_membership(fact for fact in facts.values() if fact is not None)
 
-    def _resolve(self, facts: dict[bytes, Fact | None]) -> Roster:
-        key = digest(b"".join(sorted(facts))) if self.rosters is not None else b""
-        if self.rosters is None or key not in self.rosters:
-            roster = resolve(fact for fact in facts.values() if fact is not None)
-            if self.rosters is None:
+    def _resolve(self, facts: dict[bytes, MembershipFact | None]) -> Roster:
+        key = digest(b"".join(sorted(facts))) if self.roster_cache is not None else b""
+        if self.roster_cache is None or key not in self.roster_cache:
+            roster = resolve_membership(fact for fact in facts.values() if fact is not None)
+            if self.roster_cache is None:
                 return roster
-            if len(self.rosters) >= ROSTERS_MAX:
-                self.rosters.clear()
-            self.rosters[key] = roster
-        return self.rosters[key]
+            if len(self.roster_cache) >= ROSTER_CACHE_MAX:
+                self.roster_cache.clear()
+            self.roster_cache[key] = roster
+        return self.roster_cache[key]
 
-    def _enough(
+    def _ensure_sufficient_proof(
         self, records: tuple[Record, ...], nodes: Sequence[NodeId], *, belong: bool
     ) -> tuple[Record, ...]:
         """Return `records` if they suffice as a proof on their own, and otherwise all membership records.
 
         When actions conflict, a chain may omit the record that invalidated one of them.
         """
-        if not self._roster.acts:
+        if not self._roster.admin_actions:
             return records
-        alone = resolve(fact for record in records if (fact := self._fact(record)) is not None)
+        alone = resolve_membership(
+            fact for record in records if (fact := self._parse_cached(record)) is not None
+        )
         if all((node in alone.nodes) == belong for node in nodes):
             return records
         return tuple(fact.record for fact in self._roster.facts)
 
-    def _fact(self, record: Record) -> Fact | None:
+    def _parse_cached(self, record: Record) -> MembershipFact | None:
         if record.digest in self._facts:
             return self._facts[record.digest]
-        return self._quarantine.read(
-            "the membership fact", record.digest, lambda: read_fact(self.group, record), None
+        return self._quarantine.try_read(
+            "the membership fact", record.digest, lambda: parse_fact(self.group, record), None
         )
 
 
-def _essence(roster: Roster) -> tuple[object, ...]:
+def _observable_state(roster: Roster) -> tuple[object, ...]:
     """Return the parts of the roster whose change other subsystems must be notified of."""
-    return (roster.nodes, roster.members, roster.former_nodes, roster.former_members, roster.valid_acts)
+    return (roster.nodes, roster.members, roster.former_nodes, roster.former_members, roster.valid_actions)
 
 
-class Newcomers:
+class NewMemberTracker:
     """Tracks which members joined recently, so that their resource use is accounted to their inviter.
 
     This prevents a Sybil attack in which a member invites itself repeatedly to gain more shares. The
@@ -406,46 +421,48 @@ class Newcomers:
     long after that time therefore stores when it did, and counts from then.
     """
 
-    def __init__(self, setting: Setting, membership: Membership, book: RecordBook) -> None:
-        self._setting = setting
-        self._config = setting.config.quotas
+    def __init__(self, context: Context, membership: Membership, record_set: RecordSet) -> None:
+        self._context = context
+        self._config = context.config.quotas
         self._membership = membership
-        self._book = book
-        self._since_s = {member: at_s for member, (_, at_s) in membership.arrivals().items()}
+        self._record_set = record_set
+        self._since_s = {member: at_s for member, (_, at_s) in membership.invitations().items()}
         for member in self._since_s:
-            if heard := setting.durable.cells.get(HEARD_CELL_PREFIX + member.hex()):
-                self._since_s[member] = int.from_bytes(heard)
+            if stored := context.durable.local_entries.get(FIRST_SEEN_ENTRY_PREFIX + member.hex()):
+                self._since_s[member] = int.from_bytes(stored)
         self._next_s = 0.0
 
-    @hears(RoundBegan)
-    def round_began(self, now: Instant) -> None:
+    @handles(RoundBegan)
+    def on_round_began(self, now: Instant) -> None:
         """Refresh the set of new members if one of them has stopped being new."""
         if now.wall_s >= self._next_s:
-            self.look(now)
+            self.refresh(now)
 
-    @hears(MembershipChanged)
-    def look(self, now: Instant) -> None:
+    @handles(MembershipChanged)
+    def refresh(self, now: Instant) -> None:
         """Recompute which members count as new."""
-        long_ago_s = now.wall_s - self._config.arrival_doubt_s
-        settled = self._membership.admitted_s(self._setting.me) < long_ago_s
-        self._membership.newcomers, self._next_s = {}, math.inf
-        for member, (inviter, at_s) in self._membership.arrivals().items():
-            if member not in self._since_s and settled and at_s < long_ago_s:
-                heard_s = self._since_s[member] = max(0, int(now.wall_s))
-                self._setting.outbox.persist(StoreCell(HEARD_CELL_PREFIX + member.hex(), heard_s.to_bytes(8)))
+        long_ago_s = now.wall_s - self._config.arrival_skew_max_s
+        established = self._membership.admitted_s(self._context.me) < long_ago_s
+        self._membership.new_member_inviters, self._next_s = {}, math.inf
+        for member, (inviter, at_s) in self._membership.invitations().items():
+            if member not in self._since_s and established and at_s < long_ago_s:
+                first_seen_s = self._since_s[member] = max(0, int(now.wall_s))
+                self._context.outbox.persist(
+                    StoreLocalEntry(FIRST_SEEN_ENTRY_PREFIX + member.hex(), first_seen_s.to_bytes(8))
+                )
             until_s = self._since_s.setdefault(member, at_s) + self._config.newcomer_s
             # Unlike `<`, `not >=` is also true for NaN.
             if not now.wall_s >= until_s:
-                self._membership.newcomers[member] = inviter
+                self._membership.new_member_inviters[member] = inviter
                 self._next_s = min(self._next_s, until_s)
-        self._book.weigh_anew()
+        self._record_set.recheck_quotas()
 
 
-Seen: TypeAlias = Callable[[Sequence[NodeId]], Sequence[tuple[bytes, int]]]
+LogPositionLookup: TypeAlias = Callable[[Sequence[NodeId]], Sequence[tuple[bytes, int]]]
 """Returns (log name, highest locally stored record number) for each log of the given nodes."""
 
 
-class Administering:
+class MembershipAdmin:
     """Checks this member's permissions and builds the record bodies for membership changes.
 
     Each body captures what this node knows: the latest administrative actions, its positions in the affected
@@ -453,136 +470,168 @@ class Administering:
     checks only give users clear errors; `resolution` invalidates records that bypass them.
     """
 
-    def __init__(self, node: NodeId, membership: Membership, seen: Seen) -> None:
+    def __init__(self, node: NodeId, membership: Membership, log_positions: LogPositionLookup) -> None:
         self._node = node
         self._membership = membership
-        self._seen = seen
+        self._log_positions = log_positions
 
-    def appoint(self, member: MemberId, role: Role) -> Appointed:
+    def change_role(self, member: MemberId, role: Role) -> RoleChangeBody:
         """Return the record body that gives `member` a new role.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `last_administrator` or `no_change`.
         """
-        info = self._member(member)
-        if self._me().id != member or role.rank > Role(info.role).rank:
-            self._must_administer("give roles")
-        if info.role == role and member != self._membership.heir:
+        info = self._require_member(member)
+        if self._own_member().id != member or role.rank > Role(info.role).rank:
+            self._require_admin("give roles")
+        if info.role == role and member != self._membership.acting_admin:
             raise CollaError("no_change", f"{info.name} is {role.value} already.")
         if role is not Role.ADMINISTRATOR:
-            self._keep_an_administrator(member, "Give the role to somebody else first")
-        return self.appointed(member, role)
+            self._check_not_last_admin(member, "Give the role to somebody else first")
+        return self.build_role_change(member, role)
 
-    def appointed(self, member: MemberId, role: Role) -> Appointed:
+    def build_role_change(self, member: MemberId, role: Role) -> RoleChangeBody:
         """Return the record body that gives `member` a new role, without checking permissions."""
         nodes = self._membership.nodes_of(member)
-        return Appointed(member, role, self._places(nodes), self._kept(nodes), self._past())
+        return RoleChangeBody(
+            member, role, self._positions_of(nodes), self._admissions_to_preserve(nodes), self._causal_heads()
+        )
 
-    def remove(self, member: MemberId, reason: str, now: Instant) -> Removed:
+    def remove_member(self, member: MemberId, reason: str, now: Instant) -> MemberRemovalBody:
         """Return the record body that permanently removes `member` and all of its nodes.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
         """
-        self._member(member)
-        if self._me().id != member:
-            self._must_administer("remove members")
-        self._keep_an_administrator(member, "Name another one first")
+        self._require_member(member)
+        if self._own_member().id != member:
+            self._require_admin("remove members")
+        self._check_not_last_admin(member, "Name another one first")
         _check_reason(reason)
         nodes = self._membership.nodes_of(member)
-        return Removed(member, reason, now.wall_s, self._places(nodes), self._kept(nodes), self._past())
+        return MemberRemovalBody(
+            member,
+            reason,
+            now.wall_s,
+            self._positions_of(nodes),
+            self._admissions_to_preserve(nodes),
+            self._causal_heads(),
+        )
 
-    def retire(self, node: NodeId, reason: str, now: Instant) -> Retired:
+    def remove_node(self, node: NodeId, reason: str, now: Instant) -> NodeRemovalBody:
         """Return the record body that permanently removes `node` from the group.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
         """
-        info = self._computer(node)
-        if self._me().id != info.member:
-            self._must_administer("retire computers of others")
-        if not self._others_of(info):
-            self._keep_an_administrator(info.member, "Name another one first")
+        info = self._require_node(node)
+        if self._own_member().id != info.member:
+            self._require_admin("retire computers of others")
+        if not self._other_nodes_of_owner(info):
+            self._check_not_last_admin(info.member, "Name another one first")
         _check_reason(reason)
-        return Retired(node, reason, now.wall_s, self._places([node]), self._kept([node]), self._past())
+        return NodeRemovalBody(
+            node,
+            reason,
+            now.wall_s,
+            self._positions_of([node]),
+            self._admissions_to_preserve([node]),
+            self._causal_heads(),
+        )
 
-    def leave(self, now: Instant, *, anyway: bool = False) -> Removed | Retired:
+    def leave(self, now: Instant, *, force: bool = False) -> MemberRemovalBody | NodeRemovalBody:
         """Return the record body with which this node leaves the group. A member leaves with its last node.
 
         Raises:
             CollaError: `last_administrator`, unless `force` is set. The most senior member then becomes
                 administrator.
         """
-        info = self._computer(self._node)
+        info = self._require_node(self._node)
         nodes = self._membership.nodes_of(info.member)
-        if self._others_of(info):
+        if self._other_nodes_of_owner(info):
             nodes = (self._node,)
-            return Retired(self._node, "", now.wall_s, self._places(nodes), self._kept(nodes), self._past())
-        if not anyway:
-            self._keep_an_administrator(info.member, "Name another one first")
-        return Removed(info.member, "", now.wall_s, self._places(nodes), self._kept(nodes), self._past())
+            return NodeRemovalBody(
+                self._node,
+                "",
+                now.wall_s,
+                self._positions_of(nodes),
+                self._admissions_to_preserve(nodes),
+                self._causal_heads(),
+            )
+        if not force:
+            self._check_not_last_admin(info.member, "Name another one first")
+        return MemberRemovalBody(
+            info.member,
+            "",
+            now.wall_s,
+            self._positions_of(nodes),
+            self._admissions_to_preserve(nodes),
+            self._causal_heads(),
+        )
 
-    def revoke(self, author: NodeId, ticket: TicketKey) -> Revoked:
+    def revoke_join_token(self, author: NodeId, join_token: JoinTokenKey) -> TokenRevocationBody:
         """Return the record body that revokes a join token. Nodes that already joined with it stay.
 
         Raises:
             CollaError: `not_allowed`, `not_found` or `no_change`.
         """
-        standing = self._membership.ticket(author, ticket)
-        if standing is None:
+        status = self._membership.join_token_status(author, join_token)
+        if status is None:
             raise CollaError("not_found", "There is no such ticket.", "`colla tickets` lists them.")
-        if standing.revoked:
+        if status.revoked:
             raise CollaError("no_change", "The ticket is revoked already.")
-        if self._membership.owner_of(author) != self._me().id:
-            self._must_administer("revoke tickets of others")
-        return Revoked(author, ticket, _digests(standing)[:KEPT_MAX], self._past())
+        if self._membership.owner_of(author) != self._own_member().id:
+            self._require_admin("revoke tickets of others")
+        return TokenRevocationBody(
+            author, join_token, _admission_digests(status)[:PRESERVED_ADMISSIONS_MAX], self._causal_heads()
+        )
 
-    def rename_member(self, member: MemberId, name: str) -> Renamed:
+    def rename_member(self, member: MemberId, name: str) -> RenameBody:
         """Return the record body that renames a member.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `bad_name`, `name_taken` or `no_change`.
         """
-        info = self._member(member)
-        if self._me().id != member:
-            self._must_administer("rename others")
+        info = self._require_member(member)
+        if self._own_member().id != member:
+            self._require_admin("rename others")
         others = [one.name for one in self._membership.members()]
-        return self._renamed(member, True, info.name, check_name("member", name), others)
+        return self._build_rename(member, True, info.name, check_name("member", name), others)
 
-    def rename_computer(self, node: NodeId, name: str) -> Renamed:
+    def rename_node(self, node: NodeId, name: str) -> RenameBody:
         """Return the record body that renames a node.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `bad_name`, `name_taken` or `no_change`.
         """
-        info = self._computer(node)
-        if self._me().id != info.member:
-            self._must_administer("rename computers of others")
+        info = self._require_node(node)
+        if self._own_member().id != info.member:
+            self._require_admin("rename computers of others")
         others = [one.name for one in self._membership.nodes()]
-        return self._renamed(node, False, info.name, check_name("computer", name), others)
+        return self._build_rename(node, False, info.name, check_name("computer", name), others)
 
-    def inherit(self) -> Appointed | None:
+    def appoint_acting_admin(self) -> RoleChangeBody | None:
         """Return the body that appoints this node's member administrator if it is the acting one, or else
         None.
         """
         me = self._membership.owner_of(self._node)
-        if me is None or me != self._membership.heir:
+        if me is None or me != self._membership.acting_admin:
             return None
-        return self.appointed(me, Role.ADMINISTRATOR)
+        return self.build_role_change(me, Role.ADMINISTRATOR)
 
-    def may_invite(self, role: Role, own_computer: bool, member: MemberId) -> None:
+    def check_may_invite(self, role: Role, own_node: bool, member: MemberId) -> None:
         """Check that this node's member may create a join token with these properties.
 
         Raises:
             CollaError: `not_allowed`, or `not_found` if `member` is unknown.
         """
-        me = self._me()
+        me = self._own_member()
         if member and member != me.id:
-            self._member(member)
-            self._must_administer("give a member another computer")
-        elif not own_computer and role is Role.ADMINISTRATOR:
-            self._must_administer("invite administrators")
-        elif not own_computer and not me.may(Right.LET_IN):
+            self._require_member(member)
+            self._require_admin("give a member another computer")
+        elif not own_node and role is Role.ADMINISTRATOR:
+            self._require_admin("invite administrators")
+        elif not own_node and not me.has_permission(Permission.INVITE):
             raise CollaError(
                 "not_allowed",
                 "Guests cannot invite others.",
@@ -591,84 +640,88 @@ class Administering:
 
     # Helpers.
 
-    def _me(self) -> MemberInfo:
+    def _own_member(self) -> MemberInfo:
         owner = self._membership.owner_of(self._node)
         info = self._membership.member(owner) if owner is not None else None
         if info is None:
             raise CollaError("not_a_member", "This computer does not belong to the group.", "Join it first.")
         return info
 
-    def _member(self, member: MemberId) -> MemberInfo:
+    def _require_member(self, member: MemberId) -> MemberInfo:
         info = self._membership.member(member)
         if info is None:
             raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
         return info
 
-    def _computer(self, node: NodeId) -> NodeInfo:
+    def _require_node(self, node: NodeId) -> NodeInfo:
         info = self._membership.node(node)
         if info is None:
             raise CollaError("not_found", "There is no such computer.", "`colla nodes` lists them.")
         return info
 
-    def _must_administer(self, what: str) -> None:
-        if self._me().may(Right.ADMINISTER):
+    def _require_admin(self, action: str) -> None:
+        if self._own_member().has_permission(Permission.ADMINISTER):
             return
         names = [info.name for info in self._administrators()]
         hint = f"Ask one of them: {', '.join(names)}." if names else "`colla members` shows the roles."
-        raise CollaError("not_allowed", f"Only administrators can {what}.", hint)
+        raise CollaError("not_allowed", f"Only administrators can {action}.", hint)
 
     def _administrators(self) -> list[MemberInfo]:
         """Return the administrators who still have a node."""
-        with_computer = {info.member: None for info in self._membership.nodes()}
+        with_node = {info.member: None for info in self._membership.nodes()}
         return [
             info
             for info in self._membership.members()
-            if info.role == Role.ADMINISTRATOR and info.id in with_computer
+            if info.role == Role.ADMINISTRATOR and info.id in with_node
         ]
 
-    def _keep_an_administrator(self, losing: MemberId, hint: str) -> None:
+    def _check_not_last_admin(self, losing: MemberId, hint: str) -> None:
         """Raise `last_administrator` if the remaining members would have no administrator without
         `losing`.
         """
         staying = [info for info in self._membership.members() if info.id != losing]
         if staying and [info.id for info in self._administrators()] == [losing]:
-            name = self._member(losing).name
+            name = self._require_member(losing).name
             raise CollaError(
                 "last_administrator",
                 f"{name} is the only administrator of the group.",
                 f"{hint}: `colla member role NAME administrator`.",
             )
 
-    def _others_of(self, info: NodeInfo) -> list[NodeInfo]:
+    def _other_nodes_of_owner(self, info: NodeInfo) -> list[NodeInfo]:
         return [
             other for other in self._membership.nodes() if other.member == info.member and other.id != info.id
         ]
 
-    def _renamed(self, subject: bytes, is_member: bool, now: str, name: str, taken: list[str]) -> Renamed:
-        if name == now:
+    def _build_rename(
+        self, subject: bytes, is_member: bool, current_name: str, name: str, taken: list[str]
+    ) -> RenameBody:
+        if name == current_name:
             raise CollaError("no_change", f"It is called {name!r} already.")
         if name in taken:
             raise CollaError("name_taken", f"Somebody else is called {name!r} here.", "Choose another name.")
-        return Renamed(subject, is_member, name, self._membership.revision(subject) + 1, self._past())
+        return RenameBody(
+            subject, is_member, name, self._membership.name_revision(subject) + 1, self._causal_heads()
+        )
 
-    def _past(self) -> Heads:
+    def _causal_heads(self) -> CausalHeads:
         return self._membership.heads()[:HEADS_MAX]
 
-    def _places(self, nodes: Sequence[NodeId]) -> Places:
-        seen = [Through(log, number) for log, number in self._seen(nodes) if number > 0]
-        return tuple(sorted(seen))[:LOGS_NAMED_MAX]
+    def _positions_of(self, nodes: Sequence[NodeId]) -> LogPositions:
+        log_positions = [LogPosition(log, number) for log, number in self._log_positions(nodes) if number > 0]
+        return tuple(sorted(log_positions))[:LOGS_NAMED_MAX]
 
-    def _kept(self, nodes: Sequence[NodeId]) -> Kept:
+    def _admissions_to_preserve(self, nodes: Sequence[NodeId]) -> PreservedAdmissions:
         """Return the digests of the known admissions that used join tokens created by `nodes`."""
-        kept: list[bytes] = []
-        for author, _, standing in self._membership.tickets():
+        preserved: list[bytes] = []
+        for author, _, status in self._membership.join_tokens():
             if author in nodes:
-                kept += _digests(standing)
-        return tuple(kept[:KEPT_MAX])
+                preserved += _admission_digests(status)
+        return tuple(preserved[:PRESERVED_ADMISSIONS_MAX])
 
 
-def _digests(standing: TicketStanding) -> tuple[bytes, ...]:
-    return tuple(sorted(fact.record.digest for fact in standing.admissions))
+def _admission_digests(status: JoinTokenStatus) -> tuple[bytes, ...]:
+    return tuple(sorted(fact.record.digest for fact in status.admissions))
 
 
 def _check_reason(reason: str) -> None:

@@ -10,60 +10,60 @@ from typing import Any
 
 import msgspec
 
-from colla.core.contract.effects import Answer, Refusal
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import RequestRefusal, Respond
 from colla.core.contract.events import (
-    Change,
-    Conclusion,
     ContributionChanged,
-    Joined,
+    CoreRequest,
+    InternalEvent,
     JoinRefused,
+    JoinSucceeded,
     MembershipChanged,
-    Request,
+    WriteRequest,
 )
-from colla.core.contract.hearing import hears
 from colla.core.contract.roles import Role
-from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
-from colla.core.members.admission import Admission
-from colla.core.members.facts import Body, consent, key_of
-from colla.core.members.membership import Administering, Membership
-from colla.core.members.tickets import Contact, contacts, make_invitation, read_ticket
+from colla.core.members.admission import AdmissionController
+from colla.core.members.facts import MembershipBody, add_node_signature, membership_key
+from colla.core.members.join_tokens import JoinContact, decode_join_token, list_contacts, make_invitation
+from colla.core.members.membership import Membership, MembershipAdmin
 from colla.core.presence.presence import Presence
-from colla.core.records.book import RecordBook
-from colla.core.records.spreading import Writes
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, encode_body
 
 
-class InvitePerson(Change, frozen=True):
+class CreateJoinToken(WriteRequest, frozen=True):
     """Request to create a join token for `uses` new members with `role`. The response is `JoinTokenIssued`.
 
     With `own_node`, the token instead adds nodes for the inviter, or for `member` if that is set.
     """
 
-    own_computer: bool = False
+    own_node: bool = False
     expiry_s: float = 7 * 24 * 3600.0
     role: str = "member"
     uses: int = 1
     member: MemberId = MemberId(b"")
 
 
-class TicketIssued(msgspec.Struct, frozen=True):
+class JoinTokenIssued(msgspec.Struct, frozen=True):
     """A new join token as text, and the number of nodes that durably store its record."""
 
     text: str
     copies: int
 
 
-class JoinGroup(Request, frozen=True):
+class JoinGroup(CoreRequest, frozen=True):
     """Request to join a group with a join token, on a node that is not admitted yet.
 
     The response is `GroupJoined`.
     """
 
-    ticket: str
+    join_token: str
     member_seed: bytes
     member_name: str
     node_name: str
@@ -79,7 +79,7 @@ class GroupJoined(msgspec.Struct, frozen=True):
     group_name: str
 
 
-class GiveRole(Change, frozen=True):
+class SetMemberRole(WriteRequest, frozen=True):
     """Request to make a member an administrator, a regular member or a guest.
 
     The response is `GroupChanged`.
@@ -89,48 +89,48 @@ class GiveRole(Change, frozen=True):
     role: Role
 
 
-class RemoveMember(Change, frozen=True):
+class RemoveMember(WriteRequest, frozen=True):
     """Request to permanently remove a member and all of its nodes. The response is `GroupChanged`."""
 
     member: MemberId
     reason: str = ""
 
 
-class RetireComputer(Change, frozen=True):
+class RemoveNode(WriteRequest, frozen=True):
     """Request to permanently remove a node, whose owner stays a member. The response is `GroupChanged`."""
 
     node: NodeId
     reason: str = ""
 
 
-class RenameMember(Change, frozen=True):
+class RenameMember(WriteRequest, frozen=True):
     """Request to rename a member. The response is `GroupChanged`."""
 
     member: MemberId
     name: str
 
 
-class RenameComputer(Change, frozen=True):
+class RenameNode(WriteRequest, frozen=True):
     """Request to rename a node. The response is `GroupChanged`."""
 
     node: NodeId
     name: str
 
 
-class RevokeTicket(Change, frozen=True):
+class RevokeJoinToken(WriteRequest, frozen=True):
     """Request to revoke a join token, so that it admits no more nodes. The response is `GroupChanged`."""
 
     author: NodeId
-    ticket: bytes
+    join_token: bytes
 
 
-class Depart(Change, frozen=True):
+class LeaveGroup(WriteRequest, frozen=True):
     """Request that this node permanently leave the group. The response is `GroupChanged`.
 
     A member leaves with its last node. The only administrator can leave only with `force`.
     """
 
-    anyway: bool = False
+    force: bool = False
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
@@ -139,14 +139,14 @@ class GroupChanged(msgspec.Struct, frozen=True):
     copies: int
 
 
-ON_MEMBERSHIP = (
-    GiveRole,
+MEMBERSHIP_CHANGE_REQUESTS = (
+    SetMemberRole,
     RemoveMember,
-    RetireComputer,
+    RemoveNode,
     RenameMember,
-    RenameComputer,
-    RevokeTicket,
-    Depart,
+    RenameNode,
+    RevokeJoinToken,
+    LeaveGroup,
 )
 
 
@@ -155,123 +155,127 @@ class MemberRequests:
 
     def __init__(
         self,
-        setting: Setting,
+        context: Context,
         membership: Membership,
-        admission: Admission,
-        administering: Administering,
-        book: RecordBook,
-        writes: Writes,
+        admission: AdmissionController,
+        admin: MembershipAdmin,
+        record_set: RecordSet,
+        writes: RecordWriter,
         presence: Presence,
     ) -> None:
-        self._setting = setting
+        self._context = context
         self._membership = membership
         self._admission = admission
-        self._administering = administering
-        self._book = book
+        self._admin = admin
+        self._record_set = record_set
         self._writes = writes
         self._presence = presence
-        self._joining: int | None = None
-        self._belongs = membership.node(setting.me) is not None
+        self._join_request_id: int | None = None
+        self._belongs = membership.node(context.me) is not None
 
-    @hears(MembershipChanged)
-    def membership_changed(self, now: Instant) -> list[Conclusion]:
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
         """Emit `ContributionChanged` if this node has just joined or stopped belonging to the group."""
         before = self._belongs
-        self._belongs = self._membership.node(self._setting.me) is not None
+        self._belongs = self._membership.node(self._context.me) is not None
         return [ContributionChanged()] if before != self._belongs else []
 
     # Joining.
 
-    @hears(JoinGroup)
-    def join(self, request_id: int, request: JoinGroup, now: Instant) -> list[Conclusion]:
+    @handles(JoinGroup)
+    def join(self, request_id: int, request: JoinGroup, now: Instant) -> list[InternalEvent]:
         """Start joining through the contacts in the join token. The response follows when the attempt ends.
 
         Raises:
             CollaError: `other_group`, or an error of `decode_join_token`.
         """
-        identity = self._setting.identity
-        ticket = read_ticket(request.ticket)
-        if ticket.group != identity.group:
+        identity = self._context.identity
+        join_token = decode_join_token(request.join_token)
+        if join_token.group != identity.group:
             raise CollaError("other_group", "The ticket is for another group.", "Ask for a new one.")
         member = SecretKey(request.member_seed)
-        claim = ticket.claim(identity.node, request.node_name, member, request.member_name)
-        self._joining = request_id
-        return self._admission.join(consent(identity.group, claim, identity.secret), ticket.contacts, now)
+        claim = join_token.make_claim(identity.node, request.node_name, member, request.member_name)
+        self._join_request_id = request_id
+        return self._admission.join(
+            add_node_signature(identity.group, claim, identity.secret), join_token.contacts, now
+        )
 
-    @hears(Joined)
-    def joined(self, peer: NodeId, now: Instant) -> None:
+    @handles(JoinSucceeded)
+    def on_joined(self, peer: NodeId, now: Instant) -> None:
         """Allow writes and respond to the join request, now that the group has admitted this node."""
-        self._book.opened()
-        owner = self._membership.owner_of(self._setting.me) or MemberId(b"")
-        self._end_join(GroupJoined(owner, self._membership.group_name))
+        self._record_set.allow_writes()
+        owner = self._membership.owner_of(self._context.me) or MemberId(b"")
+        self._finish_join(GroupJoined(owner, self._membership.group_name))
 
-    @hears(JoinRefused)
-    def join_refused(self, code: str, text: str, now: Instant) -> None:
+    @handles(JoinRefused)
+    def on_join_refused(self, code: str, text: str, now: Instant) -> None:
         """Respond to the join request with the reason for the rejection."""
-        self._end_join(Refusal(code, text))
+        self._finish_join(RequestRefusal(code, text))
 
-    def _end_join(self, result: GroupJoined | Refusal) -> None:
-        if self._joining is not None:
-            self._setting.outbox.put(Answer(self._joining, result))
-            self._joining = None
+    def _finish_join(self, result: GroupJoined | RequestRefusal) -> None:
+        if self._join_request_id is not None:
+            self._context.outbox.put(Respond(self._join_request_id, result))
+            self._join_request_id = None
 
     # Membership changes. These raise the errors of `MembershipAdmin`.
 
-    @hears(InvitePerson)
-    def invite(self, request_id: int, request: InvitePerson, now: Instant) -> None:
+    @handles(CreateJoinToken)
+    def invite(self, request_id: int, request: CreateJoinToken, now: Instant) -> None:
         """Create a join token, write its record, and respond with its text.
 
         Raises:
             CollaError: `bad_role`, or an error of `MembershipAdmin.check_may_invite` or `make_invitation`.
         """
-        me, presence = self._setting.me, self._presence
-        role = _role(request.role)
-        own_computer = request.own_computer or bool(request.member)
-        self._administering.may_invite(role, own_computer, request.member)
+        me, presence = self._context.me, self._presence
+        role = _parse_role(request.role)
+        own_node = request.own_node or bool(request.member)
+        self._admin.check_may_invite(role, own_node, request.member)
         invitation = make_invitation(
-            self._setting.identity,
+            self._context.identity,
             self._membership,
-            [Contact(me, presence.addresses(me)), *contacts(me, self._membership, presence)],
-            own_computer,
+            [JoinContact(me, presence.addresses(me)), *list_contacts(me, self._membership, presence)],
+            own_node,
             request.expiry_s,
-            self._setting.rng,
+            self._context.rng,
             now,
             role,
             request.uses,
             request.member,
         )
-        self._write(request_id, invitation.body, lambda copies: TicketIssued(invitation.text, copies), now)
+        self._write(request_id, invitation.body, lambda copies: JoinTokenIssued(invitation.text, copies), now)
 
-    @hears(*ON_MEMBERSHIP)
-    def change(self, request_id: int, request: Request, now: Instant) -> None:
+    @handles(*MEMBERSHIP_CHANGE_REQUESTS)
+    def change_membership(self, request_id: int, request: CoreRequest, now: Instant) -> None:
         """Write the record for a requested membership change, and respond when it is durable."""
-        self._write(request_id, self._body(request, now), GroupChanged, now)
+        self._write(request_id, self._build_body(request, now), GroupChanged, now)
 
-    def _body(self, request: Request, now: Instant) -> Body:
+    def _build_body(self, request: CoreRequest, now: Instant) -> MembershipBody:
         match request:
-            case GiveRole(member=member, role=role):
-                return self._administering.appoint(member, role)
+            case SetMemberRole(member=member, role=role):
+                return self._admin.change_role(member, role)
             case RemoveMember(member=member, reason=reason):
-                return self._administering.remove(member, reason, now)
-            case RetireComputer(node=node, reason=reason):
-                return self._administering.retire(node, reason, now)
+                return self._admin.remove_member(member, reason, now)
+            case RemoveNode(node=node, reason=reason):
+                return self._admin.remove_node(node, reason, now)
             case RenameMember(member=member, name=name):
-                return self._administering.rename_member(member, name)
-            case RenameComputer(node=node, name=name):
-                return self._administering.rename_computer(node, name)
-            case RevokeTicket(author=author, ticket=ticket):
-                return self._administering.revoke(author, ticket)
-            case Depart(anyway=anyway):
-                return self._administering.leave(now, anyway=anyway)
+                return self._admin.rename_member(member, name)
+            case RenameNode(node=node, name=name):
+                return self._admin.rename_node(node, name)
+            case RevokeJoinToken(author=author, join_token=join_token):
+                return self._admin.revoke_join_token(author, join_token)
+            case LeaveGroup(force=force):
+                return self._admin.leave(now, force=force)
             case _:
                 raise TypeError(f"not about who belongs: {request!r}")
 
-    def _write(self, request_id: int, body: Body, result: Callable[[int], Any], now: Instant) -> None:
-        items = [(key_of(body), encode_body(body))]
-        self._writes.answer(request_id, TOPIC_MEMBERSHIP, items, result, now)
+    def _write(
+        self, request_id: int, body: MembershipBody, result: Callable[[int], Any], now: Instant
+    ) -> None:
+        items = [(membership_key(body), encode_body(body))]
+        self._writes.submit_for_request(request_id, TOPIC_MEMBERSHIP, items, result, now)
 
 
-def _role(text: str) -> Role:
+def _parse_role(text: str) -> Role:
     """Parse a role name, or raise `CollaError("bad_role")`."""
     try:
         return Role(text)

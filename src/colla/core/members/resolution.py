@@ -40,39 +40,39 @@ from typing import NamedTuple, TypeAlias, TypeVar, assert_never
 
 import msgspec
 
-from colla.core.contract.bounds import MembershipConfig
+from colla.core.contract.config import MembershipConfig
 from colla.core.contract.roles import Role
-from colla.core.contract.views import Election, MemberInfo, NodeInfo, Writer
+from colla.core.contract.views import ElectionKind, MemberInfo, NodeInfo, RecordAuthor
 from colla.core.members.facts import (
     NAME_CHARS_MAX,
-    ActSet,
-    Admitted,
-    Appointed,
-    Fact,
-    Founding,
+    ActionSet,
+    AdmissionBody,
+    BootstrapBody,
+    CausalGraph,
     JoinClaim,
-    Lineage,
-    Removed,
-    Renamed,
-    Retired,
-    Revoked,
-    Settled,
-    Ticket,
-    check_record,
-    covers,
-    in_order,
-    members_of,
-    role_to_invite,
+    JoinTokenBody,
+    MemberRemovalBody,
+    MembershipFact,
+    NodeRemovalBody,
+    RenameBody,
+    RoleChangeBody,
+    TokenHolderBody,
+    TokenRevocationBody,
+    iter_indexes,
+    required_inviter_role,
+    sort_facts,
+    token_covers_admission,
+    validate_membership_record,
 )
 from colla.core.records.topic import log_name
-from colla.model.ids import GroupId, MemberId, NodeId, short
-from colla.model.record import Log, Record, SignedRecord, Stamp, open_record
+from colla.model.ids import GroupId, MemberId, NodeId, short_id
+from colla.model.record import LogName, Record, SignedRecord, Stamp, verify_record
 
 SUFFIX_HEX = 4
-VOID_TICKET_TEXT = "Whoever invited or admitted it had no right to it (any more). Ask for a new ticket."
+VOID_JOIN_TOKEN_TEXT = "Whoever invited or admitted it had no right to it (any more). Ask for a new ticket."
 
-Belonging: TypeAlias = tuple[NodeId, MemberId]
-TicketId: TypeAlias = tuple[NodeId, bytes]
+NodeOwnership: TypeAlias = tuple[NodeId, MemberId]
+JoinTokenId: TypeAlias = tuple[NodeId, bytes]
 """A join token's author and public key."""
 Seniority: TypeAlias = tuple[int, Stamp, bytes]
 """Smaller is more senior: first the depth in the chain of trust, which cannot be forged lower, then the
@@ -81,21 +81,21 @@ timestamp.
 Subject = TypeVar("Subject", bound=bytes)
 
 
-def resolve(facts: Iterable[Fact]) -> Roster:
+def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
     """Compute the group's members, nodes and roles from `facts`. Order and duplicates do not matter."""
-    ordered = in_order(facts)
-    judging = Judging(ordered)
-    judging.judge_all()
-    founding = next((fact.body for fact in ordered if isinstance(fact.body, Founding)), None)
-    if founding is None:
+    ordered = sort_facts(facts)
+    resolver = MembershipResolver(ordered)
+    resolver.decide_all()
+    bootstrap = next((fact.body for fact in ordered if isinstance(fact.body, BootstrapBody)), None)
+    if bootstrap is None:
         return Roster()
-    roster = Roster(founding, facts=ordered, roles=judging.roles, heads=judging.lineage.heads())
-    roster.acts = tuple(fact for fact in ordered if fact.is_act)
-    roster.valid_acts = tuple(ordered[place].record.digest for place in members_of(judging.roles.valid))
-    _note_ends(roster, judging)
-    _name_all(roster, judging)
-    _sum_up_tickets(roster, judging)
-    _note_former(roster, judging)
+    roster = Roster(bootstrap, facts=ordered, roles=resolver.roles, heads=resolver.causal_graph.heads())
+    roster.admin_actions = tuple(fact for fact in ordered if fact.is_admin_action)
+    roster.valid_actions = tuple(ordered[index].record.digest for index in iter_indexes(resolver.roles.valid))
+    _collect_cutoffs(roster, resolver)
+    _collect_members_and_nodes(roster, resolver)
+    _collect_join_tokens(roster, resolver)
+    _collect_departures(roster, resolver)
     return roster
 
 
@@ -103,76 +103,79 @@ def resolve(facts: Iterable[Fact]) -> Roster:
 class Roster:
     """The resolved membership of the group. It is empty if there is no valid bootstrap record."""
 
-    founding: Founding | None = None
+    bootstrap: BootstrapBody | None = None
     members: dict[MemberId, MemberInfo] = field(default_factory=dict)
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
-    former_members: dict[MemberId, Former] = field(default_factory=dict)
-    former_nodes: dict[NodeId, Former] = field(default_factory=dict)
-    tickets: dict[TicketId, TicketStanding] = field(default_factory=dict)
-    facts: tuple[Fact, ...] = ()
+    former_members: dict[MemberId, Departure] = field(default_factory=dict)
+    former_nodes: dict[NodeId, Departure] = field(default_factory=dict)
+    join_tokens: dict[JoinTokenId, JoinTokenStatus] = field(default_factory=dict)
+    facts: tuple[MembershipFact, ...] = ()
     """All evaluated facts, in their total order."""
-    roles: Roles = field(default_factory=lambda: Roles((), Lineage(())))
+    roles: RoleTable = field(default_factory=lambda: RoleTable((), CausalGraph(())))
     heads: tuple[bytes, ...] = ()
-    heir: MemberId | None = None
+    acting_admin: MemberId | None = None
     """The member who acts as administrator because the group has no appointed one."""
-    acts: tuple[Fact, ...] = ()
+    admin_actions: tuple[MembershipFact, ...] = ()
     """All stored administrative actions, valid or not."""
-    valid_acts: tuple[bytes, ...] = ()
-    member_ends: dict[MemberId, list[dict[bytes, int]]] = field(default_factory=dict)
-    node_ends: dict[NodeId, list[dict[bytes, int]]] = field(default_factory=dict)
+    valid_actions: tuple[bytes, ...] = ()
+    member_cutoffs: dict[MemberId, list[dict[bytes, int]]] = field(default_factory=dict)
+    node_cutoffs: dict[NodeId, list[dict[bytes, int]]] = field(default_factory=dict)
     """For each removal of a member or node: log name -> the last record number that stays valid."""
     appointments: dict[int, dict[bytes, int]] = field(default_factory=dict)
     """For each valid role change, by fact index: log name -> the last record number under the old role."""
-    renamings: dict[bytes, int] = field(default_factory=dict)
+    name_revisions: dict[bytes, int] = field(default_factory=dict)
     """The highest rename revision of each member or node id."""
-    claimed: dict[bytes, str] = field(default_factory=dict)
+    requested_names: dict[bytes, str] = field(default_factory=dict)
     """The name that each current or former member and node asked for."""
-    called: dict[bytes, str] = field(default_factory=dict)
+    unique_names: dict[bytes, str] = field(default_factory=dict)
     """The assigned name of each current or former member and node.
 
     It is unique among members, or among nodes.
     """
 
-    def namesakes(self, claim: JoinClaim) -> tuple[bool, bool]:
+    def name_conflicts(self, claim: JoinClaim) -> tuple[bool, bool]:
         """Return whether the member name and the node name in `claim` are already used or requested."""
         return (
-            any(claim.member_name in (self.claimed[one], self.called[one]) for one in self.members),
-            any(claim.node_name in (self.claimed[one], self.called[one]) for one in self.nodes),
+            any(
+                claim.member_name in (self.requested_names[one], self.unique_names[one])
+                for one in self.members
+            ),
+            any(claim.node_name in (self.requested_names[one], self.unique_names[one]) for one in self.nodes),
         )
 
     @property
-    def election(self) -> Election:
+    def election(self) -> ElectionKind:
         """The group's method of electing masters."""
-        return self.founding.election if self.founding else Election.HASHING
+        return self.bootstrap.election if self.bootstrap else ElectionKind.HASHING
 
-    def through(self, log: Log) -> int | None:
+    def valid_through(self, log: LogName) -> int | None:
         """Return the highest valid record number of `log`: None if all records are valid, 0 if none is."""
-        belonging = self.roles.first_belonging(log.node)
-        if belonging is None:
+        ownership = self.roles.ownership_of(log.node)
+        if ownership is None:
             return 0
         name = log_name(log)
-        ends = (*self.node_ends.get(log.node, ()), *self.member_ends.get(belonging[1], ()))
-        return min((seen.get(name, 0) for seen in ends), default=None)
+        cutoffs = (*self.node_cutoffs.get(log.node, ()), *self.member_cutoffs.get(ownership[1], ()))
+        return min((seen.get(name, 0) for seen in cutoffs), default=None)
 
-    def writer(self, record: Record) -> Writer | None:
+    def writer(self, record: Record) -> RecordAuthor | None:
         """Return the member who wrote `record` and its role at that time, or None if the record is
         invalid.
         """
-        through = self.through(record.log)
-        if through is not None and record.number > through:
+        valid_through = self.valid_through(record.log)
+        if valid_through is not None and record.number > valid_through:
             return None
-        belonging = self.roles.first_belonging(record.log.node)
-        assert belonging is not None
-        appointments = self.roles.appointments(belonging[1])
+        ownership = self.roles.ownership_of(record.log.node)
+        assert ownership is not None
+        appointments = self.roles.role_changes(ownership[1])
         if appointments:
             name = log_name(record.log)
             appointments = [
-                act for act in appointments if record.number > self.appointments[act].get(name, 0)
+                action for action in appointments if record.number > self.appointments[action].get(name, 0)
             ]
-        return Writer(belonging[1], self.roles.by(belonging[1], appointments))
+        return RecordAuthor(ownership[1], self.roles.role_from(ownership[1], appointments))
 
 
-class Former(msgspec.Struct, frozen=True):
+class Departure(msgspec.Struct, frozen=True):
     """The reason why an admitted node or member no longer belongs.
 
     `code` is stable and `text` is for users.
@@ -185,67 +188,71 @@ class Former(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class TicketStanding:
+class JoinTokenStatus:
     """The state of one join token: its valid records, its valid admissions, and its confirmed holders."""
 
-    offers: list[Fact] = field(default_factory=list)
-    admissions: list[Fact] = field(default_factory=list)
+    token_facts: list[MembershipFact] = field(default_factory=list)
+    admissions: list[MembershipFact] = field(default_factory=list)
     holders: tuple[NodeId, ...] = ()
     revoked: bool = False
 
     @property
     def uses(self) -> int:
         """The number of nodes that the token may admit."""
-        return max((fact.body.uses for fact in self.offers if isinstance(fact.body, Ticket)), default=1)
+        return max(
+            (fact.body.uses for fact in self.token_facts if isinstance(fact.body, JoinTokenBody)), default=1
+        )
 
     @property
     def admitted(self) -> tuple[NodeId, ...]:
         """The nodes that joined with the token, ordered by the timestamps of their admissions."""
-        ordered = sorted(self.admissions, key=lambda fact: fact.order)
-        return tuple(dict.fromkeys(_claimed(fact) for fact in ordered))
+        ordered = sorted(self.admissions, key=lambda fact: fact.sort_key)
+        return tuple(dict.fromkeys(_admitted_node(fact) for fact in ordered))
 
 
-def _claimed(fact: Fact) -> NodeId:
-    assert isinstance(fact.body, Admitted)
+def _admitted_node(fact: MembershipFact) -> NodeId:
+    assert isinstance(fact.body, AdmissionBody)
     return fact.body.claim.node
 
 
-def _note_ends(roster: Roster, judging: Judging) -> None:
+def _collect_cutoffs(roster: Roster, resolver: MembershipResolver) -> None:
     """Record the log positions at which removals and role changes take effect."""
-    for place in members_of(judging.roles.valid):
-        match judging.facts[place].body:
-            case Removed(member=member):
-                roster.member_ends.setdefault(member, []).append(judging.through[place])
-            case Retired(node=node):
-                roster.node_ends.setdefault(node, []).append(judging.through[place])
-            case Appointed():
-                roster.appointments[place] = judging.through[place]
+    for index in iter_indexes(resolver.roles.valid):
+        match resolver.facts[index].body:
+            case MemberRemovalBody(member=member):
+                roster.member_cutoffs.setdefault(member, []).append(resolver.seen_positions[index])
+            case NodeRemovalBody(node=node):
+                roster.node_cutoffs.setdefault(node, []).append(resolver.seen_positions[index])
+            case RoleChangeBody():
+                roster.appointments[index] = resolver.seen_positions[index]
             case _:
                 pass
 
 
-def _name_all(roster: Roster, judging: Judging) -> None:
+def _collect_members_and_nodes(roster: Roster, resolver: MembershipResolver) -> None:
     """Fill in the roster's members and nodes with their names, most senior first."""
-    roles, valid = judging.roles, judging.roles.valid
-    roster.heir = roles.heir(valid)
-    members, nodes = _name_claims(roster, judging)
-    roster.claimed = {subject: claim.name for subject, claim in (*members.items(), *nodes.items())}
-    gone = {member for member in members if roles.removals(member, valid)}
-    gone_nodes = {node for node in nodes if roles.retirements(node, valid) or _owner(roles, node) in gone}
-    roster.called = _hand_out(members, gone) | _hand_out(nodes, gone_nodes)
+    roles, valid = resolver.roles, resolver.roles.valid
+    roster.acting_admin = roles.acting_admin(valid)
+    members, nodes = _name_claims(roster, resolver)
+    roster.requested_names = {subject: claim.name for subject, claim in (*members.items(), *nodes.items())}
+    gone = {member for member in members if roles.member_removals(member, valid)}
+    gone_nodes = {node for node in nodes if roles.node_removals(node, valid) or _owner(roles, node) in gone}
+    roster.unique_names = _assign_names(members, gone) | _assign_names(nodes, gone_nodes)
     for member in roles.members():
-        if roles.removals(member, valid):
+        if roles.member_removals(member, valid):
             continue
-        role = Role.ADMINISTRATOR if member == roster.heir else roles.of(member, valid)
-        name = roster.called[member]
+        role = Role.ADMINISTRATOR if member == roster.acting_admin else roles.role_at(member, valid)
+        name = roster.unique_names[member]
         roster.members[member] = MemberInfo(member, name, role, seniority=len(roster.members))
-    for belonging in sorted(roles.grounds, key=lambda one: (roles.grounds[one].seniority, one)):
-        node, member = belonging
-        if roles.first_belonging(node) != belonging or member not in roster.members:
+    for ownership in sorted(
+        roles.evidence_by_ownership, key=lambda one: (roles.evidence_by_ownership[one].seniority, one)
+    ):
+        node, member = ownership
+        if roles.ownership_of(node) != ownership or member not in roster.members:
             continue
-        if roles.retirements(node, valid):
+        if roles.node_removals(node, valid):
             continue
-        roster.nodes[node] = NodeInfo(node, member, roster.called[node])
+        roster.nodes[node] = NodeInfo(node, member, roster.unique_names[node])
 
 
 class _NameClaim(NamedTuple):
@@ -253,89 +260,97 @@ class _NameClaim(NamedTuple):
     administrator.
     """
 
-    doubted: bool
+    untrusted: bool
     suffixed: bool
     stamp: Stamp
     name: str
 
 
 def _name_claims(
-    roster: Roster, judging: Judging
+    roster: Roster, resolver: MembershipResolver
 ) -> tuple[dict[MemberId, _NameClaim], dict[NodeId, _NameClaim]]:
     """Return the name that each current or former member and node requests, by its last rename or its
     admission.
     """
-    roles, renamed = judging.roles, _renamed(roster, judging)
-    here = [one for one in roles.members() if not roles.removals(one, roles.valid)]
-    trusted = {one for one in here if roles.of(one, roles.valid) is Role.ADMINISTRATOR}
+    roles, renamed = resolver.roles, _latest_renames(roster, resolver)
+    current = [one for one in roles.members() if not roles.member_removals(one, roles.valid)]
+    trusted = {one for one in current if roles.role_at(one, roles.valid) is Role.ADMINISTRATOR}
     # Any member can write another admission record for the same claim, with different details.
-    admissions: dict[JoinClaim | None, list[Fact]] = {}
-    for place, fact in enumerate(judging.facts):
-        if isinstance(fact.body, Admitted) and judging.verdicts[place]:
+    admissions: dict[JoinClaim | None, list[MembershipFact]] = {}
+    for index, fact in enumerate(resolver.facts):
+        if isinstance(fact.body, AdmissionBody) and resolver.verdicts[index]:
             admissions.setdefault(fact.body.claim, []).append(fact)
 
-    def said(fact: Fact, subject: bytes, of_node: bool) -> _NameClaim:
+    def claim_from_fact(fact: MembershipFact, subject: bytes, of_node: bool) -> _NameClaim:
         body, suffixed = fact.body, False
-        if isinstance(body, Admitted):
-            name, suffixed = (body.claim.member_name, body.claim.node_name)[of_node], body.namesakes[of_node]
+        if isinstance(body, AdmissionBody):
+            name, suffixed = (
+                (body.claim.member_name, body.claim.node_name)[of_node],
+                body.name_conflicts[of_node],
+            )
         else:
-            assert isinstance(body, Founding | Renamed)
-            name = body.name if isinstance(body, Renamed) else (body.member_name, body.node_name)[of_node]
-        name = _unique(name, subject, [name] if suffixed else [])
+            assert isinstance(body, BootstrapBody | RenameBody)
+            name = body.name if isinstance(body, RenameBody) else (body.member_name, body.node_name)[of_node]
+        name = _make_unique(name, subject, [name] if suffixed else [])
         return _NameClaim(_owner(roles, fact.author) not in trusted, suffixed, fact.record.stamp, name)
 
-    def claim(subject: bytes, came: Sequence[Belonging], of_node: bool) -> _NameClaim:
-        grounds = [roles.grounds[one] for one in came]
-        facts = [fact for one in grounds for fact in admissions.get(one.claim, one.facts[-1:])]
+    def claim(subject: bytes, ownerships: Sequence[NodeOwnership], of_node: bool) -> _NameClaim:
+        evidence_list = [roles.evidence_by_ownership[one] for one in ownerships]
+        facts = [fact for one in evidence_list for fact in admissions.get(one.claim, one.facts[-1:])]
         found = [
-            said(fact, subject, of_node) for fact in ([renamed[subject]] if subject in renamed else facts)
+            claim_from_fact(fact, subject, of_node)
+            for fact in ([renamed[subject]] if subject in renamed else facts)
         ]
         return min(found, default=_NameClaim(True, False, Stamp(0, 0), Role.MEMBER.value))
 
     return (
-        {one: claim(one, roles.came_with(one), False) for one in roles.members()},
-        {one[0]: claim(one[0], [one], True) for one in roles.grounds if roles.first_belonging(one[0]) == one},
+        {one: claim(one, roles.initial_ownership(one), False) for one in roles.members()},
+        {
+            one[0]: claim(one[0], [one], True)
+            for one in roles.evidence_by_ownership
+            if roles.ownership_of(one[0]) == one
+        },
     )
 
 
-def _renamed(roster: Roster, judging: Judging) -> dict[bytes, Fact]:
+def _latest_renames(roster: Roster, resolver: MembershipResolver) -> dict[bytes, MembershipFact]:
     """Return the latest valid rename of each member or node, and record the highest revisions in `roster`."""
-    best: dict[bytes, tuple[int, Fact]] = {}
-    for place, fact in enumerate(judging.facts):
-        if isinstance(fact.body, Renamed):
+    best: dict[bytes, tuple[int, MembershipFact]] = {}
+    for index, fact in enumerate(resolver.facts):
+        if isinstance(fact.body, RenameBody):
             subject, revision = fact.body.subject, fact.body.revision
-            roster.renamings[subject] = max(revision, roster.renamings.get(subject, 0))
-            if judging.verdicts[place] and (subject not in best or revision >= best[subject][0]):
+            roster.name_revisions[subject] = max(revision, roster.name_revisions.get(subject, 0))
+            if resolver.verdicts[index] and (subject not in best or revision >= best[subject][0]):
                 # The facts are sorted, so the last of several equal revisions wins.
                 best[subject] = (revision, fact)
     return {subject: fact for subject, (_, fact) in best.items()}
 
 
-def _owner(roles: Roles, node: NodeId) -> MemberId | None:
-    belonging = roles.first_belonging(node)
-    return belonging[1] if belonging is not None else None
+def _owner(roles: RoleTable, node: NodeId) -> MemberId | None:
+    ownership = roles.ownership_of(node)
+    return ownership[1] if ownership is not None else None
 
 
-def _hand_out(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -> dict[bytes, str]:
+def _assign_names(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -> dict[bytes, str]:
     """Assign each subject a unique name.
 
     Honest nodes never request a name that they know is taken, so a conflict is concurrent or malicious. The
     name then goes to the earliest request that an administrator wrote; without one, every competitor gets a
     suffix. Subjects in `gone` do not compete.
     """
-    rivals = Counter(claim.name for subject, claim in claims.items() if subject not in gone)
+    competitors = Counter(claim.name for subject, claim in claims.items() if subject not in gone)
     taken: dict[str, None] = {}
-    called: dict[bytes, str] = {}
+    unique_names: dict[bytes, str] = {}
     for subject in sorted(claims, key=lambda one: (one in gone, claims[one], one)):
         claim = claims[subject]
-        if claim.doubted and rivals[claim.name] > 1:
+        if claim.untrusted and competitors[claim.name] > 1:
             taken[claim.name] = None
-        called[subject] = _unique(claim.name, subject, taken)
-        taken[called[subject]] = None
-    return called
+        unique_names[subject] = _make_unique(claim.name, subject, taken)
+        taken[unique_names[subject]] = None
+    return unique_names
 
 
-def _unique(name: str, owner: bytes, taken: Collection[str]) -> str:
+def _make_unique(name: str, owner: bytes, taken: Collection[str]) -> str:
     """Return `name`, with a suffix from the owner's id if it is taken. Ids are distinct, so the loop ends."""
     digits = SUFFIX_HEX
     shown = name
@@ -346,153 +361,166 @@ def _unique(name: str, owner: bytes, taken: Collection[str]) -> str:
     return shown
 
 
-def _sum_up_tickets(roster: Roster, judging: Judging) -> None:
-    for ticket_id, ticket in judging.tickets.items():
-        offers = [judging.facts[place] for place in ticket.offers if judging.verdicts[place]]
-        if not offers:
+def _collect_join_tokens(roster: Roster, resolver: MembershipResolver) -> None:
+    for join_token_id, join_token in resolver.join_tokens.items():
+        token_facts = [resolver.facts[index] for index in join_token.token_facts if resolver.verdicts[index]]
+        if not token_facts:
             continue
-        standing = TicketStanding(offers, revoked=judging.is_revoked(ticket_id))
-        standing.admissions = [judging.facts[place] for place in ticket.admissions if judging.verdicts[place]]
-        standing.holders = tuple(judging.holders(ticket, standing.uses))
-        roster.tickets[ticket_id] = standing
+        status = JoinTokenStatus(token_facts, revoked=resolver.is_revoked(join_token_id))
+        status.admissions = [
+            resolver.facts[index] for index in join_token.admissions if resolver.verdicts[index]
+        ]
+        status.holders = tuple(resolver.holders(join_token, status.uses))
+        roster.join_tokens[join_token_id] = status
 
 
-def _note_former(roster: Roster, judging: Judging) -> None:
+def _collect_departures(roster: Roster, resolver: MembershipResolver) -> None:
     """Record why each admitted member or node that no longer belongs is excluded."""
-    for place in members_of(judging.roles.valid):
-        fact = judging.facts[place]
+    for index in iter_indexes(resolver.roles.valid):
+        fact = resolver.facts[index]
         match fact.body:
-            case Removed(member=member, reason=reason, removed_s=at_s) if judging.roles.knows(member):
-                name = roster.called[member]
+            case MemberRemovalBody(member=member, reason=reason, removed_s=at_s) if resolver.roles.has_member(
+                member
+            ):
+                name = roster.unique_names[member]
                 left = _author_member(roster, fact) == member
-                said = (
-                    f"{name} left the group" if left else f"{_by(roster, fact)} removed {name} from the group"
+                text = (
+                    f"{name} left the group"
+                    if left
+                    else f"{_author_name(roster, fact)} removed {name} from the group"
                 )
-                former = Former("left" if left else "removed", name, _with(said, reason), at_s)
+                former = Departure("left" if left else "removed", name, _with_reason(text, reason), at_s)
                 roster.former_members.setdefault(member, former)
-                for node in judging.roles.nodes_of(member):
-                    computer = msgspec.structs.replace(former, name=roster.called[node])
-                    roster.former_nodes.setdefault(node, computer)
-            case Retired(node=node, reason=reason, retired_s=at_s):
-                belonging = judging.roles.first_belonging(node)
-                if belonging is None:
+                for node in resolver.roles.nodes_of(member):
+                    node_departure = msgspec.structs.replace(former, name=roster.unique_names[node])
+                    roster.former_nodes.setdefault(node, node_departure)
+            case NodeRemovalBody(node=node, reason=reason, removed_s=at_s):
+                ownership = resolver.roles.ownership_of(node)
+                if ownership is None:
                     continue
-                name = roster.called[node]
+                name = roster.unique_names[node]
                 left = fact.author == node
-                said = f"{name} left the group" if left else f"{_by(roster, fact)} retired {name}"
-                former = Former("left" if left else "retired", name, _with(said, reason), at_s)
+                text = f"{name} left the group" if left else f"{_author_name(roster, fact)} retired {name}"
+                former = Departure("left" if left else "retired", name, _with_reason(text, reason), at_s)
                 roster.former_nodes.setdefault(node, former)
             case _:
                 pass
-    for place, fact in enumerate(judging.facts):
-        if isinstance(fact.body, Admitted) and not judging.verdicts[place]:
+    for index, fact in enumerate(resolver.facts):
+        if isinstance(fact.body, AdmissionBody) and not resolver.verdicts[index]:
             node = fact.body.claim.node
             if node not in roster.nodes:
-                refused = _refused(roster, fact.body, judging)
+                refused = _explain_invalid_admission(roster, fact.body, resolver)
                 if refused is not None:
                     roster.former_nodes.setdefault(node, refused)
 
 
-def _refused(roster: Roster, admitted: Admitted, judging: Judging) -> Former | None:
+def _explain_invalid_admission(
+    roster: Roster, admitted: AdmissionBody, resolver: MembershipResolver
+) -> Departure | None:
     """Return why an admission is invalid, or None if its token's author never belonged to the group."""
     claim = admitted.claim
-    standing = roster.tickets.get((claim.author, claim.ticket))
-    if standing is None:
-        known = judging.roles.first_belonging(claim.author) is not None
-        return Former("ticket_void", claim.node_name, VOID_TICKET_TEXT) if known else None
-    if standing.holders and claim.node not in standing.holders and len(standing.holders) >= standing.uses:
-        others = ", ".join(short(holder) for holder in standing.holders)
+    status = roster.join_tokens.get((claim.author, claim.join_token))
+    if status is None:
+        known = resolver.roles.ownership_of(claim.author) is not None
+        return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT) if known else None
+    if status.holders and claim.node not in status.holders and len(status.holders) >= status.uses:
+        others = ", ".join(short_id(holder) for holder in status.holders)
         text = f"Its ticket was used too often, and the member who invited gave it to node {others}."
-        return Former("ticket_raced", claim.node_name, f"{text} Ask for a new ticket.")
-    if standing.revoked:
-        return Former("ticket_revoked", claim.node_name, "Its ticket was revoked. Ask for a new ticket.")
-    return Former("ticket_void", claim.node_name, VOID_TICKET_TEXT)
+        return Departure("ticket_raced", claim.node_name, f"{text} Ask for a new ticket.")
+    if status.revoked:
+        return Departure("ticket_revoked", claim.node_name, "Its ticket was revoked. Ask for a new ticket.")
+    return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT)
 
 
-def _author_member(roster: Roster, fact: Fact) -> MemberId | None:
-    belonging = roster.roles.first_belonging(fact.author)
-    return belonging[1] if belonging else None
+def _author_member(roster: Roster, fact: MembershipFact) -> MemberId | None:
+    ownership = roster.roles.ownership_of(fact.author)
+    return ownership[1] if ownership else None
 
 
-def _by(roster: Roster, fact: Fact) -> str:
+def _author_name(roster: Roster, fact: MembershipFact) -> str:
     member = _author_member(roster, fact)
     assert member is not None
-    return roster.called[member]
+    return roster.unique_names[member]
 
 
-def _with(text: str, reason: str) -> str:
+def _with_reason(text: str, reason: str) -> str:
     return f"{text}: {reason.rstrip('.')}." if reason else f"{text}."
 
 
-class Judging:
+class MembershipResolver:
     """Decides the validity of all membership facts.
 
     After `decide_all`, `verdicts` has one result per fact.
     """
 
-    def __init__(self, facts: Sequence[Fact]) -> None:
+    def __init__(self, facts: Sequence[MembershipFact]) -> None:
         self.facts = facts
-        self.lineage = Lineage(facts)
+        self.causal_graph = CausalGraph(facts)
         self.verdicts: list[bool | None] = [None] * len(facts)
-        self.roles = Roles(facts, self.lineage)
-        self.tickets: dict[TicketId, TicketFacts] = {}
+        self.roles = RoleTable(facts, self.causal_graph)
+        self.join_tokens: dict[JoinTokenId, JoinTokenFacts] = {}
         self._admissions: dict[NodeId, list[int]] = {}
-        self._persons: dict[MemberId, list[int]] = {}
+        self._member_admissions: dict[MemberId, list[int]] = {}
         """Indexes of the admissions and the bootstrap fact, by node and by member.
 
         Their other facts depend on these.
         """
-        self._removed: dict[MemberId, list[int]] = {}
-        self._appointed: dict[MemberId, list[int]] = {}
-        self._retired: dict[NodeId, list[int]] = {}
-        self._revoked: dict[TicketId, list[int]] = {}
-        self.through: dict[int, dict[bytes, int]] = {}
+        self._member_removals: dict[MemberId, list[int]] = {}
+        self._role_changes_by_member: dict[MemberId, list[int]] = {}
+        self._node_removals: dict[NodeId, list[int]] = {}
+        self._revoked: dict[JoinTokenId, list[int]] = {}
+        self.seen_positions: dict[int, dict[bytes, int]] = {}
         """For each removal or role change: log name -> the highest record number that its author had seen."""
-        self._kept: dict[int, frozenset[bytes]] = {}
+        self._preserved: dict[int, frozenset[bytes]] = {}
         self._ignored: dict[int, None] | None = None
         """During a tentative evaluation, the indexes of the facts that are treated as nonexistent."""
-        for place, fact in enumerate(facts):
-            self._index(place, fact)
-        for ticket in self.tickets.values():
-            self._order_settlements(ticket)
+        for index, fact in enumerate(facts):
+            self._index_fact(index, fact)
+        for join_token in self.join_tokens.values():
+            self._sort_confirmations(join_token)
 
-    def judge_all(self) -> None:
+    def decide_all(self) -> None:
         """Decide for every fact whether it is valid, breaking dependency cycles by seniority."""
         while True:
             self._apply_rules()
-            open_ones = [place for place, one in enumerate(self.verdicts) if one is None]
-            if not open_ones:
+            undecided = [index for index, one in enumerate(self.verdicts) if one is None]
+            if not undecided:
                 return
             waits: dict[int, dict[int, None]] = {}
-            if_free: dict[int, bool] = {}
-            for place in open_ones:
-                if_free[place], waits[place] = self._suppose(place)
-            alone = [place for place in open_ones if not waits[place]]
-            for place in alone:
+            tentative: dict[int, bool] = {}
+            for index in undecided:
+                tentative[index], waits[index] = self._evaluate_tentatively(index)
+            independent = [index for index in undecided if not waits[index]]
+            for index in independent:
                 # The fact depended only on whether its past has an administrator.
-                self._decide(place, if_free[place])
-            if not alone:
-                self._cut(_knot(waits), if_free)
+                self._decide(index, tentative[index])
+            if not independent:
+                self._break_cycle(_find_cycle(waits), tentative)
 
-    def strikers(self, place: int, needs: Sequence[Need]) -> Iterator[int]:
+    def invalidators(self, index: int, needs: Sequence[RoleRequirement]) -> Iterator[int]:
         """Yield the indexes of the actions that would invalidate the fact at `index`, whether or not they are
         valid.
         """
-        fact, known = self.facts[place], self.lineage.known_to(place)
-        for need in needs:
-            acts = [*self._removed.get(need.member, ()), *self._retired.get(need.node, ())]
-            for act in self._appointed.get(need.member, ()):
-                body = self.facts[act].body
-                assert isinstance(body, Appointed)
-                if body.role.rank < need.role.rank and not known >> act & 1:
-                    acts.append(act)
-            yield from (act for act in acts if act != place and not self._had_seen(act, place))
-        if isinstance(fact.body, Admitted):
+        fact, known = self.facts[index], self.causal_graph.past_of(index)
+        for requirement in needs:
+            admin_actions = [
+                *self._member_removals.get(requirement.member, ()),
+                *self._node_removals.get(requirement.node, ()),
+            ]
+            for action in self._role_changes_by_member.get(requirement.member, ()):
+                body = self.facts[action].body
+                assert isinstance(body, RoleChangeBody)
+                if body.role.rank < requirement.role.rank and not known >> action & 1:
+                    admin_actions.append(action)
+            yield from (
+                action for action in admin_actions if action != index and not self._had_seen(action, index)
+            )
+        if isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
-            acts = self._revoked.get((claim.author, claim.ticket), [])
-            yield from (act for act in acts if not self._had_seen(act, place))
+            admin_actions = self._revoked.get((claim.author, claim.join_token), [])
+            yield from (action for action in admin_actions if not self._had_seen(action, index))
 
-    def holders(self, ticket: TicketFacts, uses: int, before: int | None = None) -> list[NodeId]:
+    def holders(self, join_token: JoinTokenFacts, uses: int, before: int | None = None) -> list[NodeId]:
         """Return the nodes that the token's author confirmed, at most `uses` of them.
 
         Args:
@@ -500,97 +528,101 @@ class Judging:
         Raises:
             _UndecidedError: If a relevant confirmation has no verdict yet.
         """
-        counting = ticket.settlements
-        if before in counting:
-            counting = counting[: counting.index(before)]
-        self._wait(place for place in counting if self.verdicts[place] is None)
-        named = [_named(self.facts[place]) for place in counting if self.verdicts[place]]
+        relevant = join_token.confirmations
+        if before in relevant:
+            relevant = relevant[: relevant.index(before)]
+        self._require_decided(index for index in relevant if self.verdicts[index] is None)
+        named = [_confirmed_node(self.facts[index]) for index in relevant if self.verdicts[index]]
         return list(dict.fromkeys(named))[:uses]
 
-    def is_revoked(self, ticket: TicketId) -> bool:
+    def is_revoked(self, join_token: JoinTokenId) -> bool:
         """Return whether a valid action revoked the join token."""
-        return any(self.verdicts[act] for act in self._revoked.get(ticket, ()))
+        return any(self.verdicts[action] for action in self._revoked.get(join_token, ()))
 
     # Indexing.
 
-    def _index(self, place: int, fact: Fact) -> None:
+    def _index_fact(self, index: int, fact: MembershipFact) -> None:
         match fact.body:
-            case Founding(node=node, member=member):
-                self._admissions.setdefault(node, []).append(place)
-                self._persons.setdefault(member, []).append(place)
-            case Ticket(ticket=ticket):
-                self.tickets.setdefault((fact.author, ticket), TicketFacts()).offers.append(place)
-            case Admitted(claim=claim):
-                self._admissions.setdefault(claim.node, []).append(place)
-                self._persons.setdefault(claim.member, []).append(place)
-                standing = self.tickets.setdefault((claim.author, claim.ticket), TicketFacts())
-                standing.admissions.append(place)
+            case BootstrapBody(node=node, member=member):
+                self._admissions.setdefault(node, []).append(index)
+                self._member_admissions.setdefault(member, []).append(index)
+            case JoinTokenBody(join_token=join_token):
+                self.join_tokens.setdefault((fact.author, join_token), JoinTokenFacts()).token_facts.append(
+                    index
+                )
+            case AdmissionBody(claim=claim):
+                self._admissions.setdefault(claim.node, []).append(index)
+                self._member_admissions.setdefault(claim.member, []).append(index)
+                status = self.join_tokens.setdefault((claim.author, claim.join_token), JoinTokenFacts())
+                status.admissions.append(index)
                 if fact.author == claim.author:
-                    standing.settlements.append(place)
-            case Settled(ticket=ticket):
-                standing = self.tickets.setdefault((fact.author, ticket), TicketFacts())
-                standing.settlements.append(place)
-            case Appointed(member=member):
-                self._appointed.setdefault(member, []).append(place)
-                self._note_seen(place, fact.body)
-            case Removed(member=member):
-                self._removed.setdefault(member, []).append(place)
-                self._note_seen(place, fact.body)
-            case Retired(node=node):
-                self._retired.setdefault(node, []).append(place)
-                self._note_seen(place, fact.body)
-            case Revoked(author=author, ticket=ticket, kept=kept):
-                self._revoked.setdefault((author, ticket), []).append(place)
-                self._kept[place] = frozenset(kept)
-            case Renamed():
+                    status.confirmations.append(index)
+            case TokenHolderBody(join_token=join_token):
+                status = self.join_tokens.setdefault((fact.author, join_token), JoinTokenFacts())
+                status.confirmations.append(index)
+            case RoleChangeBody(member=member):
+                self._role_changes_by_member.setdefault(member, []).append(index)
+                self._record_positions(index, fact.body)
+            case MemberRemovalBody(member=member):
+                self._member_removals.setdefault(member, []).append(index)
+                self._record_positions(index, fact.body)
+            case NodeRemovalBody(node=node):
+                self._node_removals.setdefault(node, []).append(index)
+                self._record_positions(index, fact.body)
+            case TokenRevocationBody(author=author, join_token=join_token, preserved_admissions=preserved):
+                self._revoked.setdefault((author, join_token), []).append(index)
+                self._preserved[index] = frozenset(preserved)
+            case RenameBody():
                 pass
             case _:
                 assert_never(fact.body)
 
-    def _note_seen(self, place: int, act: Appointed | Removed | Retired) -> None:
-        seen = {entry.log: entry.number for entry in act.through}
-        for known in members_of(self.lineage.known_to(place)):
+    def _record_positions(
+        self, index: int, action: RoleChangeBody | MemberRemovalBody | NodeRemovalBody
+    ) -> None:
+        seen = {entry.log: entry.number for entry in action.log_positions}
+        for known in iter_indexes(self.causal_graph.past_of(index)):
             # An author who knew a record had seen its log up to that record, whatever the body claims.
             fact = self.facts[known]
             seen[fact.log] = max(fact.number, seen.get(fact.log, 0))
-        self.through[place] = seen
-        self._kept[place] = frozenset(act.kept)
+        self.seen_positions[index] = seen
+        self._preserved[index] = frozenset(action.preserved_admissions)
 
-    def _order_settlements(self, ticket: TicketFacts) -> None:
+    def _sort_confirmations(self, join_token: JoinTokenFacts) -> None:
         # The log that contains the token comes first. The author has other logs only after a disk fault.
-        ticket.offers.sort(key=lambda place: self._log_order(place))
-        home = self.facts[ticket.offers[0]].record.log if ticket.offers else None
+        join_token.token_facts.sort(key=lambda index: self._log_order(index))
+        token_log = self.facts[join_token.token_facts[0]].record.log if join_token.token_facts else None
 
-        def rank(place: int) -> object:
-            return (self.facts[place].record.log != home, *self._log_order(place))
+        def rank(index: int) -> object:
+            return (self.facts[index].record.log != token_log, *self._log_order(index))
 
-        ticket.settlements.sort(key=rank)  # type: ignore[arg-type]
+        join_token.confirmations.sort(key=rank)  # type: ignore[arg-type]
 
-    def _log_order(self, place: int) -> tuple[object, ...]:
-        record = self.facts[place].record
+    def _log_order(self, index: int) -> tuple[object, ...]:
+        record = self.facts[index].record
         return (record.log, record.number, record.digest)
 
     # Evaluating one fact.
 
-    def _judge(self, place: int) -> tuple[bool | None, list[int]]:
+    def _evaluate(self, index: int) -> tuple[bool | None, list[int]]:
         """Return the fact's verdict, or None and some of the undecided facts that it depends on."""
         try:
-            self._wait(self.roles.undecided(self.lineage.known_to(place)))
-            needs = self._needs(place)
-            for need in needs:
-                self._check(need)
-            strikers = list(self.strikers(place, needs))
-            if any(self.verdicts[act] for act in strikers):
+            self._require_decided(self.roles.undecided(self.causal_graph.past_of(index)))
+            needs = self._requirements(index)
+            for requirement in needs:
+                self._check_requirement(requirement)
+            invalidators = list(self.invalidators(index, needs))
+            if any(self.verdicts[action] for action in invalidators):
                 return False, []
-            self._wait(act for act in strikers if self.verdicts[act] is None)
-            self._check_use(place)
-        except _Open as error:
+            self._require_decided(action for action in invalidators if self.verdicts[action] is None)
+            self._check_uses_left(index)
+        except _UndecidedError as error:
             return None, error.waits
-        except _Void:
+        except _InvalidFactError:
             return False, []
         return True, []
 
-    def _suppose(self, place: int) -> tuple[bool, dict[int, None]]:
+    def _evaluate_tentatively(self, index: int) -> tuple[bool, dict[int, None]]:
         """Return the verdict that results from ignoring all undecided dependencies, and those
         dependencies.
         """
@@ -598,262 +630,279 @@ class Judging:
         self._ignored = waits
         try:
             while True:
-                verdict, more = self._judge(place)
+                verdict, more = self._evaluate(index)
                 if verdict is not None:
                     return verdict, waits
                 waits.update(dict.fromkeys(more))
         finally:
             self._ignored = None
 
-    def _wait(self, places: Iterable[int]) -> None:
+    def _require_decided(self, indexes: Iterable[int]) -> None:
         """Raise `_UndecidedError` unless all of these undecided facts are being ignored."""
-        waits = [place for place in places if self._ignored is None or place not in self._ignored]
+        waits = [index for index in indexes if self._ignored is None or index not in self._ignored]
         if waits:
-            raise _Open(waits)
+            raise _UndecidedError(waits)
 
-    def _needs(self, place: int) -> list[Need]:
+    def _requirements(self, index: int) -> list[RoleRequirement]:
         """Return the roles that the fact requires. Raises `_UndecidedError` or `_InvalidFactError`."""
-        fact, past = self.facts[place], self.lineage.known_to(place)
+        fact, past = self.facts[index], self.causal_graph.past_of(index)
         body = fact.body
-        if isinstance(body, Founding):
+        if isinstance(body, BootstrapBody):
             return []
-        node, mine = self._belonging(fact.author)
+        node, mine = self._ownership_of(fact.author)
         match body:
-            case Ticket(inviter=inviter, own_computer=own_computer, member=member):
-                if inviter != mine or (member and not own_computer):
-                    raise _Void
-                return [Need(node, mine, role_to_invite(body), past)]
-            case Admitted():
-                offer = self._offer(body)
-                ticket = self.facts[offer].body
-                assert isinstance(ticket, Ticket)
-                both = past | self.lineage.known_to(offer)
-                inviting = Need(body.claim.author, ticket.inviter, role_to_invite(ticket), both)
-                return [Need(node, mine, Role.MEMBER, past), inviting]
-            case Settled():
-                return [Need(node, mine, Role.GUEST, past)]
-            case Appointed(member=member, role=role):
+            case JoinTokenBody(inviter=inviter, own_node=own_node, member=member):
+                if inviter != mine or (member and not own_node):
+                    raise _InvalidFactError
+                return [RoleRequirement(node, mine, required_inviter_role(body), past)]
+            case AdmissionBody():
+                token_fact = self._find_token_fact(body)
+                join_token = self.facts[token_fact].body
+                assert isinstance(join_token, JoinTokenBody)
+                both = past | self.causal_graph.past_of(token_fact)
+                inviting = RoleRequirement(
+                    body.claim.author, join_token.inviter, required_inviter_role(join_token), both
+                )
+                return [RoleRequirement(node, mine, Role.MEMBER, past), inviting]
+            case TokenHolderBody():
+                return [RoleRequirement(node, mine, Role.GUEST, past)]
+            case RoleChangeBody(member=member, role=role):
                 needed = role if member == mine else Role.ADMINISTRATOR
-            case Removed(member=member):
+            case MemberRemovalBody(member=member):
                 needed = Role.GUEST if member == mine else Role.ADMINISTRATOR
-            case Retired(node=retired):
+            case NodeRemovalBody(node=retired):
                 needed = self._own_or_administrator(mine, retired)
-            case Revoked(author=author):
+            case TokenRevocationBody(author=author):
                 needed = self._own_or_administrator(mine, author)
-            case Renamed(subject=subject, is_member=True):
+            case RenameBody(subject=subject, is_member=True):
                 needed = Role.GUEST if subject == mine else Role.ADMINISTRATOR
-            case Renamed(subject=subject):
+            case RenameBody(subject=subject):
                 needed = self._own_or_administrator(mine, NodeId(subject))
             case _:
                 assert_never(body)
-        return [Need(node, mine, needed, past)]
+        return [RoleRequirement(node, mine, needed, past)]
 
     def _own_or_administrator(self, mine: MemberId, node: NodeId) -> Role:
-        return Role.GUEST if self._belonging(node)[1] == mine else Role.ADMINISTRATOR
+        return Role.GUEST if self._ownership_of(node)[1] == mine else Role.ADMINISTRATOR
 
-    def _belonging(self, node: NodeId) -> Belonging:
+    def _ownership_of(self, node: NodeId) -> NodeOwnership:
         """Return the node's effective ownership, even if several members claim the node.
 
         An ownership that the node signed does not wait for unsigned claims, so an attacker cannot stall a
         member by claiming its node.
         """
-        found = self.roles.first_belonging(node)
-        chosen = found is not None and self.roles.grounds[found].is_chosen
-        self._wait(
-            place
-            for place in self._admissions.get(node, ())
-            if self.verdicts[place] is None and (not chosen or _consents(self.facts[place]))
+        found = self.roles.ownership_of(node)
+        chosen = found is not None and self.roles.evidence_by_ownership[found].is_signed_by_node
+        self._require_decided(
+            index
+            for index in self._admissions.get(node, ())
+            if self.verdicts[index] is None and (not chosen or _has_node_signature(self.facts[index]))
         )
         if found is None:
-            raise _Void
+            raise _InvalidFactError
         return found
 
-    def _check(self, need: Need) -> None:
+    def _check_requirement(self, requirement: RoleRequirement) -> None:
         """Raise `_UndecidedError` or `_InvalidFactError` unless the requirement is met."""
-        if self._belonging(need.node)[1] != need.member:
-            raise _Void
-        self._wait(place for place in self._persons.get(need.member, ()) if self.verdicts[place] is None)
-        if self.roles.of(need.member, need.past).rank >= need.role.rank:
+        if self._ownership_of(requirement.node)[1] != requirement.member:
+            raise _InvalidFactError
+        self._require_decided(
+            index
+            for index in self._member_admissions.get(requirement.member, ())
+            if self.verdicts[index] is None
+        )
+        if self.roles.role_at(requirement.member, requirement.past).rank >= requirement.role.rank:
             return
-        if need.role is not Role.ADMINISTRATOR or self.roles.surely_governed(need.past):
-            raise _Void
+        if requirement.role is not Role.ADMINISTRATOR or self.roles.is_founder_admin(requirement.past):
+            raise _InvalidFactError
         if self._ignored is None:
-            raise _Open
-        if self.roles.heir(need.past) != need.member:
-            raise _Void
+            raise _UndecidedError
+        if self.roles.acting_admin(requirement.past) != requirement.member:
+            raise _InvalidFactError
 
-    def _offer(self, admitted: Admitted, *, wait: bool = True) -> int:
+    def _find_token_fact(self, admitted: AdmissionBody, *, wait: bool = True) -> int:
         """Return the index of the valid join token fact that this admission uses."""
         claim = admitted.claim
-        offers = self.tickets[claim.author, claim.ticket].offers
+        token_facts = self.join_tokens[claim.author, claim.join_token].token_facts
         if wait:
-            self._wait(place for place in offers if self.verdicts[place] is None)
-        for place in offers:
-            ticket = self.facts[place].body
-            if self.verdicts[place] and isinstance(ticket, Ticket) and covers(ticket, admitted):
-                return place
-        raise _Void
+            self._require_decided(index for index in token_facts if self.verdicts[index] is None)
+        for index in token_facts:
+            join_token = self.facts[index].body
+            if (
+                self.verdicts[index]
+                and isinstance(join_token, JoinTokenBody)
+                and token_covers_admission(join_token, admitted)
+            ):
+                return index
+        raise _InvalidFactError
 
-    def _check_use(self, place: int) -> None:
+    def _check_uses_left(self, index: int) -> None:
         """Raise `_InvalidFactError` if the token's author confirmed other nodes for all of its uses."""
-        body = self.facts[place].body
-        if not isinstance(body, Admitted):
+        body = self.facts[index].body
+        if not isinstance(body, AdmissionBody):
             return
-        standing = self.tickets[body.claim.author, body.claim.ticket]
-        ticket = self.facts[self._offer(body)].body
-        assert isinstance(ticket, Ticket)
-        holders = self.holders(standing, ticket.uses, before=place)
-        if body.claim.node not in holders and len(holders) >= ticket.uses:
-            raise _Void
+        status = self.join_tokens[body.claim.author, body.claim.join_token]
+        join_token = self.facts[self._find_token_fact(body)].body
+        assert isinstance(join_token, JoinTokenBody)
+        holders = self.holders(status, join_token.uses, before=index)
+        if body.claim.node not in holders and len(holders) >= join_token.uses:
+            raise _InvalidFactError
 
-    def _had_seen(self, act: int, place: int) -> bool:
+    def _had_seen(self, action: int, index: int) -> bool:
         """Return whether the author of the action had seen the fact."""
-        fact = self.facts[place]
-        seen = self.through.get(act, {}).get(fact.log, 0) >= fact.number
-        return seen or fact.record.digest in self._kept[act]
+        fact = self.facts[index]
+        seen = self.seen_positions.get(action, {}).get(fact.log, 0) >= fact.number
+        return seen or fact.record.digest in self._preserved[action]
 
     # Deciding.
 
     def _apply_rules(self) -> None:
         """Apply the validity rules until they decide nothing more."""
-        left = [place for place, verdict in enumerate(self.verdicts) if verdict is None]
+        left = [index for index, verdict in enumerate(self.verdicts) if verdict is None]
         before = len(left) + 1
         while left and len(left) < before:
             before = len(left)
             remaining = []
-            for place in left:
-                verdict, _ = self._judge(place)
+            for index in left:
+                verdict, _ = self._evaluate(index)
                 if verdict is None:
-                    remaining.append(place)
+                    remaining.append(index)
                 else:
-                    self._decide(place, verdict)
+                    self._decide(index, verdict)
             left = remaining
 
-    def _decide(self, place: int, verdict: bool) -> None:
-        self.verdicts[place] = verdict
-        fact = self.facts[place]
-        if fact.is_act:
-            self.roles.judged(place, verdict)
-        elif verdict and isinstance(fact.body, Founding):
-            self.roles.add((fact.body.node, fact.body.member), Ground(0, (fact,), (), Role.ADMINISTRATOR))
-        elif verdict and isinstance(fact.body, Admitted):
-            self._admit(fact, fact.body)
+    def _decide(self, index: int, verdict: bool) -> None:
+        self.verdicts[index] = verdict
+        fact = self.facts[index]
+        if fact.is_admin_action:
+            self.roles.record_verdict(index, verdict)
+        elif verdict and isinstance(fact.body, BootstrapBody):
+            self.roles.add_ownership(
+                (fact.body.node, fact.body.member), OwnershipEvidence(0, (fact,), (), Role.ADMINISTRATOR)
+            )
+        elif verdict and isinstance(fact.body, AdmissionBody):
+            self._record_admission(fact, fact.body)
 
-    def _admit(self, fact: Fact, admitted: Admitted) -> None:
+    def _record_admission(self, fact: MembershipFact, admitted: AdmissionBody) -> None:
         claim = admitted.claim
-        offer = self.facts[self._offer(admitted, wait=False)]
-        ticket = offer.body
-        assert isinstance(ticket, Ticket)
-        member = (ticket.member or ticket.inviter) if claim.own_computer else claim.member
-        role = None if claim.own_computer else ticket.role
-        grounds = (self.roles.first_belonging(claim.author), self.roles.first_belonging(fact.author))
-        parents = tuple(dict.fromkeys(one for one in grounds if one is not None))
-        depth = 1 + max(self.roles.grounds[parent].depth for parent in parents)
+        token_fact = self.facts[self._find_token_fact(admitted, wait=False)]
+        join_token = token_fact.body
+        assert isinstance(join_token, JoinTokenBody)
+        member = (join_token.member or join_token.inviter) if claim.own_node else claim.member
+        role = None if claim.own_node else join_token.role
+        sponsors = (self.roles.ownership_of(claim.author), self.roles.ownership_of(fact.author))
+        parents = tuple(dict.fromkeys(one for one in sponsors if one is not None))
+        depth = 1 + max(self.roles.evidence_by_ownership[parent].depth for parent in parents)
         settled = [
-            self.facts[place]
-            for place in self.tickets[claim.author, claim.ticket].settlements
-            if self.verdicts[place] and isinstance(self.facts[place].body, Settled)
+            self.facts[index]
+            for index in self.join_tokens[claim.author, claim.join_token].confirmations
+            if self.verdicts[index] and isinstance(self.facts[index].body, TokenHolderBody)
         ]
-        self.roles.add((claim.node, member), Ground(depth, (offer, *settled, fact), parents, role, claim))
+        self.roles.add_ownership(
+            (claim.node, member), OwnershipEvidence(depth, (token_fact, *settled, fact), parents, role, claim)
+        )
 
-    def _cut(self, knot: Sequence[int], if_free: dict[int, bool]) -> None:
+    def _break_cycle(self, cycle: Sequence[int], tentative: dict[int, bool]) -> None:
         """Decide at least one fact of a dependency cycle."""
-        would_be_valid = [place for place in knot if if_free[place]]
+        would_be_valid = [index for index in cycle if tentative[index]]
         if not would_be_valid:
-            for place in knot:
-                self._decide(place, False)
+            for index in cycle:
+                self._decide(index, False)
             return
         # The author's log decides who holds a token, so its confirmations precede the admissions that depend
         # on them.
-        settled = [place for place in would_be_valid if not self._rivals(place)]
+        settled = [index for index in would_be_valid if not self._competing_confirmations(index)]
         chosen = min(settled or would_be_valid, key=self._precedence)
-        self._ignored = dict.fromkeys(knot)
-        struck = [*self.strikers(chosen, self._needs(chosen)), *self._rivals(chosen)]
+        self._ignored = dict.fromkeys(cycle)
+        invalidated = [
+            *self.invalidators(chosen, self._requirements(chosen)),
+            *self._competing_confirmations(chosen),
+        ]
         self._ignored = None
         self._decide(chosen, True)
-        for place in struck:
-            if self.verdicts[place] is None:
-                self._decide(place, False)
+        for index in invalidated:
+            if self.verdicts[index] is None:
+                self._decide(index, False)
 
-    def _rivals(self, place: int) -> list[int]:
+    def _competing_confirmations(self, index: int) -> list[int]:
         """Return the undecided, earlier confirmations that would give this admission's token to
         another node.
         """
-        body = self.facts[place].body
-        if not isinstance(body, Admitted):
+        body = self.facts[index].body
+        if not isinstance(body, AdmissionBody):
             return []
         claim = body.claim
-        counting = self.tickets[claim.author, claim.ticket].settlements
-        if place in counting:
-            counting = counting[: counting.index(place)]
-        undecided = [one for one in counting if self.verdicts[one] is None]
-        return [one for one in undecided if _named(self.facts[one]) != claim.node]
+        relevant = self.join_tokens[claim.author, claim.join_token].confirmations
+        if index in relevant:
+            relevant = relevant[: relevant.index(index)]
+        undecided = [one for one in relevant if self.verdicts[one] is None]
+        return [one for one in undecided if _confirmed_node(self.facts[one]) != claim.node]
 
-    def _precedence(self, place: int) -> tuple[Seniority, Seniority, object]:
-        belonging = self.roles.first_belonging(self.facts[place].author)
-        assert belonging is not None
-        of_member = self.roles.seniority(belonging[1])
-        return (of_member, self.roles.grounds[belonging].seniority, self._log_order(place))
+    def _precedence(self, index: int) -> tuple[Seniority, Seniority, object]:
+        ownership = self.roles.ownership_of(self.facts[index].author)
+        assert ownership is not None
+        of_member = self.roles.seniority(ownership[1])
+        return (of_member, self.roles.evidence_by_ownership[ownership].seniority, self._log_order(index))
 
 
-class Need(NamedTuple):
+class RoleRequirement(NamedTuple):
     """A requirement that the member who owns `node` has at least `role`, given the actions in `past`."""
 
     node: NodeId
     member: MemberId
     role: Role
-    past: ActSet
+    past: ActionSet
 
 
-class _Open(Exception):
+class _UndecidedError(Exception):
     """The fact cannot be decided before the facts in `waits` are."""
 
     def __init__(self, waits: Sequence[int] = ()) -> None:
         self.waits = list(waits)
 
 
-class _Void(Exception):
+class _InvalidFactError(Exception):
     """No valid fact supports the fact that is being evaluated."""
 
 
 @dataclass(slots=True)
-class TicketFacts:
+class JoinTokenFacts:
     """The indexes of all facts about one join token."""
 
-    offers: list[int] = field(default_factory=list)
+    token_facts: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
-    settlements: list[int] = field(default_factory=list)
+    confirmations: list[int] = field(default_factory=list)
     """The facts that may confirm a holder, in order of precedence. The token's author wrote all of them."""
 
 
-def _consents(fact: Fact) -> bool:
+def _has_node_signature(fact: MembershipFact) -> bool:
     """Return whether the node itself signed this admission or bootstrap fact."""
-    return not isinstance(fact.body, Admitted) or bool(fact.body.claim.consent)
+    return not isinstance(fact.body, AdmissionBody) or bool(fact.body.claim.node_signature)
 
 
-def _named(fact: Fact) -> NodeId:
+def _confirmed_node(fact: MembershipFact) -> NodeId:
     """Return the node that a confirmation names."""
     match fact.body:
-        case Settled(node=node):
+        case TokenHolderBody(node=node):
             return node
-        case Admitted(claim=claim):
+        case AdmissionBody(claim=claim):
             return claim.node
         case _:
             raise AssertionError(f"{fact.body!r} settles no ticket")
 
 
-def _knot(waits: Mapping[int, Iterable[int]]) -> list[int]:
+def _find_cycle(waits: Mapping[int, Iterable[int]]) -> list[int]:
     """Return a strongly connected set of facts that depend on no fact outside the set."""
-    place = min(waits)
+    index = min(waits)
     while True:
-        knot = _reach(waits, place)
-        lower = next((one for one in knot if place not in _reach(waits, one)), None)
+        cycle = _reachable(waits, index)
+        lower = next((one for one in cycle if index not in _reachable(waits, one)), None)
         if lower is None:
-            return sorted(knot)
-        place = lower
+            return sorted(cycle)
+        index = lower
 
 
-def _reach(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None]:
+def _reachable(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None]:
     found = {start: None}
     stack = [start]
     while stack:
@@ -865,24 +914,24 @@ def _reach(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Ground:
+class OwnershipEvidence:
     """The evidence that a node belongs to a member: the facts that state it, and the nodes that authorized
     them.
     """
 
     depth: int
-    facts: tuple[Fact, ...]
+    facts: tuple[MembershipFact, ...]
     """The last fact is the bootstrap fact or the admission."""
-    parents: tuple[Belonging, ...]
+    parents: tuple[NodeOwnership, ...]
     role: Role | None
     """The role that the member joined with, or None for an additional node of an existing member."""
     claim: JoinClaim | None = None
     """The node's join claim, or None for the founder's node."""
 
     @property
-    def is_chosen(self) -> bool:
+    def is_signed_by_node(self) -> bool:
         """Whether the node itself signed that it belongs to this member."""
-        return self.claim is None or bool(self.claim.consent)
+        return self.claim is None or bool(self.claim.node_signature)
 
     @property
     def preference(self) -> tuple[bool, Seniority]:
@@ -890,7 +939,7 @@ class Ground:
 
         Claims that the node signed come first, then senior ones.
         """
-        return (not self.is_chosen, self.seniority)
+        return (not self.is_signed_by_node, self.seniority)
 
     @property
     def seniority(self) -> Seniority:
@@ -899,61 +948,63 @@ class Ground:
         return (self.depth, record.stamp, record.digest)
 
 
-class Roles:
+class RoleTable:
     """Answers who owns which node and who has which role, given a set of administrative actions.
 
     The set is the causal past of one fact, or all valid actions. The table grows as the resolver decides
     facts.
     """
 
-    def __init__(self, facts: Sequence[Fact], lineage: Lineage) -> None:
+    def __init__(self, facts: Sequence[MembershipFact], causal_graph: CausalGraph) -> None:
         self._facts = facts
-        self.lineage = lineage
-        self._open: ActSet = sum(1 << place for place, fact in enumerate(facts) if fact.is_act)
-        self.valid: ActSet = 0
+        self.causal_graph = causal_graph
+        self._undecided_actions: ActionSet = sum(
+            1 << index for index, fact in enumerate(facts) if fact.is_admin_action
+        )
+        self.valid: ActionSet = 0
         """The actions that were found valid so far."""
-        self.grounds: dict[Belonging, Ground] = {}
+        self.evidence_by_ownership: dict[NodeOwnership, OwnershipEvidence] = {}
         """The preferred evidence for each (node, member) pair."""
-        self._nodes: dict[NodeId, list[Belonging]] = {}
-        self._members: dict[MemberId, list[Belonging]] = {}
-        self._appointed: dict[MemberId, list[int]] = {}
-        self._removed: dict[MemberId, ActSet] = {}
-        self._retired: dict[NodeId, ActSet] = {}
+        self._nodes: dict[NodeId, list[NodeOwnership]] = {}
+        self._members: dict[MemberId, list[NodeOwnership]] = {}
+        self._role_changes_by_member: dict[MemberId, list[int]] = {}
+        self._member_removals: dict[MemberId, ActionSet] = {}
+        self._node_removals: dict[NodeId, ActionSet] = {}
 
     # Updates.
 
-    def judged(self, place: int, valid: bool) -> None:
+    def record_verdict(self, index: int, valid: bool) -> None:
         """Record whether the administrative action at `index` is valid."""
-        self._open &= ~(1 << place)
+        self._undecided_actions &= ~(1 << index)
         if not valid:
             return
-        self.valid |= 1 << place
-        match self._facts[place].body:
-            case Appointed(member=member):
-                self._appointed.setdefault(member, []).append(place)
-            case Removed(member=member):
-                self._removed[member] = self._removed.get(member, 0) | 1 << place
-            case Retired(node=node):
-                self._retired[node] = self._retired.get(node, 0) | 1 << place
+        self.valid |= 1 << index
+        match self._facts[index].body:
+            case RoleChangeBody(member=member):
+                self._role_changes_by_member.setdefault(member, []).append(index)
+            case MemberRemovalBody(member=member):
+                self._member_removals[member] = self._member_removals.get(member, 0) | 1 << index
+            case NodeRemovalBody(node=node):
+                self._node_removals[node] = self._node_removals.get(node, 0) | 1 << index
             case _:
                 pass
 
-    def add(self, belonging: Belonging, ground: Ground) -> None:
+    def add_ownership(self, ownership: NodeOwnership, evidence: OwnershipEvidence) -> None:
         """Record a valid admission or bootstrap fact, keeping the preferred evidence."""
-        known = self.grounds.get(belonging)
+        known = self.evidence_by_ownership.get(ownership)
         if known is None:
-            self._nodes.setdefault(belonging[0], []).append(belonging)
-            self._members.setdefault(belonging[1], []).append(belonging)
-        if known is None or ground.preference < known.preference:
-            self.grounds[belonging] = ground
+            self._nodes.setdefault(ownership[0], []).append(ownership)
+            self._members.setdefault(ownership[1], []).append(ownership)
+        if known is None or evidence.preference < known.preference:
+            self.evidence_by_ownership[ownership] = evidence
 
     # Reading.
 
-    def undecided(self, acts: ActSet) -> list[int]:
+    def undecided(self, admin_actions: ActionSet) -> list[int]:
         """Return the indexes of the given actions that have no verdict yet."""
-        return list(members_of(acts & self._open))
+        return list(iter_indexes(admin_actions & self._undecided_actions))
 
-    def first_belonging(self, node: NodeId) -> Belonging | None:
+    def ownership_of(self, node: NodeId) -> NodeOwnership | None:
         """Return the effective (node, member) pair of `node`, or None if it was never validly admitted.
 
         If several members claim the node, the claim that the node signed wins, and then the most senior one.
@@ -961,9 +1012,9 @@ class Roles:
         claims = self._nodes.get(node, ())
         if len(claims) == 1:
             return claims[0]
-        return min(claims, key=lambda one: (self.grounds[one].preference, one), default=None)
+        return min(claims, key=lambda one: (self.evidence_by_ownership[one].preference, one), default=None)
 
-    def knows(self, member: MemberId) -> bool:
+    def has_member(self, member: MemberId) -> bool:
         """Return whether `member` is a current or former member."""
         return member in self._members
 
@@ -974,97 +1025,101 @@ class Roles:
     def seniority(self, member: MemberId) -> Seniority:
         """Return the seniority of a current or former member. Smaller is more senior."""
         claims = self._members[member]
-        return min([self.grounds[one].seniority for one in claims])
+        return min([self.evidence_by_ownership[one].seniority for one in claims])
 
     def nodes_of(self, member: MemberId) -> list[NodeId]:
         """Return the member's current and former nodes, most senior first."""
-        own = sorted(self._members[member], key=self._age)
-        return [one[0] for one in own if self.first_belonging(one[0]) == one]
+        own = sorted(self._members[member], key=self._seniority_key)
+        return [one[0] for one in own if self.ownership_of(one[0]) == one]
 
-    def is_among_eldest(self, belonging: Belonging, computers_max: int) -> bool:
+    def is_among_oldest_nodes(self, ownership: NodeOwnership, nodes_max: int) -> bool:
         """Return whether the node is one of its member's `nodes_max` most senior nodes."""
-        node, member = belonging
-        if len(self._members[member]) <= computers_max:
+        node, member = ownership
+        if len(self._members[member]) <= nodes_max:
             return True
-        return node in self.nodes_of(member)[:computers_max]
+        return node in self.nodes_of(member)[:nodes_max]
 
-    def removals(self, member: MemberId, past: ActSet) -> ActSet:
+    def member_removals(self, member: MemberId, past: ActionSet) -> ActionSet:
         """Return the valid actions in `past` that removed the member."""
-        return self._removed.get(member, 0) & past
+        return self._member_removals.get(member, 0) & past
 
-    def retirements(self, node: NodeId, past: ActSet) -> ActSet:
+    def node_removals(self, node: NodeId, past: ActionSet) -> ActionSet:
         """Return the valid actions in `past` that removed the node."""
-        return self._retired.get(node, 0) & past
+        return self._node_removals.get(node, 0) & past
 
-    def of(self, member: MemberId, past: ActSet) -> Role:
+    def role_at(self, member: MemberId, past: ActionSet) -> Role:
         """Return the member's role after the actions in `past`.
 
         Among concurrent role changes, the lowest role wins.
         """
-        return self.by(member, [place for place in self._appointed.get(member, ()) if past >> place & 1])
+        return self.role_from(
+            member, [index for index in self._role_changes_by_member.get(member, ()) if past >> index & 1]
+        )
 
-    def appointments(self, member: MemberId) -> Sequence[int]:
+    def role_changes(self, member: MemberId) -> Sequence[int]:
         """Return the fact indexes of the member's valid role changes."""
-        return self._appointed.get(member, ())
+        return self._role_changes_by_member.get(member, ())
 
-    def by(self, member: MemberId, appointments: Sequence[int]) -> Role:
+    def role_from(self, member: MemberId, appointments: Sequence[int]) -> Role:
         """Return the member's role after the given role changes, or its initial role if there are none."""
         last: list[Role] = []
-        for place in appointments:
-            body = self._facts[place].body
-            assert isinstance(body, Appointed)
-            if not any(self.lineage.known_to(other) >> place & 1 for other in appointments):
+        for index in appointments:
+            body = self._facts[index].body
+            assert isinstance(body, RoleChangeBody)
+            if not any(self.causal_graph.past_of(other) >> index & 1 for other in appointments):
                 last.append(body.role)
         if last:
             return min(last, key=lambda role: role.rank)
-        eldest = [self.grounds[one].role for one in self.came_with(member)]
-        return next((role for role in eldest if role), Role.GUEST)
+        initial_roles = [self.evidence_by_ownership[one].role for one in self.initial_ownership(member)]
+        return next((role for role in initial_roles if role), Role.GUEST)
 
-    def came_with(self, member: MemberId) -> list[Belonging]:
+    def initial_ownership(self, member: MemberId) -> list[NodeOwnership]:
         """Return the (node, member) pair with which the member first joined, as a list of at most one
         item.
         """
-        own = [one for one in self._members[member] if self.grounds[one].role]
-        return own if len(own) < 2 else sorted(own, key=self._age)[:1]
+        own = [one for one in self._members[member] if self.evidence_by_ownership[one].role]
+        return own if len(own) < 2 else sorted(own, key=self._seniority_key)[:1]
 
-    def heir(self, past: ActSet) -> MemberId | None:
+    def acting_admin(self, past: ActionSet) -> MemberId | None:
         """Return the member who acts as administrator if the actions in `past` leave none, or else None.
 
         That is the most senior member. Guests are considered last.
         """
-        here = self._here(past)
-        if any(self.of(one, past) is Role.ADMINISTRATOR for one in here):
+        current = self._active_members(past)
+        if any(self.role_at(one, past) is Role.ADMINISTRATOR for one in current):
             return None
-        return min(here, key=lambda one: self.of(one, past) is Role.GUEST, default=None)
+        return min(current, key=lambda one: self.role_at(one, past) is Role.GUEST, default=None)
 
-    def surely_governed(self, past: ActSet) -> bool:
+    def is_founder_admin(self, past: ActionSet) -> bool:
         """Return whether the founder is still an administrator after `past`, which rules out an
         acting one.
         """
-        founders = [one for one, ground in self.grounds.items() if ground.claim is None]
+        founders = [one for one, evidence in self.evidence_by_ownership.items() if evidence.claim is None]
         return any(
-            not self.removals(member, past)
-            and not self.retirements(node, past)
-            and self.of(member, past) is Role.ADMINISTRATOR
+            not self.member_removals(member, past)
+            and not self.node_removals(node, past)
+            and self.role_at(member, past) is Role.ADMINISTRATOR
             for node, member in founders
         )
 
-    def _here(self, past: ActSet) -> list[MemberId]:
+    def _active_members(self, past: ActionSet) -> list[MemberId]:
         return [
             member
             for member in self.members()
-            if not self.removals(member, past)
-            and any(not self.retirements(node, past) for node in self.nodes_of(member))
+            if not self.member_removals(member, past)
+            and any(not self.node_removals(node, past) for node in self.nodes_of(member))
         ]
 
-    def _age(self, belonging: Belonging) -> tuple[Seniority, Belonging]:
-        return (self.grounds[belonging].seniority, belonging)
+    def _seniority_key(self, ownership: NodeOwnership) -> tuple[Seniority, NodeOwnership]:
+        return (self.evidence_by_ownership[ownership].seniority, ownership)
 
 
 # Record chains that prove membership. Nodes exchange them before they trust each other.
 
 
-def proof(roster: Roster, nodes: Sequence[NodeId], ends: Sequence[int] = ()) -> tuple[Record, ...]:
+def build_proof(
+    roster: Roster, nodes: Sequence[NodeId], extra_actions: Sequence[int] = ()
+) -> tuple[Record, ...]:
     """Return the records that prove the admission of `nodes`, in dependency order from the bootstrap record.
 
     The proof includes the actions in the causal past of those records, with the chains of their authors. The
@@ -1074,44 +1129,44 @@ def proof(roster: Roster, nodes: Sequence[NodeId], ends: Sequence[int] = ()) -> 
         extra_actions: The fact indexes of further actions to prove, such as removals.
     """
     roles, facts = roster.roles, roster.facts
-    places = {fact.record.digest: place for place, fact in enumerate(facts)}
-    reached: dict[Belonging, None] = {}
-    acts: ActSet = 0
-    open_ends = [roles.first_belonging(node) for node in nodes]
+    indexes = {fact.record.digest: index for index, fact in enumerate(facts)}
+    reached: dict[NodeOwnership, None] = {}
+    admin_actions: ActionSet = 0
+    to_visit = [roles.ownership_of(node) for node in nodes]
 
-    def with_past(place: int) -> ActSet:
-        past = roles.lineage.known_to(place)
-        return past | 1 << place if facts[place].is_act else past
+    def with_past(index: int) -> ActionSet:
+        past = roles.causal_graph.past_of(index)
+        return past | 1 << index if facts[index].is_admin_action else past
 
-    waiting: ActSet = 0
-    for place in ends:
-        waiting |= with_past(place)
-    while open_ends or waiting:
-        for place in members_of(waiting):
-            open_ends.append(roles.first_belonging(facts[place].author))
-        acts |= waiting
+    waiting: ActionSet = 0
+    for index in extra_actions:
+        waiting |= with_past(index)
+    while to_visit or waiting:
+        for index in iter_indexes(waiting):
+            to_visit.append(roles.ownership_of(facts[index].author))
+        admin_actions |= waiting
         waiting = 0
-        belonging = open_ends.pop()
-        if belonging is None or belonging in reached:
+        ownership = to_visit.pop()
+        if ownership is None or ownership in reached:
             continue
-        ground = roles.grounds[belonging]
-        reached[belonging] = None
-        open_ends += ground.parents
-        if ground.role is None:
+        evidence = roles.evidence_by_ownership[ownership]
+        reached[ownership] = None
+        to_visit += evidence.parents
+        if evidence.role is None:
             # This is an additional node, so another admission states its member's role.
-            open_ends += roles.came_with(belonging[1])
-        for fact in ground.facts:
-            waiting |= with_past(places[fact.record.digest]) & ~acts
+            to_visit += roles.initial_ownership(ownership[1])
+        for fact in evidence.facts:
+            waiting |= with_past(indexes[fact.record.digest]) & ~admin_actions
     found: dict[bytes, Record] = {}
-    for belonging in sorted(reached, key=lambda one: (roles.grounds[one].depth, one)):
-        for fact in roles.grounds[belonging].facts:
+    for ownership in sorted(reached, key=lambda one: (roles.evidence_by_ownership[one].depth, one)):
+        for fact in roles.evidence_by_ownership[ownership].facts:
             found.setdefault(fact.record.digest, fact.record)
-    for place in members_of(acts):
-        found.setdefault(facts[place].record.digest, facts[place].record)
+    for index in iter_indexes(admin_actions):
+        found.setdefault(facts[index].record.digest, facts[index].record)
     return tuple(found.values())
 
 
-def pages(
+def paginate_proof(
     records: Sequence[Record], config: MembershipConfig
 ) -> Iterator[tuple[tuple[SignedRecord, ...], bool]]:
     """Split `records` into size-limited pages, and yield (page, is last). At least one page is yielded."""
@@ -1127,7 +1182,7 @@ def pages(
     yield tuple(page), True
 
 
-class Collector:
+class ProofCollector:
     """Collects the pages of one membership proof.
 
     It rejects an oversized proof before verifying signatures.
@@ -1150,8 +1205,8 @@ class Collector:
             return "proof_too_long"
         for signed in page:
             try:
-                record = open_record(self._group, signed)
-                check_record(record)
+                record = verify_record(self._group, signed)
+                validate_membership_record(record)
             except ValueError:
                 return "bad_proof"
             self.records.append(record)

@@ -1,8 +1,8 @@
 """The group's object storage: where the copies of files and directories are, and what they are named.
 
-    names            the mapping from paths to objects
-    service_objects  keys, quotas and cleanup for the objects that services store
-    copies           placing, counting, repairing and garbage-collecting copies
-    repository       the agent that stores copies on this node and checks their number
-    requests         handlers for requests from the local API
+names            the mapping from paths to objects
+service_objects  keys, quotas and cleanup for the objects that services store
+copies           placing, counting, repairing and garbage-collecting copies
+repository       the agent that stores copies on this node and checks their number
+requests         handlers for requests from the local API
 """

@@ -11,37 +11,37 @@ from typing import TypeAlias
 
 import msgspec
 
-from colla.core.contract.bounds import CopiesConfig
-from colla.core.contract.codec import Message, Timer
+from colla.core.contract.codec import PeerMessage, Timer
+from colla.core.contract.config import CopiesConfig
+from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import FetchObject, ForgetObject
 from colla.core.contract.events import (
+    EffectOutcome,
     FetchFailed,
     FetchProgressed,
-    ObjectDamaged,
+    ObjectCorrupted,
     ObjectFetched,
     ObjectForgotten,
     ObjectStored,
-    Outcome,
+    PartialObjectLeft,
     PresenceChanged,
-    RemnantLeft,
 )
-from colla.core.contract.hearing import hears
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresenceChange
-from colla.model.ids import NodeId, ObjectId, ServiceId, short
+from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
 
-PLACINGS_MAX = 256
+PLACEMENTS_MAX = 256
 REASONS_MAX = 8
 REASON_CHARS_MAX = 200
 QUEUE_MAX = 1024
 DISK_FULL = "the disk that this computer's owner gives is full"
 
-Holders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
+ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 """Maps each object to the nodes that store it, including this node."""
 
 
-class KeepCopy(Message, frozen=True, tag="keep?"):
+class StoreCopyRequest(PeerMessage, frozen=True, tag="keep?"):
     """Asks a node to fetch an object from `holders` and store a copy.
 
     The `StoreCopyResponse` with the same nonce follows when the copy is durable or rejected. `service` is the
@@ -55,16 +55,16 @@ class KeepCopy(Message, frozen=True, tag="keep?"):
     service: ServiceId | None = None
 
 
-class CopyAnswer(Message, frozen=True, tag="keep!"):
+class StoreCopyResponse(PeerMessage, frozen=True, tag="keep!"):
     """Reports that the requested copy is durably `stored`, or gives the `reason` why it is not."""
 
     object: ObjectId
     nonce: int
-    kept: bool
+    stored: bool
     reason: str = ""
 
 
-class CopyProgress(Message, frozen=True, tag="keep.."):
+class CopyProgress(PeerMessage, frozen=True, tag="keep.."):
     """Reports that a requested copy is still being fetched, so that the requester does not time out."""
 
     object: ObjectId
@@ -72,25 +72,25 @@ class CopyProgress(Message, frozen=True, tag="keep.."):
     done_bytes: int = 0
 
 
-class CopyQuery(Message, frozen=True, tag="held?"):
+class CopyQuery(PeerMessage, frozen=True, tag="held?"):
     """Asks a node which of these objects it stores."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
 
 
-class CopiesHeld(Message, frozen=True, tag="held!"):
+class CopyQueryResponse(PeerMessage, frozen=True, tag="held!"):
     """Lists the objects of a `CopyQuery` that the sender stores."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
 
 
-class KeepingDue(Timer, frozen=True):
+class CopyProgressDue(Timer, frozen=True):
     """Timer to send `CopyProgress` to the nodes that wait for copies."""
 
 
-class PlacingDue(Timer, frozen=True):
+class CopyPlacementDue(Timer, frozen=True):
     """Timer to retry or time out the unanswered requests of one copy placement."""
 
     nonce: int
@@ -109,7 +109,7 @@ class CopyCountDue(Timer, frozen=True):
     nonce: int
 
 
-class Holdings:
+class LocalObjects:
     """The inventory of objects on this node's disk, with their sizes in bytes.
 
     An object is *partial* after an interrupted fetch or when a chunk is corrupted. An object that a local
@@ -117,9 +117,9 @@ class Holdings:
     copy. After a restart, all objects count against it.
     """
 
-    def __init__(self, held: Iterable[tuple[ObjectId, int]], remnants: Iterable[ObjectId] = ()) -> None:
-        self._sizes: dict[ObjectId, int] = dict(held)
-        self.beside_bytes: Callable[[], int] = lambda: 0
+    def __init__(self, stored: Iterable[tuple[ObjectId, int]], remnants: Iterable[ObjectId] = ()) -> None:
+        self._sizes: dict[ObjectId, int] = dict(stored)
+        self.volume_bytes: Callable[[], int] = lambda: 0
         """Returns the bytes that volume replicas use of the same contributed disk space."""
         self._remnants: dict[ObjectId, None] = dict.fromkeys(remnants)
         self._own: dict[ObjectId, None] = {}
@@ -128,11 +128,11 @@ class Holdings:
         """Return whether the complete object is on this node's disk."""
         return wanted in self._sizes
 
-    def held(self) -> tuple[ObjectId, ...]:
+    def object_ids(self) -> tuple[ObjectId, ...]:
         """Return the ids of all complete local objects, sorted."""
         return tuple(sorted(self._sizes))
 
-    def remnants(self) -> tuple[ObjectId, ...]:
+    def partial_objects(self) -> tuple[ObjectId, ...]:
         """Return the ids of the objects that are only partly on this node's disk, sorted."""
         return tuple(sorted(self._remnants))
 
@@ -141,13 +141,15 @@ class Holdings:
 
         This is an upper bound, because a shared chunk counts once per object.
         """
-        return self.beside_bytes() + sum(size for held, size in self._sizes.items() if held not in self._own)
+        return self.volume_bytes() + sum(
+            size for object_id, size in self._sizes.items() if object_id not in self._own
+        )
 
-    def given(self) -> dict[ObjectId, int]:
+    def contributed_objects(self) -> dict[ObjectId, int]:
         """Return the objects that count against the contributed disk space, with their sizes in bytes."""
-        return {held: size for held, size in self._sizes.items() if held not in self._own}
+        return {object_id: size for object_id, size in self._sizes.items() if object_id not in self._own}
 
-    def claim(self, object_id: ObjectId, given_bytes: int) -> bool:
+    def claim_for_group(self, object_id: ObjectId, capacity_bytes: int) -> bool:
         """Count a local object as a copy stored for the group, if it fits in `capacity_bytes`.
 
         Returns:
@@ -155,40 +157,40 @@ class Holdings:
         """
         if object_id not in self._sizes:
             return False
-        if object_id in self._own and self.bytes_given() + self._sizes[object_id] <= given_bytes:
+        if object_id in self._own and self.bytes_given() + self._sizes[object_id] <= capacity_bytes:
             del self._own[object_id]
         return object_id not in self._own
 
-    @hears(ObjectFetched)
-    def fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    @handles(ObjectFetched)
+    def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
         """Record a fetched object as stored for the group."""
         self.add(object_id, size_bytes)
 
-    @hears(ObjectStored)
-    def stored(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    @handles(ObjectStored)
+    def on_stored(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
         """Record an object that a local user stored. It does not count against the contributed space yet."""
         self.add(object_id, size_bytes, own=True)
 
-    @hears(ObjectForgotten)
-    def forgotten(self, request: int, object_id: ObjectId, now: Instant) -> None:
+    @handles(ObjectForgotten)
+    def on_forgotten(self, request: int, object_id: ObjectId, now: Instant) -> None:
         """Remove a deleted object from the inventory."""
         self.remove(object_id)
 
-    @hears(ObjectDamaged)
-    def damaged(self, object_id: ObjectId, why: str, now: Instant) -> None:
+    @handles(ObjectCorrupted)
+    def on_corrupted(self, object_id: ObjectId, reason: str, now: Instant) -> None:
         """Mark a corrupted object as partial."""
-        self.broke(object_id)
+        self.mark_partial(object_id)
 
-    @hears(RemnantLeft)
-    def left(self, object_id: ObjectId, now: Instant) -> None:
+    @handles(PartialObjectLeft)
+    def on_partial_fetch(self, object_id: ObjectId, now: Instant) -> None:
         """Mark an object whose download was interrupted as partial."""
-        self.broke(object_id)
+        self.mark_partial(object_id)
 
-    @hears(FetchFailed)
-    def not_fetched(self, request: int, object_id: ObjectId, why: str, now: Instant) -> None:
+    @handles(FetchFailed)
+    def on_fetch_failed(self, request: int, object_id: ObjectId, reason: str, now: Instant) -> None:
         """Mark an object as partial after a failed fetch, unless it is already complete."""
         if not self.holds(object_id):
-            self.broke(object_id)
+            self.mark_partial(object_id)
 
     def add(self, object_id: ObjectId, size_bytes: int, *, own: bool = False) -> None:
         """Record a complete object. With `own`, a new object does not count against the contributed space."""
@@ -205,13 +207,13 @@ class Holdings:
         self._remnants.pop(object_id, None)
         self._sizes.pop(object_id, None)
 
-    def broke(self, object_id: ObjectId) -> None:
+    def mark_partial(self, object_id: ObjectId) -> None:
         """Record that at most a part of the object is on disk."""
         self._sizes.pop(object_id, None)
         self._remnants[object_id] = None
 
 
-class CopyPlacing:
+class CopyPlacer:
     """Asks repository agents to store copies of an object until there are enough.
 
     Transitions of one placement:
@@ -235,13 +237,13 @@ class CopyPlacing:
         config: CopiesConfig,
         outbox: Outbox,
         is_present: Callable[[NodeId], bool],
-        name: Callable[[NodeId], str] = short,
+        name: Callable[[NodeId], str] = short_id,
     ) -> None:
         self._config = config
         self._outbox = outbox
         self._is_present = is_present
         self._name = name
-        self._open: dict[int, _Placing] = {}
+        self._open: dict[int, _CopyPlacement] = {}
 
     def begin(
         self,
@@ -249,9 +251,9 @@ class CopyPlacing:
         size_bytes: int,
         wanted: int,
         candidates: list[NodeId],
-        kept: list[NodeId],
+        holders: list[NodeId],
         sources: tuple[NodeId, ...],
-        then: Callable[[CopiesPlaced], None],
+        on_done: Callable[[CopyPlacementResult], None],
         now: Instant,
         service: ServiceId | None = None,
     ) -> None:
@@ -264,119 +266,131 @@ class CopyPlacing:
             on_done: Called with the result, immediately if no request is needed.
         """
         nonce = self._outbox.new_id()
-        placing = _Placing(object_id, size_bytes, wanted, sources, list(candidates), list(kept), {}, [], then)
-        if len(self._open) >= PLACINGS_MAX:
-            then(CopiesPlaced(object_id, tuple(kept), wanted, ("too many placings are open",)))
+        placement = _CopyPlacement(
+            object_id, size_bytes, wanted, sources, list(candidates), list(holders), {}, [], on_done
+        )
+        if len(self._open) >= PLACEMENTS_MAX:
+            on_done(CopyPlacementResult(object_id, tuple(holders), wanted, ("too many placings are open",)))
             return
-        placing.service = service
-        self._open[nonce] = placing
+        placement.service = service
+        self._open[nonce] = placement
         self._advance(nonce, now)
 
-    def progress(self, object_id: ObjectId) -> PlacingProgress | None:
+    def progress(self, object_id: ObjectId) -> CopyPlacementProgress | None:
         """Return the progress of the object's placement, or None if none is in progress."""
-        for placing in self._open.values():
-            if placing.object == object_id:
-                done = tuple(asked.done_bytes for asked in placing.asked.values())
-                return PlacingProgress(len(placing.kept), placing.wanted, placing.size_bytes, done)
+        for placement in self._open.values():
+            if placement.object == object_id:
+                done = tuple(asked.done_bytes for asked in placement.pending.values())
+                return CopyPlacementProgress(
+                    len(placement.holders), placement.wanted, placement.size_bytes, done
+                )
         return None
 
-    def objects(self) -> tuple[ObjectId, ...]:
+    def pending_objects(self) -> tuple[ObjectId, ...]:
         """Return the objects whose placement is in progress, sorted."""
-        return tuple(sorted(dict.fromkeys(placing.object for placing in self._open.values())))
+        return tuple(sorted(dict.fromkeys(placement.object for placement in self._open.values())))
 
-    def remind(self) -> None:
+    def send_keepalives(self) -> None:
         """Query the holders in each open placement, so that they do not garbage-collect the still
         unreferenced copy.
         """
-        for nonce, placing in self._open.items():
-            for node in placing.kept:
-                self._outbox.send(node, CopyQuery((placing.object,), nonce))
+        for nonce, placement in self._open.items():
+            for node in placement.holders:
+                self._outbox.send(node, CopyQuery((placement.object,), nonce))
 
-    @hears(CopyProgress)
-    def progressed(self, peer: NodeId, message: CopyProgress, now: Instant) -> None:
+    @handles(CopyProgress)
+    def on_progress(self, peer: NodeId, message: CopyProgress, now: Instant) -> None:
         """Record a node's fetch progress and extend its timeout."""
-        placing = self._open.get(message.nonce)
-        asked = placing.asked.get(peer) if placing is not None else None
-        if placing is not None and asked is not None and placing.object == message.object:
-            asked.heard_s = now.boot_s
-            asked.done_bytes = min(max(message.done_bytes, 0), placing.size_bytes)
+        placement = self._open.get(message.nonce)
+        asked = placement.pending.get(peer) if placement is not None else None
+        if placement is not None and asked is not None and placement.object == message.object:
+            asked.last_contact_s = now.boot_s
+            asked.done_bytes = min(max(message.done_bytes, 0), placement.size_bytes)
 
-    @hears(CopyAnswer)
-    def answered(self, peer: NodeId, answer: CopyAnswer, now: Instant) -> None:
+    @handles(StoreCopyResponse)
+    def on_response(self, peer: NodeId, response: StoreCopyResponse, now: Instant) -> None:
         """Count a stored copy or record the rejection, and continue the placement."""
-        placing = self._open.get(answer.nonce)
-        if placing is None or peer not in placing.asked or placing.object != answer.object:
+        placement = self._open.get(response.nonce)
+        if placement is None or peer not in placement.pending or placement.object != response.object:
             return
-        del placing.asked[peer]
-        if answer.kept:
-            placing.kept.append(peer)
+        del placement.pending[peer]
+        if response.stored:
+            placement.holders.append(peer)
         else:
-            placing.reasons.append(f"{self._name(peer)}: {answer.reason[:REASON_CHARS_MAX]}")
-        self._advance(answer.nonce, now)
+            placement.reasons.append(f"{self._name(peer)}: {response.reason[:REASON_CHARS_MAX]}")
+        self._advance(response.nonce, now)
 
-    @hears(PlacingDue)
-    def due(self, timer: PlacingDue, late_s: float, now: Instant) -> None:
+    @handles(CopyPlacementDue)
+    def on_timer(self, timer: CopyPlacementDue, late_s: float, now: Instant) -> None:
         """Resend the request to silent nodes, and replace those that have timed out."""
-        placing = self._open.get(timer.nonce)
-        if placing is None or placing.round != timer.round or not placing.asked:
+        placement = self._open.get(timer.nonce)
+        if placement is None or placement.round != timer.round or not placement.pending:
             return
         silent_since_s = now.boot_s - self._config.put_timeout_s
-        given_up = [node for node, asked in placing.asked.items() if asked.heard_s <= silent_since_s]
-        for node in given_up:
-            del placing.asked[node]
-            placing.reasons.append(f"{self._name(node)}: no answer in time")
-        asked_before_s = now.boot_s - self._config.ask_again_s
-        for node, asked in placing.asked.items():
-            if max(asked.heard_s, asked.asked_s) <= asked_before_s:
-                asked.asked_s = now.boot_s
-                self._ask(node, timer.nonce, placing)
-        if not given_up:
-            self._arm(timer.nonce, placing, now)
+        timed_out = [
+            node for node, asked in placement.pending.items() if asked.last_contact_s <= silent_since_s
+        ]
+        for node in timed_out:
+            del placement.pending[node]
+            placement.reasons.append(f"{self._name(node)}: no answer in time")
+        asked_before_s = now.boot_s - self._config.retry_s
+        for node, asked in placement.pending.items():
+            if max(asked.last_contact_s, asked.requested_s) <= asked_before_s:
+                asked.requested_s = now.boot_s
+                self._send_request(node, timer.nonce, placement)
+        if not timed_out:
+            self._schedule_retry(timer.nonce, placement, now)
         else:
             self._advance(timer.nonce, now)
 
-    @hears(PresenceChanged)
-    def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
         """Drop offline nodes from all open placements, and make returning nodes candidates again."""
-        here = self._is_present
-        for nonce, placing in list(self._open.items()):
-            gone = [node for node in (*placing.asked, *placing.kept) if not here(node)]
-            back = [node for node in placing.gone if here(node)]
+        is_online = self._is_present
+        for nonce, placement in list(self._open.items()):
+            gone = [node for node in (*placement.pending, *placement.holders) if not is_online(node)]
+            back = [node for node in placement.offline if is_online(node)]
             if gone or back:
-                placing.asked = {node: asked for node, asked in placing.asked.items() if here(node)}
-                placing.kept = [node for node in placing.kept if here(node)]
-                placing.gone = [node for node in (*placing.gone, *gone) if not here(node)]
-                placing.candidates += back
+                placement.pending = {
+                    node: asked for node, asked in placement.pending.items() if is_online(node)
+                }
+                placement.holders = [node for node in placement.holders if is_online(node)]
+                placement.offline = [node for node in (*placement.offline, *gone) if not is_online(node)]
+                placement.candidates += back
                 self._advance(nonce, now)
 
     def _advance(self, nonce: int, now: Instant) -> None:
-        placing = self._open[nonce]
-        missing = placing.wanted - len(placing.kept) - len(placing.asked)
-        chosen = placing.candidates[: max(0, missing)]
-        del placing.candidates[: len(chosen)]
+        placement = self._open[nonce]
+        missing = placement.wanted - len(placement.holders) - len(placement.pending)
+        chosen = placement.candidates[: max(0, missing)]
+        del placement.candidates[: len(chosen)]
         for node in chosen:
-            placing.asked[node] = _Asked(now.boot_s, now.boot_s)
-            self._ask(node, nonce, placing)
-        if placing.asked:
+            placement.pending[node] = _PendingCopyRequest(now.boot_s, now.boot_s)
+            self._send_request(node, nonce, placement)
+        if placement.pending:
             if chosen:
-                self._arm(nonce, placing, now)
+                self._schedule_retry(nonce, placement, now)
             return
         del self._open[nonce]
-        reasons = tuple(placing.reasons[:REASONS_MAX])
-        placing.then(CopiesPlaced(placing.object, tuple(placing.kept), placing.wanted, reasons))
+        reasons = tuple(placement.reasons[:REASONS_MAX])
+        placement.on_done(
+            CopyPlacementResult(placement.object, tuple(placement.holders), placement.wanted, reasons)
+        )
 
-    def _ask(self, node: NodeId, nonce: int, placing: _Placing) -> None:
+    def _send_request(self, node: NodeId, nonce: int, placement: _CopyPlacement) -> None:
         """Send a `StoreCopyRequest`, which is idempotent."""
-        sources = tuple(dict.fromkeys((*placing.sources, *placing.kept)))
-        self._outbox.send(node, KeepCopy(placing.object, placing.size_bytes, sources, nonce, placing.service))
+        sources = tuple(dict.fromkeys((*placement.sources, *placement.holders)))
+        self._outbox.send(
+            node, StoreCopyRequest(placement.object, placement.size_bytes, sources, nonce, placement.service)
+        )
 
-    def _arm(self, nonce: int, placing: _Placing, now: Instant) -> None:
+    def _schedule_retry(self, nonce: int, placement: _CopyPlacement, now: Instant) -> None:
         """Set the timer for the next retry."""
-        placing.round += 1
-        self._outbox.wake_in(self._config.ask_again_s, PlacingDue(nonce, placing.round), now)
+        placement.round += 1
+        self._outbox.wake_in(self._config.retry_s, CopyPlacementDue(nonce, placement.round), now)
 
 
-class CopiesPlaced(msgspec.Struct, frozen=True):
+class CopyPlacementResult(msgspec.Struct, frozen=True):
     """The result of a copy placement. `holders` store durable copies, and `reasons` explain the failures.
 
     The requesting node is a holder only if it was one at the start.
@@ -388,18 +402,18 @@ class CopiesPlaced(msgspec.Struct, frozen=True):
     reasons: tuple[str, ...]
 
 
-class PlacingProgress(msgspec.Struct, frozen=True):
+class CopyPlacementProgress(msgspec.Struct, frozen=True):
     """The progress of a copy placement: the durable and wanted copies, and the bytes done of each
     transfer.
     """
 
-    kept: int
+    holders: int
     wanted: int
     size_bytes: int
     done_bytes: tuple[int, ...]
 
 
-class _Placing(msgspec.Struct):
+class _CopyPlacement(msgspec.Struct):
     """The state of one object's placement."""
 
     object: ObjectId
@@ -407,25 +421,25 @@ class _Placing(msgspec.Struct):
     wanted: int
     sources: tuple[NodeId, ...]
     candidates: list[NodeId]
-    kept: list[NodeId]
-    asked: dict[NodeId, _Asked]
+    holders: list[NodeId]
+    pending: dict[NodeId, _PendingCopyRequest]
     reasons: list[str]
-    then: Callable[[CopiesPlaced], None]
+    on_done: Callable[[CopyPlacementResult], None]
     round: int = 0
     service: ServiceId | None = None
-    gone: list[NodeId] = []
+    offline: list[NodeId] = []
     """Nodes that had a request or a copy and are now offline."""
 
 
-class _Asked(msgspec.Struct):
+class _PendingCopyRequest(msgspec.Struct):
     """An unanswered request to one node, with its last sign of life, its last resend and its progress."""
 
-    heard_s: float
-    asked_s: float
+    last_contact_s: float
+    requested_s: float
     done_bytes: int = 0
 
 
-class CopyCounting:
+class CopyCounter:
     """Counts the copies of objects by querying the nodes that should store them.
 
     `ranked` returns the online repository agents for an object in rendezvous order. A count queries each of
@@ -440,18 +454,18 @@ class CopyCounting:
         me: NodeId,
         config: CopiesConfig,
         outbox: Outbox,
-        holdings: Holdings,
+        local_objects: LocalObjects,
         ranked: Callable[[ObjectId], list[NodeId]],
     ) -> None:
         self._me = me
         self._config = config
         self._outbox = outbox
-        self._holdings = holdings
+        self._local_objects = local_objects
         self.ranked = ranked
-        self._open: dict[int, _Count] = {}
+        self._open: dict[int, _PendingCount] = {}
 
     def begin(
-        self, objects: Sequence[ObjectId], then: Callable[[Holders, Instant], None], now: Instant
+        self, objects: Sequence[ObjectId], on_done: Callable[[ObjectHolders, Instant], None], now: Instant
     ) -> None:
         """Start finding the nodes that store each of `objects`, and pass the result to `on_done`.
 
@@ -459,66 +473,68 @@ class CopyCounting:
         counts are open.
         """
         nonce = self._outbox.new_id()
-        count = _Count({one: [self._me] if self._holdings.holds(one) else [] for one in objects}, then, {})
+        count = _PendingCount(
+            {one: [self._me] if self._local_objects.holds(one) else [] for one in objects}, on_done, {}
+        )
         if len(self._open) < self._config.counts_open_max:
-            self._ask(nonce, count)
+            self._send_requests(nonce, count)
         self._open[nonce] = count
-        if count.missing:
+        if count.pending_responses:
             self._outbox.wake_in(self._config.query_timeout_s, CopyCountDue(nonce), now)
         else:
-            self._conclude(nonce, now)
+            self._finish(nonce, now)
 
-    @hears(CopiesHeld)
-    def answered(self, peer: NodeId, answer: CopiesHeld, now: Instant) -> None:
+    @handles(CopyQueryResponse)
+    def on_response(self, peer: NodeId, response: CopyQueryResponse, now: Instant) -> None:
         """Record which of the queried objects `peer` stores, and end the count after the last response."""
-        count = self._open.get(answer.nonce)
-        if count is None or peer not in count.missing:
+        count = self._open.get(response.nonce)
+        if count is None or peer not in count.pending_responses:
             return
-        for object_id in answer.objects[: self._config.objects_per_query_max]:
+        for object_id in response.objects[: self._config.objects_per_query_max]:
             holders = count.holders.get(object_id)
             if holders is not None and peer not in holders:
                 holders.append(peer)
-        count.missing[peer] -= 1
-        if not count.missing[peer]:
-            del count.missing[peer]
-        if not count.missing:
-            self._conclude(answer.nonce, now)
+        count.pending_responses[peer] -= 1
+        if not count.pending_responses[peer]:
+            del count.pending_responses[peer]
+        if not count.pending_responses:
+            self._finish(response.nonce, now)
 
-    @hears(CopyCountDue)
-    def due(self, timer: CopyCountDue, late_s: float, now: Instant) -> None:
+    @handles(CopyCountDue)
+    def on_timer(self, timer: CopyCountDue, late_s: float, now: Instant) -> None:
         """End a count that has timed out with the responses received so far."""
         if timer.nonce in self._open:
-            self._conclude(timer.nonce, now)
+            self._finish(timer.nonce, now)
 
-    def _ask(self, nonce: int, count: _Count) -> None:
-        questions: dict[NodeId, list[ObjectId]] = {}
+    def _send_requests(self, nonce: int, count: _PendingCount) -> None:
+        queries: dict[NodeId, list[ObjectId]] = {}
         asked_max = self._config.copies + self._config.extra_asked
         for object_id in count.holders:
             for node in self.ranked(object_id)[:asked_max]:
                 if node != self._me:
-                    questions.setdefault(node, []).append(object_id)
+                    queries.setdefault(node, []).append(object_id)
         step = self._config.objects_per_query_max
-        for node, objects in questions.items():
+        for node, objects in queries.items():
             for first in range(0, len(objects), step):
                 self._outbox.send(
                     node, CopyQuery(tuple(objects[first : first + step]), nonce), unbarriered=True
                 )
-                count.missing[node] = count.missing.get(node, 0) + 1
+                count.pending_responses[node] = count.pending_responses.get(node, 0) + 1
 
-    def _conclude(self, nonce: int, now: Instant) -> None:
+    def _finish(self, nonce: int, now: Instant) -> None:
         count = self._open.pop(nonce)
-        count.then({one: tuple(holders) for one, holders in count.holders.items()}, now)
+        count.on_done({one: tuple(holders) for one, holders in count.holders.items()}, now)
 
 
-class _Count(msgspec.Struct):
+class _PendingCount(msgspec.Struct):
     """An open count, with the number of outstanding responses per node."""
 
     holders: dict[ObjectId, list[NodeId]]
-    then: Callable[[Holders, Instant], None]
-    missing: dict[NodeId, int]
+    on_done: Callable[[ObjectHolders, Instant], None]
+    pending_responses: dict[NodeId, int]
 
 
-class CopyKeeping:
+class CopyReceiver:
     """Fetches and stores copies at the request of other nodes, within the contributed `capacity_bytes`.
 
     Transitions of one requested object:
@@ -540,98 +556,106 @@ class CopyKeeping:
     """
 
     def __init__(
-        self, config: CopiesConfig, outbox: Outbox, holdings: Holdings, given_bytes: Callable[[], int]
+        self,
+        config: CopiesConfig,
+        outbox: Outbox,
+        local_objects: LocalObjects,
+        capacity_bytes: Callable[[], int],
     ) -> None:
         self._config = config
         self._outbox = outbox
-        self._holdings = holdings
-        self._given_bytes = given_bytes
-        self._queue: dict[ObjectId, _Wanted] = {}
-        self._fetching: dict[int, _Wanted] = {}
-        self._telling = False
+        self._local_objects = local_objects
+        self._capacity_bytes = capacity_bytes
+        self._queue: dict[ObjectId, _PendingFetch] = {}
+        self._fetching: dict[int, _PendingFetch] = {}
+        self._progress_timer_set = False
 
-    def asked(self, peer: NodeId, ask: KeepCopy, now: Instant) -> None:
+    def on_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
         """Handle a request to store a copy: confirm an existing one, queue a fetch, or reject the request."""
-        if self._holdings.holds(ask.object):
-            kept = self._holdings.claim(ask.object, self._given_bytes())
-            self._outbox.send(peer, CopyAnswer(ask.object, ask.nonce, kept, "" if kept else DISK_FULL))
+        if self._local_objects.holds(request.object):
+            stored = self._local_objects.claim_for_group(request.object, self._capacity_bytes())
+            self._outbox.send(
+                peer, StoreCopyResponse(request.object, request.nonce, stored, "" if stored else DISK_FULL)
+            )
             return
-        wanted = self._find(ask.object)
-        if wanted is not None:
-            if len(wanted.askers) < QUEUE_MAX and (peer, ask.nonce) not in wanted.askers:
-                wanted.askers.append((peer, ask.nonce))
+        fetch = self._find(request.object)
+        if fetch is not None:
+            if len(fetch.requesters) < QUEUE_MAX and (peer, request.nonce) not in fetch.requesters:
+                fetch.requesters.append((peer, request.nonce))
             return
-        refusal = self._refusal(ask)
+        refusal = self._rejection_reason(request)
         if refusal:
-            self._outbox.send(peer, CopyAnswer(ask.object, ask.nonce, False, refusal))
+            self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, refusal))
             return
-        holders = ask.holders if peer in ask.holders else (*ask.holders, peer)
-        self._queue[ask.object] = _Wanted(ask.object, ask.size_bytes, holders, [(peer, ask.nonce)])
-        self._tell_later(now)
-        self._pump()
+        holders = request.holders if peer in request.holders else (*request.holders, peer)
+        self._queue[request.object] = _PendingFetch(
+            request.object, request.size_bytes, holders, [(peer, request.nonce)]
+        )
+        self._schedule_progress(now)
+        self._start_fetches()
 
-    def wanted(self) -> tuple[ObjectId, ...]:
+    def pending_objects(self) -> tuple[ObjectId, ...]:
         """Return the objects that are queued or being fetched, sorted."""
         return tuple(sorted([*self._queue, *(one.object for one in self._fetching.values())]))
 
-    @hears(KeepingDue)
-    def due(self, timer: KeepingDue, late_s: float, now: Instant) -> None:
+    @handles(CopyProgressDue)
+    def on_timer(self, timer: CopyProgressDue, late_s: float, now: Instant) -> None:
         """Send `CopyProgress` to every node that waits for a copy."""
-        self._telling = False
-        for wanted in (*self._fetching.values(), *self._queue.values()):
-            for peer, nonce in wanted.askers:
-                self._outbox.send(
-                    peer, CopyProgress(wanted.object, nonce, wanted.done_bytes), unbarriered=True
-                )
+        self._progress_timer_set = False
+        for fetch in (*self._fetching.values(), *self._queue.values()):
+            for peer, nonce in fetch.requesters:
+                self._outbox.send(peer, CopyProgress(fetch.object, nonce, fetch.done_bytes), unbarriered=True)
         if self._fetching or self._queue:
-            self._tell_later(now)
+            self._schedule_progress(now)
 
-    def _fetched(self, event: Outcome, now: Instant) -> None:
+    def _on_fetch_event(self, event: EffectOutcome, now: Instant) -> None:
         """Record a fetch's progress, or respond to its requesters when it ends."""
         if isinstance(event, FetchProgressed):
             self._fetching[event.id].done_bytes = event.done_bytes
             return
-        wanted = self._fetching.pop(event.id)
-        why = event.why if isinstance(event, FetchFailed) else ""
-        for peer, nonce in wanted.askers:
-            self._outbox.send(peer, CopyAnswer(wanted.object, nonce, isinstance(event, ObjectFetched), why))
-        self._pump()
+        fetch = self._fetching.pop(event.id)
+        reason = event.why if isinstance(event, FetchFailed) else ""
+        for peer, nonce in fetch.requesters:
+            self._outbox.send(
+                peer, StoreCopyResponse(fetch.object, nonce, isinstance(event, ObjectFetched), reason)
+            )
+        self._start_fetches()
 
-    def _find(self, object_id: ObjectId) -> _Wanted | None:
-        for wanted in self._fetching.values():
-            if wanted.object == object_id:
-                return wanted
+    def _find(self, object_id: ObjectId) -> _PendingFetch | None:
+        for fetch in self._fetching.values():
+            if fetch.object == object_id:
+                return fetch
         return self._queue.get(object_id)
 
-    def _refusal(self, ask: KeepCopy) -> str:
-        promised = sum(w.size_bytes for w in self._fetching.values())
-        promised += sum(w.size_bytes for w in self._queue.values())
-        if ask.size_bytes + promised + self._holdings.bytes_given() > self._given_bytes():
+    def _rejection_reason(self, request: StoreCopyRequest) -> str:
+        reserved_bytes = sum(w.size_bytes for w in self._fetching.values())
+        reserved_bytes += sum(w.size_bytes for w in self._queue.values())
+        if request.size_bytes + reserved_bytes + self._local_objects.bytes_given() > self._capacity_bytes():
             return DISK_FULL
         if len(self._queue) >= QUEUE_MAX:
             return "too many objects are waiting"
         return ""
 
-    def _tell_later(self, now: Instant) -> None:
-        if not self._telling:
-            self._telling = True
-            self._outbox.wake_in(self._config.progress_interval_s, KeepingDue(), now)
+    def _schedule_progress(self, now: Instant) -> None:
+        if not self._progress_timer_set:
+            self._progress_timer_set = True
+            self._outbox.wake_in(self._config.progress_interval_s, CopyProgressDue(), now)
 
-    def _pump(self) -> None:
+    def _start_fetches(self) -> None:
         while self._queue and len(self._fetching) < self._config.fetches_at_once:
-            wanted = self._queue.pop(next(iter(self._queue)))
-            request = self._outbox.new_id(self._fetched)
-            self._fetching[request] = wanted
-            self._outbox.put(FetchObject(request, wanted.object, wanted.holders))
+            fetch = self._queue.pop(next(iter(self._queue)))
+            request = self._outbox.new_id(self._on_fetch_event)
+            self._fetching[request] = fetch
+            self._outbox.put(FetchObject(request, fetch.object, fetch.holders))
 
 
-class _Wanted(msgspec.Struct):
+class _PendingFetch(msgspec.Struct):
     """An object that other nodes requested this node to store."""
 
     object: ObjectId
     size_bytes: int
     holders: tuple[NodeId, ...]
-    askers: list[tuple[NodeId, int]]
+    requesters: list[tuple[NodeId, int]]
     done_bytes: int = 0
 
 
@@ -660,8 +684,8 @@ class CopyRepair:
         me: NodeId,
         config: CopiesConfig,
         outbox: Outbox,
-        holdings: Holdings,
-        placing: CopyPlacing,
+        local_objects: LocalObjects,
+        placer: CopyPlacer,
         excess_bytes: Callable[[], int],
     ) -> None:
         """`excess_bytes` returns by how much disk use exceeds the contributed space, or at most 0 if it does
@@ -670,31 +694,31 @@ class CopyRepair:
         self._me = me
         self._config = config
         self._outbox = outbox
-        self._holdings = holdings
-        self._placing = placing
+        self._local_objects = local_objects
+        self._placer = placer
         self._excess_bytes = excess_bytes
-        self._short_since_s: dict[ObjectId, float] = {}
+        self._under_replicated_since_s: dict[ObjectId, float] = {}
         self._surplus_since_s: dict[ObjectId, float] = {}
-        self._remaking: dict[ObjectId, None] = {}
-        self._budget_bytes = config.remake_burst_bytes
+        self._repairing: dict[ObjectId, None] = {}
+        self._budget_bytes = config.repair_burst_bytes
         self._budget_at_s = float("-inf")
-        self._next: ObjectId = ObjectId(b"")
+        self._cursor: ObjectId = ObjectId(b"")
 
-    def window(self, referenced: Sequence[ObjectId]) -> list[ObjectId]:
+    def next_batch(self, referenced: Sequence[ObjectId]) -> list[ObjectId]:
         """Return the next batch of locally stored, referenced objects to count, in round-robin order."""
-        here = [one for one in self._holdings.held() if one in referenced]
-        here = sorted([*here, *(one for one in self._holdings.remnants() if one in referenced)])
-        for since in (self._short_since_s, self._surplus_since_s):
-            for gone in [one for one in since if one not in here]:
+        local = [one for one in self._local_objects.object_ids() if one in referenced]
+        local = sorted([*local, *(one for one in self._local_objects.partial_objects() if one in referenced)])
+        for since in (self._under_replicated_since_s, self._surplus_since_s):
+            for gone in [one for one in since if one not in local]:
                 del since[gone]
-        if len(here) <= self._config.objects_counted_max:
-            return here
-        turned = [one for one in here if one > self._next] + [one for one in here if one <= self._next]
-        chosen = turned[: self._config.objects_counted_max]
-        self._next = chosen[-1]
+        if len(local) <= self._config.objects_counted_max:
+            return local
+        rotated = [one for one in local if one > self._cursor] + [one for one in local if one <= self._cursor]
+        chosen = rotated[: self._config.objects_counted_max]
+        self._cursor = chosen[-1]
         return chosen
 
-    def judge(self, counted: Sequence[Counted], now: Instant) -> list[ObjectId]:
+    def reconcile(self, counted: Sequence[ObjectCopyCount], now: Instant) -> list[ObjectId]:
         """Repair, evict or delete copies according to a count, starting with the objects that have the
         fewest.
 
@@ -704,40 +728,44 @@ class CopyRepair:
         to_heal = []
         excess_bytes = self._excess_bytes()
         for one in sorted(counted, key=lambda one: (len(one.holders), one.object)):
-            if (excess_bytes > 0 or one.beyond_share) and not one.in_use and self._holdings.holds(one.object):
+            if (
+                (excess_bytes > 0 or one.exceeds_share)
+                and not one.in_use
+                and self._local_objects.holds(one.object)
+            ):
                 excess_bytes -= one.size_bytes
-                self._move_away(one, now)
+                self._evict(one, now)
                 continue
             if self._is_surplus(one):
-                self._give_up(one, now)
+                self._drop_surplus(one, now)
                 continue
             self._surplus_since_s.pop(one.object, None)
-            if self._holdings.holds(one.object):
-                self._remake(one, now)
-            elif self._me in one.ranked and self._is_wanted(one):
+            if self._local_objects.holds(one.object):
+                self._replicate(one, now)
+            elif self._me in one.ranked and self._should_complete(one):
                 to_heal.append(one.object)
         return to_heal
 
-    def _is_wanted(self, one: Counted) -> bool:
+    def _should_complete(self, one: ObjectCopyCount) -> bool:
         """Return whether the partial local copy should be completed."""
         wanted = min(self._config.copies, len(one.ranked))
         enough = sum(node in one.ranked for node in one.holders) >= wanted
         return self._me in one.ranked[: self._config.copies] or one.in_use or not enough
 
-    def _is_surplus(self, one: Counted) -> bool:
-        should = one.ranked[: self._config.copies]
-        all_do = len(should) == self._config.copies and all(node in one.holders for node in should)
-        return all_do and self._me not in should and not one.in_use
+    def _is_surplus(self, one: ObjectCopyCount) -> bool:
+        preferred = one.ranked[: self._config.copies]
+        all_do = len(preferred) == self._config.copies and all(node in one.holders for node in preferred)
+        return all_do and self._me not in preferred and not one.in_use
 
-    def _give_up(self, one: Counted, now: Instant) -> None:
-        self._short_since_s.pop(one.object, None)
+    def _drop_surplus(self, one: ObjectCopyCount, now: Instant) -> None:
+        self._under_replicated_since_s.pop(one.object, None)
         since_s = self._surplus_since_s.setdefault(one.object, now.boot_s)
         if now.boot_s - since_s >= self._config.surplus_kept_s:
             # The object may be in use, so it is counted until it is actually deleted.
             self._surplus_since_s[one.object] = now.boot_s
             self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
 
-    def _move_away(self, one: Counted, now: Instant) -> None:
+    def _evict(self, one: ObjectCopyCount, now: Instant) -> None:
         """Free contributed space: delete the local copy if others suffice, or else first place copies
         elsewhere.
         """
@@ -746,36 +774,36 @@ class CopyRepair:
         before = sum(node in one.holders for node in one.ranked[:place])
         if before >= self._config.urgent_copies or len(others) >= self._config.copies:
             self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
-        elif one.object not in self._remaking and len(self._remaking) < self._config.remakes_at_once:
+        elif one.object not in self._repairing and len(self._repairing) < self._config.repairs_at_once:
             candidates = [node for node in one.ranked if node not in one.holders and node != self._me]
             wanted = min(self._config.copies, len(others) + len(candidates))
             sources = (*others, self._me)
             self._place(one, wanted, candidates, others, sources, now)
 
-    def _remake(self, one: Counted, now: Instant) -> None:
+    def _replicate(self, one: ObjectCopyCount, now: Instant) -> None:
         holders = [node for node in one.ranked if node in one.holders]
         wanted = min(self._config.copies, len(one.ranked))
         if len(holders) >= wanted or (holders and holders[0] != self._me):
-            self._short_since_s.pop(one.object, None)
+            self._under_replicated_since_s.pop(one.object, None)
             return
-        since_s = self._short_since_s.setdefault(one.object, now.boot_s)
-        if one.object in self._remaking or len(self._remaking) >= self._config.remakes_at_once:
+        since_s = self._under_replicated_since_s.setdefault(one.object, now.boot_s)
+        if one.object in self._repairing or len(self._repairing) >= self._config.repairs_at_once:
             return
         missing = wanted - len(holders)
         if len(holders) >= min(self._config.urgent_copies, len(one.ranked)):
-            late = now.boot_s - since_s >= self._config.remake_after_s
-            if not late or not self._spend(missing * one.size_bytes, now):
+            late = now.boot_s - since_s >= self._config.repair_after_s
+            if not late or not self._take_budget(missing * one.size_bytes, now):
                 return
         candidates = [node for node in one.ranked if node not in holders]
         sources = tuple(holders) or (self._me,)
         self._place(one, wanted, candidates, holders, sources, now)
         self._outbox.notify(
-            "copies_remade", f"object {short(one.object)} had {len(holders)} of {wanted} copies"
+            "copies_remade", f"object {short_id(one.object)} had {len(holders)} of {wanted} copies"
         )
 
     def _place(
         self,
-        one: Counted,
+        one: ObjectCopyCount,
         wanted: int,
         candidates: list[NodeId],
         holders: list[NodeId],
@@ -783,22 +811,22 @@ class CopyRepair:
         now: Instant,
     ) -> None:
         """Start a placement. The next count detects copies that are still missing."""
-        self._remaking[one.object] = None
-        self._placing.begin(
-            one.object, one.size_bytes, wanted, candidates, holders, sources, self._placed, now
+        self._repairing[one.object] = None
+        self._placer.begin(
+            one.object, one.size_bytes, wanted, candidates, holders, sources, self._on_placed, now
         )
 
-    def _placed(self, placed: CopiesPlaced) -> None:
-        del self._remaking[placed.object]
+    def _on_placed(self, placed: CopyPlacementResult) -> None:
+        del self._repairing[placed.object]
 
-    def _spend(self, size_bytes: int, now: Instant) -> bool:
+    def _take_budget(self, size_bytes: int, now: Instant) -> bool:
         """Charge a token bucket for non-urgent repairs.
 
         A large object leaves a debt that delays later ones.
         """
         elapsed_s = max(0.0, now.boot_s - self._budget_at_s)
-        grown = self._budget_bytes + elapsed_s * self._config.remake_bytes_s
-        self._budget_bytes = min(grown, self._config.remake_burst_bytes)
+        grown = self._budget_bytes + elapsed_s * self._config.repair_bytes_per_s
+        self._budget_bytes = min(grown, self._config.repair_burst_bytes)
         self._budget_at_s = now.boot_s
         if self._budget_bytes <= 0:
             return False
@@ -806,7 +834,7 @@ class CopyRepair:
         return True
 
 
-class Counted(msgspec.Struct, frozen=True):
+class ObjectCopyCount(msgspec.Struct, frozen=True):
     """The result of counting one object's copies.
 
     `in_use` means that a service needs it, so a surplus copy stays.
@@ -817,10 +845,10 @@ class Counted(msgspec.Struct, frozen=True):
     ranked: tuple[NodeId, ...]
     holders: tuple[NodeId, ...]
     in_use: bool
-    beyond_share: bool = False
+    exceeds_share: bool = False
 
 
-class Upkeep:
+class ObjectGarbageCollector:
     """Deletes unreferenced objects. It runs on every node, including those that only uploaded or ran them.
 
     The caller supplies the references: services, named objects, and local work such as unacknowledged uploads
@@ -831,10 +859,10 @@ class Upkeep:
     update.
     """
 
-    def __init__(self, config: CopiesConfig, outbox: Outbox, holdings: Holdings) -> None:
+    def __init__(self, config: CopiesConfig, outbox: Outbox, local_objects: LocalObjects) -> None:
         self._config = config
         self._outbox = outbox
-        self._holdings = holdings
+        self._local_objects = local_objects
         self._since_s: dict[ObjectId, float] = {}
 
     def touch(self, object_id: ObjectId, now: Instant) -> None:
@@ -842,12 +870,12 @@ class Upkeep:
         if object_id in self._since_s:
             self._since_s[object_id] = now.boot_s
 
-    def look(self, referenced: Iterable[ObjectId], now: Instant) -> None:
+    def collect(self, referenced: Iterable[ObjectId], now: Instant) -> None:
         """Delete the local objects that have been missing from `referenced` for the whole grace period."""
-        named = dict.fromkeys(referenced)
-        here = (*self._holdings.held(), *self._holdings.remnants())
-        unnamed = [held for held in here if held not in named]
-        self._since_s = {held: self._since_s.get(held, now.boot_s) for held in unnamed}
+        referenced_ids = dict.fromkeys(referenced)
+        local = (*self._local_objects.object_ids(), *self._local_objects.partial_objects())
+        unreferenced = [held for held in local if held not in referenced_ids]
+        self._since_s = {held: self._since_s.get(held, now.boot_s) for held in unreferenced}
         for held, since_s in list(self._since_s.items()):
             if now.boot_s - since_s >= self._config.unreferenced_kept_s:
                 del self._since_s[held]

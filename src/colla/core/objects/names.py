@@ -25,25 +25,25 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from colla.core.contract.dispatch import handles
 from colla.core.contract.events import (
-    CatalogueChanged,
-    Conclusion,
+    CatalogChanged,
+    InternalEvent,
     MembershipChanged,
     NamesChanged,
     RecordsChanged,
 )
-from colla.core.contract.hearing import hears
-from colla.core.contract.roles import Right
+from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
-from colla.core.contract.views import CatalogueView, MembershipView, RecordChange, RecordsView
-from colla.core.records.book import NO_QUARANTINE, Quarantine, RecordBook
-from colla.core.records.topic import UNBOUNDED, Quota, log_name, undominated
-from colla.core.services.catalogue import FRONTIERS_MAX, Frontiers
+from colla.core.contract.views import CatalogView, MembershipView, RecordChange, RecordsView
+from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
+from colla.core.records.topic import NO_QUOTA, RecordQuota, log_name, undominated
+from colla.core.services.catalog import FRONTIERS_MAX, Frontiers
+from colla.model.encryption import CONTENT_KEY_BYTES, TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, RANDOM_ID_BYTES, MemberId, NodeId, ObjectId, ServiceId, digest
-from colla.model.manifest import PATH_BYTES_MAX, BadPath, check_path
-from colla.model.record import TOPIC_OBJECTS, TOPIC_PROGRAMS, Key, Record, encode_body
-from colla.model.sealing import CONTENT_KEY_BYTES, TAG_BYTES
+from colla.model.manifest import PATH_BYTES_MAX, BadPathError, check_path
+from colla.model.record import TOPIC_OBJECTS, TOPIC_PROGRAMS, Record, RecordKey, encode_body
 from colla.model.service import WrappedKey
 
 KIND_NAME = "name"
@@ -52,26 +52,26 @@ KIND_KEY, KIND_CLOSED, KIND_ENDED = "key", "closed", "ended"
 
 Each subject starts with the service id; that of the `ended` tombstone is just the id.
 """
-SERVICES_FOLDER = ".services/"
-SERVICE_PATTERN = re.compile(re.escape(SERVICES_FOLDER) + "([0-9a-f]{32})/")
-HISTORY_FOLDER = ".history/"
+SERVICES_DIRECTORY = ".services/"
+SERVICE_PATTERN = re.compile(re.escape(SERVICES_DIRECTORY) + "([0-9a-f]{32})/")
+SNAPSHOTS_DIRECTORY = ".history/"
 """The directory for volume snapshots among a service's names. It is hidden from the service itself."""
-NEEDS_MAX = 1024
+DEPENDENCIES_MAX = 1024
 NOTE_BYTES_MAX = 512
-SEALED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
+ENCRYPTED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
 TOPICS = (TOPIC_OBJECTS, TOPIC_PROGRAMS)
 RECIPIENTS_MAX = 300
 """The most nodes that one object can be encrypted for. Their wrapped keys fit in one record."""
 SIZE_MAX = 2**60
-NOTHING = ObjectId(b"")
+NO_OBJECT = ObjectId(b"")
 """As the value of `expected`, requires that the path does not exist."""
 
-Needed: TypeAlias = tuple[Annotated[ObjectId, KEY], Annotated[int, Meta(ge=0, le=SIZE_MAX)]]
-Items: TypeAlias = list[tuple[Key, bytes]]
+ObjectDependency: TypeAlias = tuple[Annotated[ObjectId, KEY], Annotated[int, Meta(ge=0, le=SIZE_MAX)]]
+RecordItems: TypeAlias = list[tuple[RecordKey, bytes]]
 
 
-class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
+class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     """The body of a record that binds a path to an object.
 
     `size_bytes` and `files` describe the content before encryption, as counted by the author.
@@ -82,10 +82,10 @@ class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     stored_bytes: Annotated[int, Meta(ge=0, le=SIZE_MAX)]
     size_bytes: Annotated[int, Meta(ge=0, le=SIZE_MAX)]
     files: Annotated[int, Meta(ge=0, le=SIZE_MAX)]
-    folder: bool
-    sealing: Sealing | None = None
-    under: UnderKey | None = None
-    needs: Annotated[tuple[Needed, ...], Meta(max_length=NEEDS_MAX)] = ()
+    directory: bool
+    encryption: ObjectEncryption | None = None
+    service_key: EncryptedContentKey | None = None
+    dependencies: Annotated[tuple[ObjectDependency, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """(id, size in bytes) of other objects that this one needs. They are retained as long as it is."""
     note: Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)] = b""
     """Unencrypted metadata that can be read without fetching the object."""
@@ -93,26 +93,26 @@ class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     @property
     def objects(self) -> dict[ObjectId, int]:
         """All objects that this name references, with their sizes in bytes."""
-        return {self.object: self.stored_bytes, **dict(self.needs)}
+        return {self.object: self.stored_bytes, **dict(self.dependencies)}
 
 
-class UnderKey(msgspec.Struct, frozen=True, array_like=True):
+class EncryptedContentKey(msgspec.Struct, frozen=True, array_like=True):
     """The content key of a service's object, encrypted with the service key identified by `key_id`."""
 
-    key: Annotated[bytes, Meta(min_length=SUBJECT_BYTES, max_length=SUBJECT_BYTES)]
-    sealed: Annotated[bytes, Meta(min_length=SEALED_KEY_BYTES, max_length=SEALED_KEY_BYTES)]
+    key_id: Annotated[bytes, Meta(min_length=SUBJECT_BYTES, max_length=SUBJECT_BYTES)]
+    ciphertext: Annotated[bytes, Meta(min_length=ENCRYPTED_KEY_BYTES, max_length=ENCRYPTED_KEY_BYTES)]
 
 
-class KeyGiven(msgspec.Struct, frozen=True, array_like=True):
+class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
     """The body of a `key` record: a service key, wrapped for every node that the author has shared it
     with.
     """
 
-    made: bool
+    created_by_author: bool
     keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=RECIPIENTS_MAX)]
 
 
-class Closed(msgspec.Struct, frozen=True, array_like=True):
+class FrontierClosureBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of a `closed` record, with which a service's owner cancels a log's frontiers up to
     `number`.
     """
@@ -120,7 +120,7 @@ class Closed(msgspec.Struct, frozen=True, array_like=True):
     number: int
 
 
-class Sealing(msgspec.Struct, frozen=True, array_like=True):
+class ObjectEncryption(msgspec.Struct, frozen=True, array_like=True):
     """The recipients of an encrypted object: `members`, or with `to_group` all current and future members.
 
     `keys` has the wrapped content key for each recipient node that the author knew. Nodes that join later get
@@ -132,45 +132,45 @@ class Sealing(msgspec.Struct, frozen=True, array_like=True):
     keys: Annotated[tuple[WrappedKey, ...], Meta(min_length=1, max_length=RECIPIENTS_MAX)]
 
 
-class Unnamed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
+class NameRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
     """The body of a record that removes a path."""
 
 
-Body: TypeAlias = Named | Unnamed
+NameRecordBody: TypeAlias = ObjectNameBody | NameRemovalBody
 
-_decoder: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
-decode_given = msgspec.msgpack.Decoder(KeyGiven).decode
-_decode_closed = msgspec.msgpack.Decoder(Closed).decode
+_decoder: msgspec.msgpack.Decoder[NameRecordBody] = msgspec.msgpack.Decoder(NameRecordBody)
+decode_key_grant = msgspec.msgpack.Decoder(ServiceKeyGrant).decode
+_decode_closed = msgspec.msgpack.Decoder(FrontierClosureBody).decode
 
 
-class Names:
+class ObjectNames:
     """The group's mapping from paths to objects, kept up to date as records and permissions change."""
 
     def __init__(
         self,
         records: RecordsView,
         membership: MembershipView,
-        catalogue: CatalogueView,
-        quarantine: Quarantine = NO_QUARANTINE,
+        catalog: CatalogView,
+        quarantine: RecordQuarantine = NO_QUARANTINE,
     ) -> None:
         self._records = records
         self._quarantine = quarantine
         self._membership = membership
-        self._entries: dict[Key, Entry] = {}
-        self._paths: dict[str, Key] | None = None
-        self._catalogue = catalogue
-        self._written: dict[bytes, dict[Key, None]] = {}
+        self._entries: dict[RecordKey, ObjectNameEntry] = {}
+        self._paths: dict[str, RecordKey] | None = None
+        self._catalog = catalog
+        self._written: dict[bytes, dict[RecordKey, None]] = {}
         self._frontiers: dict[ServiceId, dict[bytes, int]] = {}
-        self._judged_by: dict[ServiceId, object] = {}
-        self._refresh(self._all())
+        self._authorization_inputs: dict[ServiceId, object] = {}
+        self._refresh(self._all_keys())
 
     # Reading.
 
-    def find(self, path: str) -> Entry | None:
+    def find(self, path: str) -> ObjectNameEntry | None:
         """Return the entry of `path`, or None if neither it nor a conflicting version points to an object."""
-        return self._entries.get(key_of(path))
+        return self._entries.get(name_key(path))
 
-    def entries(self, prefix: str = "") -> Iterator[Entry]:
+    def entries(self, prefix: str = "") -> Iterator[ObjectNameEntry]:
         """Yield the entries whose path starts with `prefix`, sorted by path."""
         if self._paths is None:
             self._paths = {self._entries[key].path: key for key in self._entries}
@@ -184,100 +184,117 @@ class Names:
         found: dict[ObjectId, int] = {}
         for entry in self._entries.values():
             for version in (entry.current, *entry.conflicts):
-                if version.named is not None:
-                    found.update(version.named.objects)
+                if version.binding is not None:
+                    found.update(version.binding.objects)
         return found
 
-    def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
+    def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
         """Yield each referenced object with the member it is charged to: the name's writer, or the service's
         creator.
         """
         for key, entry in self._entries.items():
-            service = self._catalogue.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
+            service = self._catalog.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
             for one in (entry.current, *entry.conflicts):
-                for kept in one.named.objects if one.named is not None else ():
-                    yield kept, one.member if service is None else service.specification.owner
+                for object_id in one.binding.objects if one.binding is not None else ():
+                    yield object_id, one.member if service is None else service.specification.owner
 
     # Reading the names of a service.
 
-    def written(self, service: ServiceId) -> Collection[Key]:
+    def service_name_keys(self, service: ServiceId) -> Collection[RecordKey]:
         """Return the keys of the service's names that have a valid record, including removed names."""
         return self._written.get(service, {})
 
     def keys_used(self, service: ServiceId) -> list[bytes]:
         """Return the sorted ids of the service keys that the service's objects are encrypted with."""
-        entries = [self._entries[key] for key in self.written(service) if key in self._entries]
-        named = [one.named for entry in entries for one in (entry.current, *entry.conflicts)]
-        return sorted({one.under.key for one in named if one is not None and one.under is not None})
+        entries = [self._entries[key] for key in self.service_name_keys(service) if key in self._entries]
+        binding = [one.binding for entry in entries for one in (entry.current, *entry.conflicts)]
+        return sorted(
+            {one.service_key.key_id for one in binding if one is not None and one.service_key is not None}
+        )
 
-    def reached(self, service: ServiceId) -> Frontiers:
+    def current_frontiers(self, service: ServiceId) -> Frontiers:
         """Return (log name, highest record number) for each log that has valid name records of the
         service.
         """
-        records = [record for key in self.written(service) for record in self._counting(key)]
+        records = [record for key in self.service_name_keys(service) for record in self._valid_records(key)]
         last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
         return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
 
-    def frontiers(self, service: ServiceId) -> dict[bytes, int]:
+    def open_frontiers(self, service: ServiceId) -> dict[bytes, int]:
         """Return the service's frontiers that its owner has not closed, as log name -> record number.
 
         A frontier keeps the earlier records of a node valid after the node is no longer allowed to run the
         service.
         """
-        known = self._catalogue.service(service)
+        known = self._catalog.service(service)
         if known is None:
             return {}
         if service not in self._frontiers:
             found = self._frontiers[service] = dict(sorted(known.frontiers))
             for log, number in list(found.items()):
-                for record in self._records.versions(TOPIC_PROGRAMS, Key(KIND_CLOSED, service + log)):
-                    writer = self._membership.writer(record)
+                for record in self._records.versions(TOPIC_PROGRAMS, RecordKey(KIND_CLOSED, service + log)):
+                    writer = self._membership.author_of(record)
                     by_owner = (
-                        writer is not None and writer.member == known.owner and writer.role.may(Right.OFFER)
+                        writer is not None
+                        and writer.member == known.owner
+                        and writer.role.has_permission(Permission.OFFER)
                     )
                     if by_owner and _decode_closed(record.body).number >= number:
                         found.pop(log, None)
         return self._frontiers[service]
 
-    def left_behind(self, service: ServiceId) -> list[Record]:
+    def records_to_reissue(self, service: ServiceId) -> list[Record]:
         """Return the service's current name records whose authors are no longer allowed to run it."""
-        last = [record for key in self.written(service) for record in undominated(self._counting(key))]
-        return [record for record in last if not self._is_entrusted(record)]
+        last = [
+            record
+            for key in self.service_name_keys(service)
+            for record in undominated(self._valid_records(key))
+        ]
+        return [record for record in last if not self._is_from_allowed_node(record)]
 
     # Keeping up to date.
 
-    @hears(RecordsChanged)
-    def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
         """Update the paths whose records changed, and emit `NamesChanged` if an entry differs."""
         changed = dict.fromkeys(change.key for change in changes if change.topic in TOPICS)
-        closing = {_service_at(key): None for key in changed if key.kind == KIND_CLOSED}
-        keys = [*(key for key in changed if key.kind == KIND_NAME), *self._of_services(closing)]
+        closing = {_service_of_key(key): None for key in changed if key.kind == KIND_CLOSED}
+        keys = [*(key for key in changed if key.kind == KIND_NAME), *self._invalidate_services(closing)]
         return [NamesChanged()] if self._refresh(keys) else []
 
-    @hears(CatalogueChanged)
-    def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> list[Conclusion]:
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> list[InternalEvent]:
         """Revalidate the names of services that were created or removed, or whose owner or allowed nodes
         changed.
         """
         other: dict[ServiceId, None] = {}
         for service in services:
-            before, known = self._judged_by.pop(service, ()), self._catalogue.service(service)
+            before, known = self._authorization_inputs.pop(service, ()), self._catalog.service(service)
             if known is not None:
-                self._judged_by[service] = (known.owner, known.specification.runs_on, known.frontiers)
-            if before != self._judged_by.get(service):
+                self._authorization_inputs[service] = (
+                    known.owner,
+                    known.specification.runs_on,
+                    known.frontiers,
+                )
+            if before != self._authorization_inputs.get(service):
                 other[service] = None
-        return [NamesChanged()] if self._refresh(self._of_services(other)) else []
+        return [NamesChanged()] if self._refresh(self._invalidate_services(other)) else []
 
-    @hears(MembershipChanged)
-    def membership_changed(self, now: Instant) -> list[Conclusion]:
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
         """Revalidate all names, because write permissions may have changed."""
-        return [NamesChanged()] if self._refresh(self._all()) else []
+        return [NamesChanged()] if self._refresh(self._all_keys()) else []
 
     # Operations. Each returns the items to write, or raises `CollaError`.
 
-    def name(
-        self, named: Named, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
-    ) -> Items:
+    def bind(
+        self,
+        binding: ObjectNameBody,
+        author: MemberId,
+        expected: ObjectId | None = None,
+        *,
+        replace: bool = False,
+    ) -> RecordItems:
         """Return the record items that bind `binding.path` to an object.
 
         Args:
@@ -285,37 +302,37 @@ class Names:
                 skips the check.
             replace: Allow overwriting another member's version.
         Raises:
-            CollaError: `bad_name`, `not_allowed`, `changed_meanwhile` if `expected` does not match, or
+            CollaError: `bad_name`, `not_allowed`, `file_changed_error` if `expected` does not match, or
                 `name_taken`.
         """
-        path = self.check(named.path, author, expected, replace=replace)
-        return [(key_of(path), encode_body(msgspec.structs.replace(named, path=path)))]
+        path = self.check_write(binding.path, author, expected, replace=replace)
+        return [(name_key(path), encode_body(msgspec.structs.replace(binding, path=path)))]
 
     def remove(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
-    ) -> Items:
+    ) -> RecordItems:
         """Return the record items that remove `path`. The arguments are those of `bind`.
 
         Raises:
             CollaError: `not_found`, or an error of `bind`.
         """
-        path = clean_path(path)
+        path = normalize_path(path)
         if self.find(path) is None:
-            raise no_such_object(path)
-        self.check(path, author, expected, replace=replace)
-        return [(key_of(path), encode_body(Unnamed()))]
+            raise object_not_found_error(path)
+        self.check_write(path, author, expected, replace=replace)
+        return [(name_key(path), encode_body(NameRemovalBody()))]
 
-    def check(
+    def check_write(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> str:
         """Check that `author` may write `path` now, and return the normalized path.
 
         Raises the errors of `bind`.
         """
-        path = clean_path(path)
-        if path.startswith(SERVICES_FOLDER) and service_of(path) is None:
+        path = normalize_path(path)
+        if path.startswith(SERVICES_DIRECTORY) and service_of(path) is None:
             raise CollaError(
-                "bad_name", f"{SERVICES_FOLDER} is for what programs keep.", "Choose another name."
+                "bad_name", f"{SERVICES_DIRECTORY} is for what programs keep.", "Choose another name."
             )
         if not self._may_write(author):
             raise CollaError(
@@ -326,13 +343,13 @@ class Names:
         entry = self.find(path)
         current = entry.current if entry is not None else None
         if expected is not None:
-            if (current.object if current is not None else NOTHING) != expected:
+            if (current.object if current is not None else NO_OBJECT) != expected:
                 raise CollaError(
                     "changed_meanwhile",
                     f"{path!r} leads elsewhere by now.",
                     "Look at it again: `colla object show`.",
                 )
-        elif not replace and current is not None and current.named is not None and current.member != author:
+        elif not replace and current is not None and current.binding is not None and current.member != author:
             owner = self._membership.member(current.member)
             raise CollaError(
                 "name_taken",
@@ -343,16 +360,16 @@ class Names:
 
     # Helpers.
 
-    def _all(self) -> list[Key]:
+    def _all_keys(self) -> list[RecordKey]:
         self._frontiers.clear()
         known = {key: None for topic in TOPICS for key in self._records.keys(topic, KIND_NAME)}
         return [*known, *(key for key in self._entries if key not in known)]
 
     def _may_write(self, member: MemberId) -> bool:
         info = self._membership.member(member)
-        return info is not None and info.may(Right.OFFER)
+        return info is not None and info.has_permission(Permission.OFFER)
 
-    def _refresh(self, keys: Sequence[Key]) -> bool:
+    def _refresh(self, keys: Sequence[RecordKey]) -> bool:
         changed = False
         for key in keys:
             entry = self._read(key)
@@ -366,74 +383,74 @@ class Names:
                 self._entries[key] = entry
         return changed
 
-    def _read(self, key: Key) -> Entry | None:
-        return self._quarantine.read("the name", key.subject, lambda: self._merge(key), None)
+    def _read(self, key: RecordKey) -> ObjectNameEntry | None:
+        return self._quarantine.try_read("the name", key.subject, lambda: self._merge(key), None)
 
-    def _merge(self, key: Key) -> Entry | None:
+    def _merge(self, key: RecordKey) -> ObjectNameEntry | None:
         """Merge a path's records into an entry. Return None if no current version points to an object."""
-        records = self._counting(key)
+        records = self._valid_records(key)
         if service := key.subject[:-SUBJECT_BYTES]:
             if records:
                 self._written.setdefault(service, {})[key] = None
             elif key in self._written.get(service, ()):
                 del self._written[service][key]
-        free = undominated(records)
-        if not free:
+        concurrent = undominated(records)
+        if not concurrent:
             return None
-        versions = [self._version(record) for record in free]
+        versions = [self._version(record) for record in concurrent]
         others = [version for version in versions[1:] if version.object != versions[0].object]
-        path = next((one.named.path for one in versions if one.named is not None), None)
-        if path is None or (not service and path.startswith(SERVICES_FOLDER)):
+        path = next((one.binding.path for one in versions if one.binding is not None), None)
+        if path is None or (not service and path.startswith(SERVICES_DIRECTORY)):
             return None
-        earlier = [self._version(record) for record in records if record not in free]
+        earlier = [self._version(record) for record in records if record not in concurrent]
         earlier.sort(key=lambda version: (-version.written_s, version.node))
-        return Entry(path, versions[0], tuple(others), tuple(earlier))
+        return ObjectNameEntry(path, versions[0], tuple(others), tuple(earlier))
 
-    def _counts(self, record: Record) -> bool:
-        writer = self._membership.writer(record)
-        if writer is None or not writer.role.may(Right.OFFER):
+    def _is_valid(self, record: Record) -> bool:
+        writer = self._membership.author_of(record)
+        if writer is None or not writer.role.has_permission(Permission.OFFER):
             return False
-        if record.log.topic == TOPIC_OBJECTS or self._is_entrusted(record):
+        if record.log.topic == TOPIC_OBJECTS or self._is_from_allowed_node(record):
             return True
-        return record.number <= self.frontiers(_service_at(record.key)).get(log_name(record.log), 0)
+        return record.number <= self.open_frontiers(_service_of_key(record.key)).get(log_name(record.log), 0)
 
-    def _counting(self, key: Key) -> list[Record]:
-        return [record for record in self._records.versions(topic_of(key), key) if self._counts(record)]
+    def _valid_records(self, key: RecordKey) -> list[Record]:
+        return [record for record in self._records.versions(topic_of(key), key) if self._is_valid(record)]
 
-    def _is_entrusted(self, record: Record) -> bool:
-        known, writer = self._catalogue.service(_service_at(record.key)), self._membership.writer(record)
-        return known is not None and writer is not None and known.entrusted_to(record.log.node, writer.member)
+    def _is_from_allowed_node(self, record: Record) -> bool:
+        known, writer = self._catalog.service(_service_of_key(record.key)), self._membership.author_of(record)
+        return known is not None and writer is not None and known.allows_node(record.log.node, writer.member)
 
-    def _of_services(self, services: Collection[ServiceId]) -> list[Key]:
+    def _invalidate_services(self, services: Collection[ServiceId]) -> list[RecordKey]:
         """Drop the cached frontiers of `services`, and return the keys of their names for revalidation."""
         for service in services:
             self._frontiers.pop(service, None)
         keys = self._records.keys(TOPIC_PROGRAMS, KIND_NAME) if services else ()
-        return [key for key in keys if _service_at(key) in services]
+        return [key for key in keys if _service_of_key(key) in services]
 
-    def _version(self, record: Record) -> Version:
+    def _version(self, record: Record) -> ObjectNameVersion:
         body = _decoder.decode(record.body)
-        writer = self._membership.writer(record)
+        writer = self._membership.author_of(record)
         member = writer.member if writer is not None else MemberId(b"")
-        named = body if isinstance(body, Named) else None
-        return Version(named, member, record.log.node, record.stamp.wall_ms / 1000)
+        binding = body if isinstance(body, ObjectNameBody) else None
+        return ObjectNameVersion(binding, member, record.log.node, record.stamp.wall_ms / 1000)
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ObjectNameEntry(msgspec.Struct, frozen=True):
     """The state of one path: its winning version, concurrent `conflicts`, and `earlier` versions, newest
     first.
     """
 
     path: str
-    current: Version
-    conflicts: tuple[Version, ...] = ()
-    earlier: tuple[Version, ...] = ()
+    current: ObjectNameVersion
+    conflicts: tuple[ObjectNameVersion, ...] = ()
+    earlier: tuple[ObjectNameVersion, ...] = ()
 
 
-class Version(msgspec.Struct, frozen=True):
+class ObjectNameVersion(msgspec.Struct, frozen=True):
     """One version of a path, with its writer and Unix time. `binding` is None if the version is a removal."""
 
-    named: Named | None
+    binding: ObjectNameBody | None
     member: MemberId
     node: NodeId
     written_s: float
@@ -441,15 +458,15 @@ class Version(msgspec.Struct, frozen=True):
     @property
     def object(self) -> ObjectId:
         """The object that the path points to, or `NO_OBJECT` if it was removed."""
-        return self.named.object if self.named is not None else NOTHING
+        return self.binding.object if self.binding is not None else NO_OBJECT
 
 
-def key_of(path: str) -> Key:
+def name_key(path: str) -> RecordKey:
     """Return the record key for a path that `normalize_path` returned."""
-    return Key(KIND_NAME, (service_of(path) or b"") + digest(path.encode())[:SUBJECT_BYTES])
+    return RecordKey(KIND_NAME, (service_of(path) or b"") + digest(path.encode())[:SUBJECT_BYTES])
 
 
-def topic_of(key: Key) -> str:
+def topic_of(key: RecordKey) -> str:
     """Return the topic of a name's records, which differs for members' and services' names."""
     return TOPIC_OBJECTS if len(key.subject) == SUBJECT_BYTES else TOPIC_PROGRAMS
 
@@ -460,17 +477,17 @@ def service_of(path: str) -> ServiceId | None:
     return ServiceId(bytes.fromhex(found[1])) if found else None
 
 
-def is_history(path: str) -> bool:
+def is_snapshot_path(path: str) -> bool:
     """Return whether `path` is in a service's directory of volume snapshots."""
     found = SERVICE_PATTERN.match(path)
-    return found is not None and path.startswith(HISTORY_FOLDER, found.end())
+    return found is not None and path.startswith(SNAPSHOTS_DIRECTORY, found.end())
 
 
-def _service_at(key: Key) -> ServiceId:
+def _service_of_key(key: RecordKey) -> ServiceId:
     return ServiceId(key.subject[:RANDOM_ID_BYTES])
 
 
-def clean_path(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Validate a relative, slash-separated object path and return it in Unicode normal form C.
 
     Raises:
@@ -479,7 +496,7 @@ def clean_path(path: str) -> str:
     cleaned = unicodedata.normalize("NFC", path)
     try:
         check_path(cleaned)
-    except BadPath as error:
+    except BadPathError as error:
         raise CollaError(
             "bad_name",
             f"{path!r} cannot name an object: it {error.reason}.",
@@ -488,31 +505,33 @@ def clean_path(path: str) -> str:
     return cleaned
 
 
-def no_such_object(path: str) -> CollaError:
+def object_not_found_error(path: str) -> CollaError:
     """Return the `not_found` error for a path that names no object."""
     return CollaError("not_found", f"There is no object called {path!r}.", "`colla ls` lists them.")
 
 
-def wrap_info(group: bytes, object_id: ObjectId) -> bytes:
+def key_wrap_context(group: bytes, object_id: ObjectId) -> bytes:
     """Return the context bytes that bind a wrapped content key to one object of one group."""
     return b"colla object 1" + group + object_id
 
 
-def register_names(book: RecordBook, quota: Quota = UNBOUNDED, of_service: Quota = UNBOUNDED) -> None:
+def register_names(
+    record_set: RecordSet, quota: RecordQuota = NO_QUOTA, service_quota: RecordQuota = NO_QUOTA
+) -> None:
     """Register the two topics of object names, for members and for services, in the record set."""
-    book.register(TOPIC_OBJECTS, check_name_record, quota=quota)
-    of_service = msgspec.structs.replace(of_service, family_bytes=RANDOM_ID_BYTES)
-    book.register(TOPIC_PROGRAMS, _check_program_record, tombstone=KIND_ENDED, quota=of_service)
+    record_set.register(TOPIC_OBJECTS, check_name_record, quota=quota)
+    service_quota = msgspec.structs.replace(service_quota, family_bytes=RANDOM_ID_BYTES)
+    record_set.register(TOPIC_PROGRAMS, _check_service_record, tombstone=KIND_ENDED, quota=service_quota)
 
 
-def _check_program_record(record: Record) -> None:
+def _check_service_record(record: Record) -> None:
     kind = record.key.kind
     if len(record.key.subject) != RANDOM_ID_BYTES + (0 if kind == KIND_ENDED else SUBJECT_BYTES):
         raise ValueError("the subject is not of a service")
     if kind == KIND_NAME:
         _check_name(record)
     elif kind == KIND_KEY:
-        decode_given(record.body)
+        decode_key_grant(record.body)
     elif kind == KIND_CLOSED:
         _decode_closed(record.body)
     elif kind == KIND_ENDED and record.body:
@@ -533,13 +552,15 @@ def check_name_record(record: Record) -> None:
 
 def _check_name(record: Record) -> None:
     body = _decoder.decode(record.body)
-    if isinstance(body, Named):
+    if isinstance(body, ObjectNameBody):
         try:
             check_path(body.path)
-        except BadPath as error:
+        except BadPathError as error:
             raise ValueError(error.message) from None
         # Normalization depends on the Unicode version, so only the writing node checks it.
-        if record.key != key_of(body.path):
+        if record.key != name_key(body.path):
             raise ValueError("the key of a name is not that of its path")
-        if (body.under is None) != (record.log.topic == TOPIC_OBJECTS) or (body.under and body.sealing):
+        if (body.service_key is None) != (record.log.topic == TOPIC_OBJECTS) or (
+            body.service_key and body.encryption
+        ):
             raise ValueError("what a program keeps, and nothing else, is sealed under a key of its service")

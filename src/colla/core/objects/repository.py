@@ -15,46 +15,46 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import ForgetObject
 from colla.core.contract.events import (
-    CatalogueChanged,
+    CatalogChanged,
     ContributionChanged,
     FetchFailed,
     NamesChanged,
-    ObjectDamaged,
+    NodeResumed,
+    ObjectCorrupted,
     ObjectFetched,
     PresenceChanged,
-    Resumed,
     RoundBegan,
 )
-from colla.core.contract.hearing import hears
-from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
-from colla.core.contract.views import CatalogueView, MembershipView, RecordsView
+from colla.core.contract.views import CatalogView, MembershipView, RecordsView
 from colla.core.objects.copies import (
-    CopiesHeld,
-    CopyAnswer,
     CopyCheckDue,
-    CopyCounting,
-    CopyKeeping,
-    CopyPlacing,
+    CopyCounter,
+    CopyPlacer,
     CopyQuery,
+    CopyQueryResponse,
+    CopyReceiver,
     CopyRepair,
-    Counted,
-    Holders,
-    Holdings,
-    KeepCopy,
-    Upkeep,
+    LocalObjects,
+    ObjectCopyCount,
+    ObjectGarbageCollector,
+    ObjectHolders,
+    StoreCopyRequest,
+    StoreCopyResponse,
 )
-from colla.core.objects.names import Names, is_history, service_of
-from colla.core.services.catalogue import KIND_SPEC, authorised, decode_spec
+from colla.core.objects.names import ObjectNames, is_snapshot_path, service_of
+from colla.core.services.catalog import KIND_SPEC, authorized_records, decode_spec
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short
-from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP, Key
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP, RecordKey
 from colla.model.service import SignedSpecification
 
-NAMED_MAX = 3
+LISTED_NAMES_MAX = 3
 """The most nodes, services or files that one message lists."""
 
 
@@ -66,172 +66,185 @@ class RepositoryAgent:
 
     def __init__(
         self,
-        setting: Setting,
-        references: References,
-        holdings: Holdings,
-        placing: CopyPlacing,
-        counting: CopyCounting,
-        upkeep: Upkeep,
+        context: Context,
+        references: ObjectReferences,
+        local_objects: LocalObjects,
+        placer: CopyPlacer,
+        counter: CopyCounter,
+        garbage_collector: ObjectGarbageCollector,
         shares: DiskShares,
     ) -> None:
         self._shares = shares
-        self._setting = setting
-        self._config = setting.config.copies
+        self._context = context
+        self._config = context.config.copies
         self._references = references
-        self._holdings = holdings
-        self._placing = placing
-        self._counting = counting
-        self._upkeep = upkeep
-        self.keeping = CopyKeeping(self._config, setting.outbox, holdings, self._given_bytes)
+        self._local_objects = local_objects
+        self._placer = placer
+        self._counter = counter
+        self._garbage_collector = garbage_collector
+        self.receiver = CopyReceiver(self._config, context.outbox, local_objects, self._capacity_bytes)
         self._repair = CopyRepair(
-            setting.me, self._config, setting.outbox, holdings, placing, self._excess_bytes
+            context.me, self._config, context.outbox, local_objects, placer, self._excess_bytes
         )
         self._epoch = 0
-        self._counts = 0
+        self._count_serial = 0
         self._lost: dict[ObjectId, None] = {}
 
-    def lost(self) -> list[ObjectId]:
+    def lost_objects(self) -> list[ObjectId]:
         """Return the referenced objects of which the last search found no copy."""
-        return [one for one in self._lost if not self._holdings.holds(one) and self._references.names_of(one)]
+        return [
+            one
+            for one in self._lost
+            if not self._local_objects.holds(one) and self._references.describe_uses(one)
+        ]
 
-    def loss(self, object_id: ObjectId) -> CollaError:
+    def loss_error(self, object_id: ObjectId) -> CollaError:
         """Return the `object_lost` error for an object, with a hint on how to recover it."""
-        setting = self._setting
-        away = [info.name for info in setting.membership.nodes() if not setting.presence.is_present(info.id)]
-        named = ", ".join(away[:NAMED_MAX])
-        first = f"Switch on computers that may have it ({named}), or bring" if away else "Bring"
-        command = "colla deploy" if object_id in self._references.of_services() else "colla put"
-        text = f"No computer that is here has a whole copy of {self.called(object_id)}."
+        context = self._context
+        offline = [
+            info.name for info in context.membership.nodes() if not context.presence.is_present(info.id)
+        ]
+        named = ", ".join(offline[:LISTED_NAMES_MAX])
+        first = f"Switch on computers that may have it ({named}), or bring" if offline else "Bring"
+        command = "colla deploy" if object_id in self._references.service_objects() else "colla put"
+        text = f"No computer that is here has a whole copy of {self.describe(object_id)}."
         return CollaError("object_lost", text, f"{first} it again from the original: `{command}`.")
 
-    def called(self, object_id: ObjectId) -> str:
+    def describe(self, object_id: ObjectId) -> str:
         """Return a description of the object for messages: the services and paths that use it, or its short
         id.
         """
-        return ", ".join(self._references.names_of(object_id)[:NAMED_MAX]) or f"the object {short(object_id)}"
+        return (
+            ", ".join(self._references.describe_uses(object_id)[:LISTED_NAMES_MAX])
+            or f"the object {short_id(object_id)}"
+        )
 
-    @hears(RoundBegan)
-    def look_after(self, now: Instant) -> None:
+    @handles(RoundBegan)
+    def collect_garbage(self, now: Instant) -> None:
         """Delete local objects that are neither referenced in the group nor part of a transfer in
         progress.
         """
-        at_work = (*self._placing.objects(), *self.keeping.wanted())
-        self._shares.tidy(self.keeping.wanted())
-        self._upkeep.look((*self._references.objects(), *at_work), now)
+        in_progress = (*self._placer.pending_objects(), *self.receiver.pending_objects())
+        self._shares.release_unused(self.receiver.pending_objects())
+        self._garbage_collector.collect((*self._references.objects(), *in_progress), now)
 
-    @hears(Resumed, PresenceChanged, CatalogueChanged, ContributionChanged, NamesChanged)
-    def look_soon(self, *news: Any) -> None:
+    @handles(NodeResumed, PresenceChanged, CatalogChanged, ContributionChanged, NamesChanged)
+    def schedule_check(self, *event_args: Any) -> None:
         """Schedule a count soon, because objects may now have too few or too many copies."""
-        self._check_in(self._config.check_soon_s, news[-1])
+        self._schedule_check_in(self._config.check_soon_s, event_args[-1])
 
-    @hears(KeepCopy)
-    def keep(self, peer: NodeId, ask: KeepCopy, now: Instant) -> None:
+    @handles(StoreCopyRequest)
+    def on_store_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
         """Accept a request to store a copy if the owner's contribution and the member's share allow it."""
-        self._upkeep.touch(ask.object, now)
-        carries = self._setting.own.contribution.carries(AgentKind.REPOSITORY)
-        if not (carries or self._holdings.holds(ask.object)):
-            why = "this computer's owner keeps no objects for others"
-        elif not self._shares.grant(peer, ask.object, ask.size_bytes, ask.service):
-            why = "it is beyond one member's share of this computer's disk"
+        self._garbage_collector.touch(request.object, now)
+        carries = self._context.own.contribution.has_agent(AgentKind.REPOSITORY)
+        if not (carries or self._local_objects.holds(request.object)):
+            reason = "this computer's owner keeps no objects for others"
+        elif not self._shares.grant(peer, request.object, request.size_bytes, request.service):
+            reason = "it is beyond one member's share of this computer's disk"
         else:
-            self.keeping.asked(peer, ask, now)
-            self._shares.tidy(self.keeping.wanted())
+            self.receiver.on_request(peer, request, now)
+            self._shares.release_unused(self.receiver.pending_objects())
             return
-        self._setting.outbox.send(peer, CopyAnswer(ask.object, ask.nonce, False, why))
+        self._context.outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, reason))
 
-    @hears(CopyQuery)
-    def count_here(self, peer: NodeId, query: CopyQuery, now: Instant) -> None:
+    @handles(CopyQuery)
+    def on_copy_query(self, peer: NodeId, query: CopyQuery, now: Instant) -> None:
         """Respond with those of the queried objects that this node stores."""
         asked = query.objects[: self._config.objects_per_query_max]
         for object_id in asked:
-            self._upkeep.touch(object_id, now)
-        held = tuple(one for one in asked if self._holdings.holds(one))
-        self._setting.outbox.send(peer, CopiesHeld(held, query.nonce), unbarriered=True)
+            self._garbage_collector.touch(object_id, now)
+        held = tuple(one for one in asked if self._local_objects.holds(one))
+        self._context.outbox.send(peer, CopyQueryResponse(held, query.nonce), unbarriered=True)
 
-    @hears(CopyCheckDue)
-    def check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:
+    @handles(CopyCheckDue)
+    def on_check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:
         """Start a count of copies, unless the timer is stale."""
         if timer.epoch == self._epoch:
-            self._check(now)
+            self._start_count(now)
 
-    @hears(ObjectDamaged)
-    def damaged(self, object_id: ObjectId, why: str, now: Instant) -> None:
+    @handles(ObjectCorrupted)
+    def on_corrupted(self, object_id: ObjectId, reason: str, now: Instant) -> None:
         """Fetch a corrupted object again if it is still referenced."""
         size_bytes = self._references.objects().get(object_id)
         if size_bytes is not None:
             self._heal(object_id, size_bytes, now)
 
-    @hears(FetchFailed)
-    def not_fetched(self, request: int, object_id: ObjectId, why: str, now: Instant) -> None:
+    @handles(FetchFailed)
+    def on_fetch_failed(self, request: int, object_id: ObjectId, reason: str, now: Instant) -> None:
         """Count the object's copies to find out whether it is lost."""
-        self._counting.begin((object_id,), self._sought, now)
+        self._counter.begin((object_id,), self._report_lost, now)
 
     # Helpers.
 
-    def _sought(self, holders: Holders, now: Instant) -> None:
+    def _report_lost(self, holders: ObjectHolders, now: Instant) -> None:
         """Report referenced objects without copies as lost, except while nodes are still offline after a
         start.
         """
-        setting = self._setting
-        own = setting.presence.entry(setting.me)
+        context = self._context
+        own = context.presence.entry(context.me)
         early = own is None or now.boot_s - own.since_s < self._config.lost_after_start_s
-        if early and len(setting.presence.present()) < len(setting.membership.nodes()):
+        if early and len(context.presence.present()) < len(context.membership.nodes()):
             return
         for object_id, nodes in holders.items():
-            if not nodes and object_id not in self._lost and self._references.names_of(object_id):
+            if not nodes and object_id not in self._lost and self._references.describe_uses(object_id):
                 self._lost[object_id] = None
-                setting.outbox.notify("object_lost", str(self.loss(object_id)))
+                context.outbox.notify("object_lost", str(self.loss_error(object_id)))
 
     def _excess_bytes(self) -> int:
-        return self._holdings.bytes_given() - self._given_bytes()
+        return self._local_objects.bytes_given() - self._capacity_bytes()
 
-    def _given_bytes(self) -> int:
-        gives = self._setting.own.contribution
-        return gives.disk_bytes if gives.carries(AgentKind.REPOSITORY) else 0
+    def _capacity_bytes(self) -> int:
+        contribution = self._context.own.contribution
+        return contribution.disk_bytes if contribution.has_agent(AgentKind.REPOSITORY) else 0
 
-    def _check_in(self, seconds: float, now: Instant) -> None:
+    def _schedule_check_in(self, seconds: float, now: Instant) -> None:
         self._epoch += 1
-        self._setting.outbox.wake_in(seconds, CopyCheckDue(self._epoch), now)
+        self._context.outbox.wake_in(seconds, CopyCheckDue(self._epoch), now)
 
-    def _check(self, now: Instant) -> None:
+    def _start_count(self, now: Instant) -> None:
         """Schedule the next check, and count the copies of the next batch of local objects."""
-        jitter = 0.5 + self._setting.rng.random()
-        self._check_in(self._config.check_interval_s * jitter, now)
-        self._placing.remind()
-        mine = self._repair.window(tuple(self._references.objects()))
+        jitter = 0.5 + self._context.rng.random()
+        self._schedule_check_in(self._config.check_interval_s * jitter, now)
+        self._placer.send_keepalives()
+        mine = self._repair.next_batch(tuple(self._references.objects()))
         if not mine:
             return
-        self._counts += 1
-        self._counting.begin(mine, partial(self._counted, self._counts), now)
+        self._count_serial += 1
+        self._counter.begin(mine, partial(self._on_counted, self._count_serial), now)
 
-    def _counted(self, count: int, holders: Holders, now: Instant) -> None:
+    def _on_counted(self, count: int, holders: ObjectHolders, now: Instant) -> None:
         """Repair copies according to a finished count, unless a newer count has started."""
-        if count != self._counts:
+        if count != self._count_serial:
             return
-        self._lost = {one: None for one in self.lost() if not holders.get(one)}
-        services = self._references.of_services()
+        self._lost = {one: None for one in self.lost_objects() if not holders.get(one)}
+        services = self._references.service_objects()
         sizes = self._references.objects()
-        beyond = self._shares.beyond()
-        judged = [
-            Counted(one, sizes[one], tuple(self._counting.ranked(one)), nodes, one in services, one in beyond)
+        beyond = self._shares.over_share()
+        copy_counts = [
+            ObjectCopyCount(
+                one, sizes[one], tuple(self._counter.ranked(one)), nodes, one in services, one in beyond
+            )
             for one, nodes in holders.items()
             if one in sizes
         ]
-        for object_id in self._repair.judge(judged, now):
+        for object_id in self._repair.reconcile(copy_counts, now):
             self._heal(object_id, sizes[object_id], now)
 
     def _heal(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
         """Fetch the missing parts of a partial object from other nodes, whose copies may be partial too."""
-        if self._setting.own.contribution.carries(AgentKind.REPOSITORY):
-            others = tuple(node for node in self._counting.ranked(object_id) if node != self._setting.me)
+        if self._context.own.contribution.has_agent(AgentKind.REPOSITORY):
+            others = tuple(node for node in self._counter.ranked(object_id) if node != self._context.me)
             holders = others[: self._config.healers_asked_max]
-            nonce = self._setting.outbox.new_id()
-            self.keeping.asked(self._setting.me, KeepCopy(object_id, size_bytes, holders, nonce), now)
-        if object_id not in self.keeping.wanted():
-            self._counting.begin((object_id,), self._sought, now)
+            nonce = self._context.outbox.new_id()
+            self.receiver.on_request(
+                self._context.me, StoreCopyRequest(object_id, size_bytes, holders, nonce), now
+            )
+        if object_id not in self.receiver.pending_objects():
+            self._counter.begin((object_id,), self._report_lost, now)
 
 
-class References:
+class ObjectReferences:
     """Computes which objects are referenced, and so must be replicated and never garbage-collected.
 
     A service references its current and earlier versions, including those written by other nodes, since a
@@ -240,60 +253,62 @@ class References:
     """
 
     def __init__(
-        self, records: RecordsView, membership: MembershipView, catalogue: CatalogueView, names: Names
+        self, records: RecordsView, membership: MembershipView, catalog: CatalogView, names: ObjectNames
     ) -> None:
         self._records = records
         self._membership = membership
-        self._catalogue = catalogue
+        self._catalog = catalog
         self._names = names
         self._contents = (b"", b"")
         self._of_services: dict[ObjectId, int] = {}
 
-    def of_services(self) -> dict[ObjectId, int]:
+    def service_objects(self) -> dict[ObjectId, int]:
         """Return the objects of all existing services, including earlier versions, with their sizes
         in bytes.
         """
         # The result depends only on the records of two topics, which rarely change.
-        contents = (self._records.contents(TOPIC_CATALOGUE), self._records.contents(TOPIC_MEMBERSHIP))
+        contents = (self._records.content_hash(TOPIC_CATALOG), self._records.content_hash(TOPIC_MEMBERSHIP))
         if contents != self._contents:
-            self._contents, self._of_services = contents, self._look()
+            self._contents, self._of_services = contents, self._collect_service_objects()
         return self._of_services
 
-    def names_of(self, object_id: ObjectId) -> list[str]:
+    def describe_uses(self, object_id: ObjectId) -> list[str]:
         """Return phrases for messages, such as "the service wiki", for the services and paths that use the
         object.
         """
-        services = [one for one in self._catalogue.services() if one.specification.object == object_id]
-        named = (entry.current.named for entry in self._names.entries())
+        services = [one for one in self._catalog.services() if one.specification.object == object_id]
+        named = (entry.current.binding for entry in self._names.entries())
         paths = [one.path for one in named if one is not None and object_id in one.objects]
-        return [f"the service {one.name}" for one in services] + list(dict.fromkeys(map(self._called, paths)))
+        return [f"the service {one.name}" for one in services] + list(
+            dict.fromkeys(map(self._describe_path, paths))
+        )
 
-    def _called(self, path: str) -> str:
-        service = service_of(path) if is_history(path) else None
-        known = self._catalogue.service(service) if service else None
+    def _describe_path(self, path: str) -> str:
+        service = service_of(path) if is_snapshot_path(path) else None
+        known = self._catalog.service(service) if service else None
         return f"a part of the history of {known.name}" if known else repr(path)
 
-    def _look(self) -> dict[ObjectId, int]:
+    def _collect_service_objects(self) -> dict[ObjectId, int]:
         return {one.object: one.object_bytes for one in self._specifications()}
 
     def _specifications(self) -> Iterator[SignedSpecification]:
-        for service in self._catalogue.services():
-            versions = self._records.versions(TOPIC_CATALOGUE, Key(KIND_SPEC, service.id))
-            changing = (service.specification.owner, service.owner, *service.delegates)
-            for record in authorised(self._membership, versions, *changing):
+        for service in self._catalog.services():
+            versions = self._records.versions(TOPIC_CATALOG, RecordKey(KIND_SPEC, service.id))
+            editors = (service.specification.owner, service.owner, *service.delegates)
+            for record in authorized_records(self._membership, versions, *editors):
                 yield decode_spec(record.body).specification
-            if (before := self._catalogue.before(service.id)) is not None:
+            if (before := self._catalog.previous_specification(service.id)) is not None:
                 yield before
             yield service.specification
 
-    def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
+    def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
         """Yield (object, member) for each referenced object and each member that it is stored for."""
         yield from ((one.object, one.owner) for one in self._specifications())
-        yield from self._names.members()
+        yield from self._names.object_owners()
 
     def objects(self) -> dict[ObjectId, int]:
         """Return all referenced objects, with their sizes in bytes."""
-        return self._names.referenced() | self.of_services()
+        return self._names.referenced() | self.service_objects()
 
 
 class DiskShares:
@@ -304,10 +319,10 @@ class DiskShares:
     the declared one.
     """
 
-    def __init__(self, setting: Setting, references: References, holdings: Holdings) -> None:
-        self._setting = setting
+    def __init__(self, context: Context, references: ObjectReferences, local_objects: LocalObjects) -> None:
+        self._context = context
         self._references = references
-        self._holdings = holdings
+        self._local_objects = local_objects
         self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
         """The charged member and the declared size in bytes of each requested object that is stored or
         pending.
@@ -315,78 +330,82 @@ class DiskShares:
 
     def holds(self, wanted: ObjectId) -> bool:
         """Return whether the complete object is on this node's disk."""
-        return self._holdings.holds(wanted)
+        return self._local_objects.holds(wanted)
 
     def bytes_given(self) -> int:
         """Return how many bytes of the contributed disk space are in use."""
-        return self._holdings.bytes_given()
+        return self._local_objects.bytes_given()
 
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool:
         """Return whether the object fits in the share of a member that references it, or of `member` if none
         does.
         """
-        share = self._setting.own.contribution.share
+        share = self._context.own.contribution.share
         if share is None:
             return True
-        sharers = self._sharers()
-        sizes = {one: size for one, (_, size) in self._granted.items()} | self._holdings.given()
+        accounts = self._accounts_by_object()
+        sizes = {
+            one: size for one, (_, size) in self._granted.items()
+        } | self._local_objects.contributed_objects()
         sizes.pop(wanted, None)
         room = share.disk_bytes - size_bytes
         return any(
-            sharer is None
-            or sum(size for one, size in sizes.items() if sharer in sharers.get(one, ())) <= room
-            for sharer in sharers.get(wanted, [self._setting.sharer(member)])
+            account is None
+            or sum(size for one, size in sizes.items() if account in accounts.get(one, ())) <= room
+            for account in accounts.get(wanted, [self._context.quota_member(member)])
         )
 
-    def grant(self, asker: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
+    def grant(self, requester: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
         """Reserve share space for a requested copy, and return whether it fits.
 
         The copy is charged to the creator of `service` if `requester` may run that service, and otherwise to
         the requester's member.
         """
-        if self._setting.own.contribution.share is None:
+        if self._context.own.contribution.share is None:
             return True
-        known = self._setting.catalogue.service(service) if service is not None else None
-        member = self._setting.membership.owner_of(asker)
-        if known is not None and known.entrusted_to(asker, member):
+        known = self._context.catalog.service(service) if service is not None else None
+        member = self._context.membership.owner_of(requester)
+        if known is not None and known.allows_node(requester, member):
             member = known.specification.owner
         if member is None or size_bytes < 0 or not self.fits(wanted, size_bytes, member):
             return False
         self._granted.setdefault(wanted, (member, size_bytes))
         return True
 
-    @hears(ObjectFetched)
-    def fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    @handles(ObjectFetched)
+    def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
         """Delete a fetched object that is larger than declared and exceeds the member's share."""
         if object_id in self._granted:
-            member, told_bytes = self._granted[object_id]
-            if size_bytes > told_bytes and not self.fits(object_id, size_bytes, member):
-                self._setting.outbox.put(ForgetObject(self._setting.outbox.new_id(), object_id))
+            member, declared_bytes = self._granted[object_id]
+            if size_bytes > declared_bytes and not self.fits(object_id, size_bytes, member):
+                self._context.outbox.put(ForgetObject(self._context.outbox.new_id(), object_id))
 
-    def tidy(self, coming: Collection[ObjectId]) -> None:
+    def release_unused(self, incoming: Collection[ObjectId]) -> None:
         """Release the reservations of objects that are neither stored nor in `incoming`."""
-        self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in coming}
+        self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in incoming}
 
-    def beyond(self) -> dict[ObjectId, None]:
+    def over_share(self) -> dict[ObjectId, None]:
         """Return the local objects that should move to other nodes because they exceed their members'
         shares.
         """
-        share = self._setting.own.contribution.share
+        share = self._context.own.contribution.share
         if share is None:
             return {}
-        sharers = self._sharers()
+        accounts = self._accounts_by_object()
         taken: dict[MemberId | None, int] = {}
         found: dict[ObjectId, None] = {}
-        for held, size in self._holdings.given().items():
-            after = {one: taken.get(one, 0) + size for one in sharers.get(held, [None])}
+        for held, size in self._local_objects.contributed_objects().items():
+            after = {one: taken.get(one, 0) + size for one in accounts.get(held, [None])}
             if None in after or min(after.values()) <= share.disk_bytes:
                 taken |= after
             else:
                 found[held] = None
         return found
 
-    def _sharers(self) -> dict[ObjectId, list[MemberId | None]]:
+    def _accounts_by_object(self) -> dict[ObjectId, list[MemberId | None]]:
         found: dict[ObjectId, list[MemberId | None]] = {}
-        for object_id, member in self._references.members():
-            found.setdefault(object_id, []).append(self._setting.sharer(member))
-        return {one: [self._setting.sharer(member)] for one, (member, _) in self._granted.items()} | found
+        for object_id, member in self._references.object_owners():
+            found.setdefault(object_id, []).append(self._context.quota_member(member))
+        return {
+            one: [self._context.quota_member(member)] for one, (member, _) in self._granted.items()
+        } | found

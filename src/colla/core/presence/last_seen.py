@@ -10,35 +10,35 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from colla.core.contract.bounds import Config
 from colla.core.contract.codec import Timer
-from colla.core.contract.effects import Durable, StoreCell
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import DurableState, StoreLocalEntry
 from colla.core.contract.events import (
-    Conclusion,
     ContributionChanged,
+    InternalEvent,
+    NodeResumed,
     PresenceChanged,
-    Resumed,
     StopRequested,
 )
-from colla.core.contract.hearing import hears
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresenceChange, PresencePhase
-from colla.model.errors import UNDECODABLE
+from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId
 
-CELL = "presence/seen"
-HOURS_CELL = "presence/hours"
+LAST_SEEN_ENTRY = "presence/seen"
+UPTIME_ENTRY = "presence/hours"
 GAPS_MAX = 256
-TOLD = {
+PHASE_TEXTS = {
     PresencePhase.SUSPECTED: "is suspected to be gone",
     PresencePhase.ABSENT: "is absent",
     PresencePhase.LEFT: "said goodbye",
 }
 
 
-class SeenDue(Timer, frozen=True):
+class LastSeenDue(Timer, frozen=True):
     """Timer to persist the last-seen times of the online nodes."""
 
 
@@ -50,88 +50,89 @@ class GroupAgent:
     (`presence.failure_detector`).
     """
 
-    def __init__(self, setting: Setting) -> None:
-        self._setting = setting
-        self.seen = LastSeen(setting.outbox, setting.durable)
-        self.hours = Hours(setting.config, setting.durable)
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.last_seen = LastSeen(context.outbox, context.durable)
+        self.uptime = UptimeTracker(context.config, context.durable)
 
     def start(self, now: Instant) -> None:
         """Start the timer that periodically persists the last-seen times."""
-        self._wake(now)
+        self._schedule(now)
 
-    @hears(SeenDue)
-    def seen_due(self, timer: Timer, late_s: float, now: Instant) -> list[Conclusion]:
+    @handles(LastSeenDue)
+    def on_last_seen_due(self, timer: Timer, late_s: float, now: Instant) -> list[InternalEvent]:
         """Persist the last-seen times and the uptime, and check whether this node is still stable."""
-        self._note(self._setting.presence.present(), now)
-        self._wake(now)
-        return self._judge()
+        self._persist(self._context.presence.present(), now)
+        self._schedule(now)
+        return self._update_stability()
 
-    @hears(Resumed)
-    def resumed(self, gap_s: float, now: Instant) -> list[Conclusion]:
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
         """Count a system sleep as downtime, and check whether this node is still stable."""
-        self.hours.advance(now)
-        return self._judge()
+        self.uptime.advance(now)
+        return self._update_stability()
 
-    def _judge(self) -> list[Conclusion]:
-        own = self._setting.own
-        before, own.steady = own.steady, self.hours.is_steady
-        return [] if own.steady == before else [ContributionChanged()]
+    def _update_stability(self) -> list[InternalEvent]:
+        own = self._context.own
+        before, own.stable = own.stable, self.uptime.is_stable
+        return [] if own.stable == before else [ContributionChanged()]
 
-    @hears(StopRequested)
-    def stopping(self, now: Instant) -> None:
+    @handles(StopRequested)
+    def on_stop_requested(self, now: Instant) -> None:
         """Persist the last-seen times before shutdown."""
-        self._note(self._setting.presence.present(), now)
+        self._persist(self._context.presence.present(), now)
 
-    def _note(self, nodes: Sequence[NodeId], now: Instant) -> None:
-        me = self._setting.me
-        members = [info.id for info in self._setting.membership.nodes()]
-        self.hours.advance(now)
-        self.seen.note([node for node in nodes if node != me], members, now, self.hours.write(now))
+    def _persist(self, nodes: Sequence[NodeId], now: Instant) -> None:
+        me = self._context.me
+        members = [info.id for info in self._context.membership.nodes()]
+        self.uptime.advance(now)
+        self.last_seen.record([node for node in nodes if node != me], members, now, self.uptime.to_write(now))
 
-    def _wake(self, now: Instant) -> None:
-        self._setting.outbox.wake_in(self._setting.config.presence.seen_interval_s, SeenDue(), now)
+    def _schedule(self, now: Instant) -> None:
+        self._context.outbox.wake_in(self._context.config.presence.seen_interval_s, LastSeenDue(), now)
 
-    @hears(PresenceChanged)
-    def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
         """Persist when departed nodes were last seen, and log a node event for each change."""
         gone = (PresencePhase.ABSENT, PresencePhase.LEFT)
-        went = [change.node for change in changes if change.phase in gone]
-        if went:
-            self._note(went, now)
+        departed = [change.node for change in changes if change.phase in gone]
+        if departed:
+            self._persist(departed, now)
         for change in changes:
-            if change.node == self._setting.me:
+            if change.node == self._context.me:
                 continue
             if change.phase is PresencePhase.PRESENT and not change.appeared:
                 continue  # The node only updated its announcement.
-            text = "is here" if change.phase is PresencePhase.PRESENT else TOLD[change.phase]
-            name = self._setting.name(change.node)
-            self._setting.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
+            text = "is here" if change.phase is PresencePhase.PRESENT else PHASE_TEXTS[change.phase]
+            name = self._context.node_name(change.node)
+            self._context.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 
 
-class Hours:
+class UptimeTracker:
     """Tracks when this node was off or asleep, which other nodes cannot reliably observe.
 
     Time is measured with the boot clock from the node's first start. The wall clock only measures the
     downtime between two starts.
     """
 
-    def __init__(self, config: Config, durable: Durable) -> None:
+    def __init__(self, config: CoreConfig, durable: DurableState) -> None:
         """Load the stored uptime. A malformed entry is ignored."""
         self._config = config
         self._boot_s = 0.0
         try:
-            kept = msgspec.msgpack.decode(
-                durable.cells.get(HOURS_CELL, b""), type=tuple[float, float, list[tuple[float, float]]]
+            stored = msgspec.msgpack.decode(
+                durable.local_entries.get(UPTIME_ENTRY, b""),
+                type=tuple[float, float, list[tuple[float, float]]],
             )
-        except UNDECODABLE:
-            kept = (0.0, 0.0, [])
-        self._wall_s, self._age_s, self._gaps = kept
+        except DECODE_ERRORS:
+            stored = (0.0, 0.0, [])
+        self._wall_s, self._age_s, self._gaps = stored
 
     def begin(self, now: Instant) -> bool:
         """Count the downtime since the last run, and return `is_stable`."""
         self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
         self.advance(now)
-        return self.is_steady
+        return self.is_stable
 
     def advance(self, now: Instant) -> None:
         """Record that the node is running now.
@@ -143,40 +144,42 @@ class Hours:
         usual_s = self._config.presence.seen_interval_s
         if passed_s > 2 * usual_s:
             self._gaps.append((self._age_s, passed_s - usual_s))
-        since_s = self._age_s - self._config.keeping.steady_over_s
+        since_s = self._age_s - self._config.volumes.stable_window_s
         self._gaps = [
             (end_s, min(gap_s, end_s - since_s)) for end_s, gap_s in self._gaps[-GAPS_MAX:] if end_s > since_s
         ]
 
     @property
-    def is_steady(self) -> bool:
+    def is_stable(self) -> bool:
         """Whether the node's recent downtime is within the configured limit."""
-        config = self._config.keeping
-        allowed_s = (1 - config.steady_share) * min(self._age_s, config.steady_over_s)
-        return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.forgiven_s)
+        config = self._config.volumes
+        allowed_s = (1 - config.stable_uptime_share) * min(self._age_s, config.stable_window_s)
+        return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.downtime_allowance_s)
 
-    def write(self, now: Instant) -> StoreCell:
+    def to_write(self, now: Instant) -> StoreLocalEntry:
         """Return the write that persists the uptime history."""
-        return StoreCell(HOURS_CELL, msgspec.msgpack.encode((now.wall_s, self._age_s, self._gaps)))
+        return StoreLocalEntry(UPTIME_ENTRY, msgspec.msgpack.encode((now.wall_s, self._age_s, self._gaps)))
 
 
 class LastSeen:
     """The persistent record of when each node was last online, by this node's wall clock."""
 
-    def __init__(self, outbox: Outbox, durable: Durable) -> None:
+    def __init__(self, outbox: Outbox, durable: DurableState) -> None:
         """Load the stored times. A malformed entry is ignored."""
         self._outbox = outbox
         try:
-            self._at_s = msgspec.msgpack.decode(durable.cells.get(CELL, b"\x80"), type=dict[NodeId, float])
-        except UNDECODABLE:
+            self._at_s = msgspec.msgpack.decode(
+                durable.local_entries.get(LAST_SEEN_ENTRY, b"\x80"), type=dict[NodeId, float]
+            )
+        except DECODE_ERRORS:
             self._at_s = {}
 
     def at_s(self, node: NodeId) -> float:
         """Return when `node` was last seen online as Unix time in seconds, or 0.0 if it never was."""
         return self._at_s.get(node, 0.0)
 
-    def note(
-        self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *also: StoreCell
+    def record(
+        self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *extra_writes: StoreLocalEntry
     ) -> None:
         """Persist that `nodes` were online until now, and drop the times of nodes that are not in
         `members`.
@@ -185,6 +188,8 @@ class LastSeen:
         at_s.update((node, now.wall_s) for node in nodes)
         known = dict.fromkeys(members)
         at_s = {node: at_s[node] for node in sorted(at_s) if node in known}
-        if at_s != self._at_s or also:
+        if at_s != self._at_s or extra_writes:
             self._at_s = at_s
-            self._outbox.persist(StoreCell(CELL, msgspec.msgpack.encode(at_s)), *also)
+            self._outbox.persist(
+                StoreLocalEntry(LAST_SEEN_ENTRY, msgspec.msgpack.encode(at_s)), *extra_writes
+            )

@@ -10,13 +10,13 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.core.contract.codec import Message, Timer
-from colla.core.contract.events import Request
-from colla.core.contract.views import Announcement, Identity, PresencePhase
-from colla.model.errors import UNDECODABLE
+from colla.core.contract.codec import PeerMessage, Timer
+from colla.core.contract.events import CoreRequest
+from colla.core.contract.views import NodeAnnouncement, NodeIdentity, PresencePhase
+from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY, KEY_BYTES, GroupId, NodeId
 from colla.model.keys import SIGNATURE_BYTES, verify
-from colla.model.sharing import shared
+from colla.model.memoize import memoized
 
 NUMBER_MAX = 2**62
 ANNOUNCEMENT_BYTES_MAX = 4096
@@ -26,14 +26,14 @@ INDEX_MAX = 1024
 ADDRESS_CHARS_MAX = 255
 ENVIRONMENTS_MAX = 64
 
-_CONTEXT = b"colla announcement 1"
+_ANNOUNCEMENT_DOMAIN = b"colla announcement 1"
 """Domain separation: a signature of an announcement must never be valid for a record."""
-_GOODBYE = b"colla goodbye 1"
+_GOODBYE_DOMAIN = b"colla goodbye 1"
 
-Node = Annotated[NodeId, KEY]
-Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+NodeIdField = Annotated[NodeId, KEY]
+CounterField = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 
-RANKED: tuple[PresencePhase, ...] = (
+PHASES_BY_RANK: tuple[PresencePhase, ...] = (
     PresencePhase.PRESENT,
     PresencePhase.SUSPECTED,
     PresencePhase.ABSENT,
@@ -43,7 +43,7 @@ RANKED: tuple[PresencePhase, ...] = (
 
 
 class SignedAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """An encoded `Announcement`, with its author's signature over the domain prefix, the group id and the
+    """An encoded `NodeAnnouncement`, with its author's signature over the domain prefix, the group id and the
     payload.
     """
 
@@ -59,64 +59,64 @@ class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
     that the node left takes effect at once, and so needs the node's own signature in `goodbye`.
     """
 
-    node: Node
-    start: Number
-    revision: Number
-    rank: Annotated[int, Meta(ge=0, lt=len(RANKED))]
+    node: NodeIdField
+    start: CounterField
+    revision: CounterField
+    rank: Annotated[int, Meta(ge=0, lt=len(PHASES_BY_RANK))]
     goodbye: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)] = b""
 
     @property
     def phase(self) -> PresencePhase:
-        return RANKED[self.rank]
+        return PHASES_BY_RANK[self.rank]
 
     @property
     def version(self) -> tuple[int, int]:
         return (self.start, self.revision)
 
 
-class Heartbeat(Message, frozen=True, tag="h"):
+class Heartbeat(PeerMessage, frozen=True, tag="h"):
     """Signals that the sender is alive, and optionally requests heartbeats in return."""
 
-    ask: bool = False
+    wants_heartbeats: bool = False
 
 
-class Probe(Message, frozen=True, tag="hp"):
+class Probe(PeerMessage, frozen=True, tag="hp"):
     """Asks a peer whose heartbeats are late to send one at once, and to keep sending them for a while."""
 
 
-class Silence(Message, frozen=True, tag="hs"):
+class SilenceReport(PeerMessage, frozen=True, tag="hs"):
     """Tells the other watchers of `subject` that the sender receives nothing from it.
 
     `start` is its start number.
     """
 
-    subject: Node
-    start: Number
+    subject: NodeIdField
+    start: CounterField
 
 
-class Heard(Message, frozen=True, tag="hh"):
+class ContactReport(PeerMessage, frozen=True, tag="hh"):
     """The response to a `SilenceReport`: the sender received a message from `subject` `ago_ms` milliseconds
     ago.
     """
 
-    subject: Node
-    ago_ms: Number
+    subject: NodeIdField
+    ago_ms: CounterField
 
 
-class News(Message, frozen=True, tag="pn"):
+class PresenceUpdate(PeerMessage, frozen=True, tag="pn"):
     """A gossip message with presence claims and announcements. The receiver forwards what is new to it."""
 
     claims: Annotated[tuple[PresenceClaim, ...], Meta(max_length=ITEMS_MAX)]
     announcements: Annotated[tuple[SignedAnnouncement, ...], Meta(max_length=ITEMS_MAX)]
 
 
-class TableDigest(Message, frozen=True, tag="pd"):
+class TableDigest(PeerMessage, frozen=True, tag="pd"):
     """A hash of the sender's presence table. The receiver responds only if its own table differs."""
 
     digest: Annotated[bytes, Meta(max_length=KEY_BYTES)]
 
 
-class TableIndex(Message, frozen=True, tag="pi"):
+class TableIndex(PeerMessage, frozen=True, tag="pi"):
     """One page of the sender's presence table without announcements, for node ids in (`after`, `through`]."""
 
     after: Annotated[bytes, Meta(max_length=KEY_BYTES)]
@@ -131,11 +131,11 @@ class TableRow(msgspec.Struct, frozen=True, array_like=True):
     announcement: SignedAnnouncement
 
 
-class TableRows(Message, frozen=True, tag="pr"):
+class TableRows(PeerMessage, frozen=True, tag="pr"):
     """The presence rows that are newer at the sender, and the nodes whose rows it requests in return."""
 
     rows: Annotated[tuple[TableRow, ...], Meta(max_length=ITEMS_MAX)]
-    wanted: Annotated[tuple[Node, ...], Meta(max_length=INDEX_MAX)]
+    wanted: Annotated[tuple[NodeIdField, ...], Meta(max_length=INDEX_MAX)]
 
 
 class PresenceTick(Timer, frozen=True):
@@ -144,7 +144,7 @@ class PresenceTick(Timer, frozen=True):
     serial: int
 
 
-class NewsDue(Timer, frozen=True):
+class PresenceGossipDue(Timer, frozen=True):
     """Timer to send batched presence updates. It is stale unless `serial` is the latest."""
 
     serial: int
@@ -162,24 +162,26 @@ class SuspicionDue(Timer, frozen=True):
     stage: int
 
 
-PRESENCE_MESSAGES: tuple[type[Message], ...] = (
+PRESENCE_MESSAGES: tuple[type[PeerMessage], ...] = (
     Heartbeat,
     Probe,
-    Silence,
-    Heard,
-    News,
+    SilenceReport,
+    ContactReport,
+    PresenceUpdate,
     TableDigest,
     TableIndex,
     TableRows,
 )
-PRESENCE_TIMERS: tuple[type[Timer], ...] = (PresenceTick, NewsDue, SuspicionDue)
+PRESENCE_TIMERS: tuple[type[Timer], ...] = (PresenceTick, PresenceGossipDue, SuspicionDue)
 
 
 # Signed announcements.
 
 
-class _Bounds(msgspec.Struct, array_like=True):
-    """The size limits that a received announcement must meet. The field order is that of `Announcement`."""
+class _AnnouncementLimits(msgspec.Struct, array_like=True):
+    """The size limits that a received announcement must meet. The field order is that of
+    `NodeAnnouncement`.
+    """
 
     node: Annotated[bytes, KEY]
     start: Annotated[int, Meta(ge=0, lt=NUMBER_MAX)]
@@ -189,54 +191,54 @@ class _Bounds(msgspec.Struct, array_like=True):
     addresses: tuple[Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)], ...]
 
 
-_decoder = msgspec.msgpack.Decoder(Announcement)
-_bounds = msgspec.msgpack.Decoder(_Bounds)
+_decoder = msgspec.msgpack.Decoder(NodeAnnouncement)
+_limits_decoder = msgspec.msgpack.Decoder(_AnnouncementLimits)
 
 
-def sign_announcement(identity: Identity, announcement: Announcement) -> SignedAnnouncement:
+def sign_announcement(identity: NodeIdentity, announcement: NodeAnnouncement) -> SignedAnnouncement:
     """Encode this node's announcement and sign it with the node's key."""
     payload = msgspec.msgpack.encode(announcement)
-    return SignedAnnouncement(payload, identity.secret.sign(_CONTEXT + identity.group + payload))
+    return SignedAnnouncement(payload, identity.secret.sign(_ANNOUNCEMENT_DOMAIN + identity.group + payload))
 
 
-def read_announcement(signed: SignedAnnouncement, addresses_max: int) -> Announcement:
+def decode_announcement(signed: SignedAnnouncement, addresses_max: int) -> NodeAnnouncement:
     """Decode an announcement without verifying its signature.
 
     Raises:
         ValueError: If it is malformed or exceeds a size limit.
     """
-    return _read(signed.payload, addresses_max)
+    return _decode_cached(signed.payload, addresses_max)
 
 
-@shared
-def _read(payload: bytes, addresses_max: int) -> Announcement:
+@memoized
+def _decode_cached(payload: bytes, addresses_max: int) -> NodeAnnouncement:
     try:
-        bounds = _bounds.decode(payload)
+        limits = _limits_decoder.decode(payload)
         announcement = _decoder.decode(payload)
-    except UNDECODABLE as error:
+    except DECODE_ERRORS as error:
         raise ValueError(f"malformed announcement: {error}") from None
-    if len(bounds.addresses) > addresses_max:
+    if len(limits.addresses) > addresses_max:
         raise ValueError("an announcement with too many addresses")
     return announcement
 
 
-def signature_holds(group: GroupId, announcement: Announcement, signed: SignedAnnouncement) -> bool:
+def verify_announcement(group: GroupId, announcement: NodeAnnouncement, signed: SignedAnnouncement) -> bool:
     """Return whether `signed` has a valid signature of the node that it announces."""
-    return verify(announcement.node, _CONTEXT + group + signed.payload, signed.signature)
+    return verify(announcement.node, _ANNOUNCEMENT_DOMAIN + group + signed.payload, signed.signature)
 
 
-def sign_goodbye(identity: Identity, last: SignedAnnouncement) -> bytes:
+def sign_goodbye(identity: NodeIdentity, last: SignedAnnouncement) -> bytes:
     """Return this node's signature that it is shutting down and that `last` is its final announcement."""
-    return identity.secret.sign(_GOODBYE + identity.group + last.payload)
+    return identity.secret.sign(_GOODBYE_DOMAIN + identity.group + last.payload)
 
 
-def goodbye_holds(group: GroupId, claim: PresenceClaim, last: SignedAnnouncement) -> bool:
+def verify_goodbye(group: GroupId, claim: PresenceClaim, last: SignedAnnouncement) -> bool:
     """Return whether the claim that a node left carries that node's valid signature over `last`."""
-    whole = len(claim.goodbye) == SIGNATURE_BYTES
-    return whole and verify(claim.node, _GOODBYE + group + last.payload, claim.goodbye)
+    well_formed = len(claim.goodbye) == SIGNATURE_BYTES
+    return well_formed and verify(claim.node, _GOODBYE_DOMAIN + group + last.payload, claim.goodbye)
 
 
-class Reconnect(Request, frozen=True):
+class Reconnect(CoreRequest, frozen=True):
     """Request to dial `node`, or all offline nodes, at `address`. The response is `Reconnected`."""
 
     address: str

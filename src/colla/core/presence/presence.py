@@ -16,66 +16,73 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from random import Random
 
-from colla.core.contract.bounds import PresenceConfig
-from colla.core.contract.codec import Message, Proof, Timer
-from colla.core.contract.effects import Answer, Dial
+from colla.core.contract.codec import LivenessProof, PeerMessage, Timer
+from colla.core.contract.config import PresenceConfig
+from colla.core.contract.context import LocalNodeState
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import DialPeer, Respond
 from colla.core.contract.events import (
     AddressesChanged,
     ContributionChanged,
     LinkClosed,
     LinkOpened,
     MembershipChanged,
+    NodeResumed,
     PeerAccepted,
     PeerFound,
     PresenceChanged,
-    Resumed,
 )
-from colla.core.contract.hearing import hears
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.setting import Own
-from colla.core.contract.time import NEVER, Instant, Rhythm
+from colla.core.contract.time import NEVER, Instant, IterationSchedule
 from colla.core.contract.views import (
-    Announcement,
-    Identity,
     MembershipView,
+    NodeAnnouncement,
+    NodeIdentity,
     PresenceChange,
     PresenceEntry,
     PresencePhase,
 )
-from colla.core.presence.echoes import Echoes
-from colla.core.presence.knowledge import CLOCK_GRAIN_S, Exchange, Gossip, Row, Spread, Table
+from colla.core.presence.anomalies import DuplicateKeyDetector
+from colla.core.presence.failure_detector import FailureDetector, HeartbeatTracker, PeerLinks
+from colla.core.presence.liveness_proof import EchoTracker
 from colla.core.presence.messages import (
+    PHASES_BY_RANK,
     PRESENCE_MESSAGES,
     PRESENCE_TIMERS,
-    RANKED,
-    Heard,
+    ContactReport,
     Heartbeat,
-    News,
-    NewsDue,
     PresenceClaim,
+    PresenceGossipDue,
     PresenceTick,
+    PresenceUpdate,
     Probe,
     Reconnect,
     Reconnected,
     SignedAnnouncement,
-    Silence,
+    SilenceReport,
     SuspicionDue,
     TableDigest,
     TableIndex,
     TableRows,
-    goodbye_holds,
-    read_announcement,
+    decode_announcement,
     sign_announcement,
     sign_goodbye,
-    signature_holds,
+    verify_announcement,
+    verify_goodbye,
 )
-from colla.core.presence.neighbours import Links, Neighbours, Pairs
-from colla.core.presence.oddities import Twins
+from colla.core.presence.table import (
+    TIMER_TOLERANCE_S,
+    MulticastFunction,
+    PresenceAntiEntropy,
+    PresenceGossip,
+    PresenceRow,
+    PresenceTable,
+)
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId
 
 STAGE_CONFIRM, STAGE_LAPSE = 0, 1
-TELL_AT_MOST_EVERY_S = 1.0
+CORRECTION_INTERVAL_MIN_S = 1.0
 
 
 class Presence:
@@ -87,16 +94,16 @@ class Presence:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         config: PresenceConfig,
         rng: Random,
         outbox: Outbox,
         membership: MembershipView,
-        spread: Spread,
-        own: Own,
-        cells: Mapping[str, bytes],
+        multicast: MulticastFunction,
+        own: LocalNodeState,
+        local_entries: Mapping[str, bytes],
         version: str,
-        rhythm: Rhythm,
+        rhythm: IterationSchedule,
     ) -> None:
         """Create the subsystem.
 
@@ -111,25 +118,25 @@ class Presence:
         self._membership = membership
         self._own = own
         self._version = version
-        self._at = (outbox.start_number, -1)
+        self._own_version = (outbox.start_number, -1)
         """The start number and revision of this node's latest announcement."""
         self._addresses: tuple[str, ...] = ()
         self._reachable = False
-        self._table = Table(config, membership.role_of)
-        self._pairs = Pairs(config, outbox)
-        self.echoes = Echoes(config, rng)
-        self._links = Links(config, outbox, rng, identity.node, cells)
-        self._neighbours = Neighbours(
-            config, outbox, identity.node, rng, self._table, self._pairs, self._links
+        self._table = PresenceTable(config, membership.role_of)
+        self._heartbeats = HeartbeatTracker(config, outbox)
+        self.echo_tracker = EchoTracker(config, rng)
+        self._links = PeerLinks(config, outbox, rng, identity.node, local_entries)
+        self._detector = FailureDetector(
+            config, outbox, identity.node, rng, self._table, self._heartbeats, self._links
         )
-        self._gossip = Gossip(config, outbox, spread, self._neighbours.recipients)
-        self._exchange = Exchange(config, outbox, rng, self._table)
+        self._gossip = PresenceGossip(config, outbox, multicast, self._detector.recipients)
+        self._anti_entropy = PresenceAntiEntropy(config, outbox, rng, self._table)
         self._changes: list[PresenceChange] = []
-        self._told_s: dict[NodeId, float] = {}
+        self._corrected_s: dict[NodeId, float] = {}
         self._started_s = 0.0
-        self._began_ms = 0
-        self.twins = Twins(config, outbox, membership)
-        self._late_s = NEVER
+        self._started_ms = 0
+        self.duplicate_keys = DuplicateKeyDetector(config, outbox, membership)
+        self._stalled_s = NEVER
         self._rhythm = rhythm
         self._next_beat_s = 0.0
         self._tick_serial = 0
@@ -142,48 +149,48 @@ class Presence:
     def present(self) -> tuple[NodeId, ...]:
         return self._table.present()
 
-    def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]:
+    def nodes_with_agent(self, agent: AgentKind) -> tuple[NodeId, ...]:
         return self._table.carrying(agent)
 
     def entry(self, node: NodeId) -> PresenceEntry | None:
         return self._table.entry(node)
 
     def is_present(self, node: NodeId) -> bool:
-        return self._table.here(node)
+        return self._table.is_online(node)
 
-    def heard_age_s(self, node: NodeId, now_s: float) -> float | None:
+    def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
         """Return the seconds since the last message from `node`, or None if this node does not monitor it.
 
         If it has sent nothing yet, the time counts from when monitoring began.
         """
-        pair = self._pairs.get(node)
-        if pair is None or not self._neighbours.minds(node):
+        peer_state = self._heartbeats.get(node)
+        if peer_state is None or not self._detector.is_monitoring(node):
             return None
-        return pair.unheard_s(now_s, self._table.here(node))
+        return peer_state.contact_age_s(now_s, self._table.is_online(node))
 
     def echo_age_s(self, node: NodeId, now_s: float) -> float:
-        return 0.0 if node == self._identity.node else self.echoes.age_s(node, now_s)
+        return 0.0 if node == self._identity.node else self.echo_tracker.age_s(node, now_s)
 
     def suspects_share(self, now_s: float) -> float:
-        return self._neighbours.suspects_share(now_s)
+        return self._detector.suspects_share(now_s)
 
     def loop_was_late(self, now_s: float) -> bool:
-        return now_s - self._late_s < self._config.silence_s
+        return now_s - self._stalled_s < self._config.silence_s
 
     def absent(self) -> tuple[NodeId, ...]:
         """Return the group's nodes that are offline, sorted."""
-        return self._table.away(self._membership.nodes())
+        return self._table.offline(self._membership.nodes())
 
-    def is_near(self, node: NodeId) -> bool:
+    def is_neighbor(self, node: NodeId) -> bool:
         """Return whether `node` is a ring neighbor.
 
         Only neighbors synchronize records with a node that returns.
         """
-        return self._neighbours.is_near(node)
+        return self._detector.is_neighbor(node)
 
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return the nodes that monitor `node`."""
-        return self._neighbours.watchers_of(node)
+        return self._detector.watchers_of(node)
 
     def addresses(self, node: NodeId) -> tuple[str, ...]:
         """Return the announced and observed network addresses of `node`."""
@@ -193,185 +200,185 @@ class Presence:
 
     def start(self, now: Instant) -> list[PresenceChanged]:
         """Announce this node, dial all known peers, and schedule the first heartbeat."""
-        self._started_s, self._began_ms = now.boot_s, now.wall_ms
+        self._started_s, self._started_ms = now.boot_s, now.wall_ms
         self._announce(now)
         self._links.dial_all([node.id for node in self._membership.nodes()], now)
-        if self._rhythm.given:
+        if self._rhythm.is_enabled:
             self._next_beat_s = now.boot_s + self._rhythm.wait_s(now)
         else:
             self._next_beat_s = now.boot_s + self._rng.uniform(0.0, 1.0) * self._config.heartbeat_interval_s
         self._schedule(now)
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(Resumed)
-    def resumed(self, gap_s: float, now: Instant) -> list[PresenceChanged]:
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> list[PresenceChanged]:
         """Recover from a system sleep: restart the silence timers and, unless the sleep was short, reopen all
         links.
         """
-        self._count_out(now)
+        self._on_local_stall(now)
         if gap_s > self._config.late_after_s:
             self._links.reopen_all()
             self._links.dial_all(self.absent(), now)
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(LinkOpened)
-    def link_opened(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
+    @handles(LinkOpened)
+    def on_link_opened(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
         """Record a new link and the addresses at which the peer was observed."""
-        self._links.opened(peer, addresses)
-        return self._finish(now)
+        self._links.on_opened(peer, addresses)
+        return self._flush_changes(now)
 
-    @hears(PeerAccepted)
-    def peer_accepted(self, peer: NodeId, start: int, now: Instant) -> list[PresenceChanged]:
+    @handles(PeerAccepted)
+    def on_peer_accepted(self, peer: NodeId, start: int, now: Instant) -> list[PresenceChanged]:
         """Send this node's announcement to an accepted peer and compare tables.
 
         May recur on the same link.
         """
-        self._links.accept(peer)
-        self.echoes.forget(peer)
-        self._outbox.send(peer, News((), (self._own_row().signed,)), unbarriered=True)
+        self._links.on_accepted(peer)
+        self.echo_tracker.forget(peer)
+        self._outbox.send(peer, PresenceUpdate((), (self._own_row().signed,)), unbarriered=True)
         if self._identity.node < peer:
-            self._exchange.begin(peer, now)
-        self._neighbours.greet_partner(peer, now)
-        return self._finish(now)
+            self._anti_entropy.begin(peer, now)
+        self._detector.probe_partner(peer, now)
+        return self._flush_changes(now)
 
-    @hears(LinkClosed)
-    def link_closed(self, peer: NodeId, reason: str, now: Instant) -> list[PresenceChanged]:
+    @handles(LinkClosed)
+    def on_link_closed(self, peer: NodeId, reason: str, now: Instant) -> list[PresenceChanged]:
         """Forget the link and redial if it is needed.
 
         A closed link does not mean that the peer has failed.
         """
-        self._links.closed(peer, now)
-        self.echoes.forget(peer)
-        self._exchange.end(peer)
-        self._told_s.pop(peer, None)
-        self._neighbours.want_links(now)
-        return self._finish(now)
+        self._links.on_closed(peer, now)
+        self.echo_tracker.forget(peer)
+        self._anti_entropy.end(peer)
+        self._corrected_s.pop(peer, None)
+        self._detector.dial_missing_links(now)
+        return self._flush_changes(now)
 
-    @hears(PeerFound)
-    def peer_found(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
+    @handles(PeerFound)
+    def on_peer_found(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
         """Store and dial addresses of a member's node that LAN discovery, a join token or the user
         supplied.
         """
         if self._membership.node(peer) is not None:
-            self._links.announced(peer, addresses)
+            self._links.add_announced_addresses(peer, addresses)
             self._links.dial_all([peer], now)
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    def heard(self, peer: NodeId, proof: Proof, now: Instant) -> None:
+    def on_frame(self, peer: NodeId, proof: LivenessProof, now: Instant) -> None:
         """Record contact with `peer` and its nonce echo. Called for every incoming frame."""
-        self.echoes.heard(peer, proof, now)
-        self._pairs.heard(peer, now.boot_s)
+        self.echo_tracker.on_frame(peer, proof, now)
+        self._heartbeats.record_contact(peer, now.boot_s)
 
-    @hears(*PRESENCE_MESSAGES)
-    def message(self, peer: NodeId, message: Message, now: Instant) -> list[PresenceChanged]:
+    @handles(*PRESENCE_MESSAGES)
+    def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[PresenceChanged]:
         """Handle a presence message from an accepted peer.
 
         A `PresenceUpdate` may have been forwarded, so for it `peer` is only the claimed origin.
         """
         match message:
             case Heartbeat() | Probe():
-                self._pairs.received(peer, message, now)
-                if not self._table.here(peer):
-                    self._tell(peer, now)
+                self._heartbeats.on_heartbeat_or_probe(peer, message, now)
+                if not self._table.is_online(peer):
+                    self._send_own_claim_back(peer, now)
                 return []
-            case Silence():
-                self._neighbours.asked(peer, message, now)
+            case SilenceReport():
+                self._detector.on_silence_report(peer, message, now)
                 if not self._config.heartbeats:
                     self._schedule(now)
-            case Heard():
-                self._neighbours.answered(peer, message, now)
-            case News():
+            case ContactReport():
+                self._detector.on_contact_report(peer, message, now)
+            case PresenceUpdate():
                 for signed in message.announcements:
-                    self._learn(peer, signed, now, passes_on=True)
+                    self._apply_announcement(peer, signed, now, forward=True)
                 for claim in message.claims:
-                    self._hear(peer, claim, now, first_hand=True, passes_on=True)
+                    self._apply_claim(peer, claim, now, from_gossip=True, forward=True)
             case TableDigest():
-                self._exchange.digest(peer, message, now)
+                self._anti_entropy.on_digest(peer, message, now)
             case TableIndex():
-                self._exchange.index(peer, message, now)
+                self._anti_entropy.on_index(peer, message, now)
             case TableRows():
                 # What is new to a node that just started is already known to the others.
-                passes_on = now.boot_s - self._started_s > self._config.fresh_s
+                forward = now.boot_s - self._started_s > self._config.fresh_s
                 for row in message.rows:
-                    self._learn(peer, row.announcement, now, passes_on)
-                    self._hear(peer, row.claim, now, first_hand=False, passes_on=passes_on)
-                self._exchange.wanted(peer, message.wanted)
+                    self._apply_announcement(peer, row.announcement, now, forward)
+                    self._apply_claim(peer, row.claim, now, from_gossip=False, forward=forward)
+                self._anti_entropy.send_rows(peer, message.wanted)
             case _:
                 pass
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(*PRESENCE_TIMERS)
-    def timer(self, timer: Timer, late_s: float, now: Instant) -> list[PresenceChanged]:
+    @handles(*PRESENCE_TIMERS)
+    def on_timer(self, timer: Timer, late_s: float, now: Instant) -> list[PresenceChanged]:
         """Handle a presence timer that fired `late_s` seconds late. A long delay counts as a local stall."""
         if late_s > self._config.loop_late_s:
-            self._count_out(now)
+            self._on_local_stall(now)
         match timer:
             case PresenceTick(serial=serial) if serial == self._tick_serial:
                 self._tick(now)
-            case NewsDue():
-                self._gossip.timer(timer, now)
+            case PresenceGossipDue():
+                self._gossip.on_timer(timer, now)
             case SuspicionDue():
-                self._suspicion_due(timer, now)
+                self._on_suspicion_due(timer, now)
             case _:
                 pass
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(ContributionChanged)
-    def contribution_changed(self, now: Instant) -> list[PresenceChanged]:
+    @handles(ContributionChanged)
+    def on_contribution_changed(self, now: Instant) -> list[PresenceChanged]:
         """Announce this node again with its new contribution."""
         self._announce(now)
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(AddressesChanged)
-    def addresses_changed(
+    @handles(AddressesChanged)
+    def on_addresses_changed(
         self, addresses: Sequence[str], reachable: bool, now: Instant
     ) -> list[PresenceChanged]:
         """Announce this node again with its new addresses."""
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
         self._announce(now)
-        return self._finish(now)
+        return self._flush_changes(now)
 
-    @hears(MembershipChanged)
-    def membership_changed(self, now: Instant) -> list[PresenceChanged]:
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> list[PresenceChanged]:
         """Drop removed nodes, apply the new roles to the nodes' agents, and request the rows of unknown
         nodes.
         """
         members = dict.fromkeys([node.id for node in self._membership.nodes()])
         members[self._identity.node] = None
-        for node in self._table.keep_only(members):
+        for node in self._table.retain(members):
             self._changes.append(PresenceChange(node, PresencePhase.ABSENT))
-        for node in self._table.judge_anew():
+        for node in self._table.reapply_roles():
             row = self._table.row(node)
-            if row is not None and row.here:
+            if row is not None and row.is_online:
                 self._changes.append(PresenceChange(node, row.phase, appeared=True))
-        self._links.keep_only(members)
+        self._links.retain(members)
         peers = self._links.all_accepted()
         if peers and any(self._table.row(node) is None for node in members):
-            self._exchange.begin(self._rng.choice(peers), now)
-        return self._finish(now)
+            self._anti_entropy.begin(self._rng.choice(peers), now)
+        return self._flush_changes(now)
 
-    def stopping(self, now: Instant) -> list[PresenceChanged]:
+    def announce_shutdown(self, now: Instant) -> list[PresenceChanged]:
         """Gossip a signed goodbye, so that peers mark this node as left without a timeout."""
         self._stopping = True
         row = self._own_row()
         node = self._identity.node
         goodbye = sign_goodbye(self._identity, row.signed)
-        left = PresenceClaim(node, *row.version, RANKED.index(PresencePhase.LEFT), goodbye)
-        self._gossip.begin(node, left, row.signed, now)
-        return self._finish(now)
+        left = PresenceClaim(node, *row.version, PHASES_BY_RANK.index(PresencePhase.LEFT), goodbye)
+        self._gossip.publish(node, left, row.signed, now)
+        return self._flush_changes(now)
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
         """Set the nodes to exchange heartbeats with for `purpose`, replacing the previous ones."""
-        self._neighbours.set_partners(purpose, nodes, now)
-        self._finish(now)
+        self._detector.set_partners(purpose, nodes, now)
+        self._flush_changes(now)
 
-    @hears(Reconnect)
+    @handles(Reconnect)
     def reconnect(self, request_id: int, request: Reconnect, now: Instant) -> None:
         """Dial the requested node at the given address, or all offline nodes if the request names none."""
         for node in [request.node] if request.node else self.absent():
-            self._outbox.put(Dial(self._outbox.new_id(), node, (request.address,)))
-        self._outbox.put(Answer(request_id, Reconnected(request.address)))
+            self._outbox.put(DialPeer(self._outbox.new_id(), node, (request.address,)))
+        self._outbox.put(Respond(request_id, Reconnected(request.address)))
 
     # Announcements and claims.
 
@@ -379,191 +386,195 @@ class Presence:
         """Sign and gossip a new announcement of this node with the next revision."""
         if self._stopping:
             return
-        self._at = (self._at[0], self._at[1] + 1)
-        announcement = Announcement(
+        self._own_version = (self._own_version[0], self._own_version[1] + 1)
+        announcement = NodeAnnouncement(
             self._identity.node,
-            self._at[0],
-            self._at[1],
+            self._own_version[0],
+            self._own_version[1],
             self._own.announced,
             self._own.environments,
             self._addresses,
             self._version,
             self._reachable,
             self._own.disk_full,
-            self._began_ms,
-            self._own.steady,
+            self._started_ms,
+            self._own.stable,
         )
-        self.twins.announced(self._identity.node, self._began_ms, now)
+        self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)
-        self._table.announce(announcement, signed, now.boot_s)
-        self._gossip.begin(self._identity.node, None, signed, now)
+        self._table.apply_announcement(announcement, signed, now.boot_s)
+        self._gossip.publish(self._identity.node, None, signed, now)
         self._changes.append(PresenceChange(self._identity.node, PresencePhase.PRESENT))
 
     def _refute(self, version: tuple[int, int], now: Instant) -> None:
         """Announce a version above `version`, to refute a claim or an announcement from a run whose state was
         lost.
         """
-        self._at = max(version, self._at)
+        self._own_version = max(version, self._own_version)
         self._announce(now)
 
-    def _learn(self, peer: NodeId, signed: SignedAnnouncement, now: Instant, passes_on: bool) -> None:
+    def _apply_announcement(
+        self, peer: NodeId, signed: SignedAnnouncement, now: Instant, forward: bool
+    ) -> None:
         """Apply a received announcement if it is newer than the known one and its signature is valid."""
         try:
-            announcement = read_announcement(signed, self._config.addresses_max)
+            announcement = decode_announcement(signed, self._config.addresses_max)
         except ValueError:
             self.rejected += 1
             return
         node, version = announcement.node, (announcement.start, announcement.revision)
         row = self._table.row(node)
-        other = row is not None and version == row.version and signed != row.signed
+        conflicting = row is not None and version == row.version and signed != row.signed
         if node == self._identity.node:
-            if (version > self._at or other) and signature_holds(self._identity.group, announcement, signed):
-                self.twins.announced(node, announcement.began_ms, now)
+            if (version > self._own_version or conflicting) and verify_announcement(
+                self._identity.group, announcement, signed
+            ):
+                self.duplicate_keys.on_announcement(node, announcement.began_ms, now)
                 self._refute(version, now)
             return
         if row is not None and version <= row.version:
-            if node == peer and other:
+            if node == peer and conflicting:
                 # The peer lost its state and reuses a version. Send it the old announcement so that it picks
                 # a higher one.
-                self._outbox.send(peer, News((), (row.signed,)), unbarriered=True)
-            elif node == peer and not row.here:
-                self._tell(peer, now)
+                self._outbox.send(peer, PresenceUpdate((), (row.signed,)), unbarriered=True)
+            elif node == peer and not row.is_online:
+                self._send_own_claim_back(peer, now)
             return
         if self._membership.node(node) is None:
             return
-        if not signature_holds(self._identity.group, announcement, signed):
+        if not verify_announcement(self._identity.group, announcement, signed):
             self.rejected += 1
             return
-        self.twins.announced(node, announcement.began_ms, now)
-        appeared = row is None or not row.here or announcement.start > row.version[0]
+        self.duplicate_keys.on_announcement(node, announcement.began_ms, now)
+        appeared = row is None or not row.is_online or announcement.start > row.version[0]
         # A run that could not persist its start number shares that number with the next run.
         appeared |= row is not None and row.entry.announcement.disk_full != announcement.disk_full
-        row = self._table.announce(announcement, signed, now.boot_s)
-        self._links.announced(node, announcement.addresses)
-        self._pairs.vouch(node, now.boot_s)
-        self._neighbours.refuted(node, now.boot_s)
+        row = self._table.apply_announcement(announcement, signed, now.boot_s)
+        self._links.add_announced_addresses(node, announcement.addresses)
+        self._heartbeats.reset_silence(node, now.boot_s)
+        self._detector.on_refuted(node, now.boot_s)
         self._changes.append(PresenceChange(node, row.phase, appeared))
-        if passes_on:
-            self._gossip.pass_on(node, None, signed, now)
+        if forward:
+            self._gossip.forward(node, None, signed, now)
 
-    def _hear(
-        self, peer: NodeId, claim: PresenceClaim, now: Instant, first_hand: bool, passes_on: bool
+    def _apply_claim(
+        self, peer: NodeId, claim: PresenceClaim, now: Instant, from_gossip: bool, forward: bool
     ) -> None:
         """Apply a claim about a node's phase, unless a newer announcement refutes it."""
         if claim.rank == 0:
             return
         if claim.node == self._identity.node:
-            if claim.version == self._at:
+            if claim.version == self._own_version:
                 self._refute(claim.version, now)
             return
         row = self._table.row(claim.node)
         if row is None or claim.version > row.version:
             # That version's announcement has not arrived yet. If it exists, the peer has it.
             if self._membership.node(claim.node) is not None:
-                self._compare(peer, now)
+                self._compare_tables(peer, now)
             return
-        if claim.version < row.version or claim.rank <= RANKED.index(row.phase):
+        if claim.version < row.version or claim.rank <= PHASES_BY_RANK.index(row.phase):
             return
         if claim.phase is PresencePhase.LEFT:
-            if not goodbye_holds(self._identity.group, claim, row.signed):
+            if not verify_goodbye(self._identity.group, claim, row.signed):
                 self.rejected += 1
                 return
             row.goodbye = claim.goodbye
         match claim.phase:
             case PresencePhase.SUSPECTED:
-                self._suspect(row, now, passes_on)
-            case PresencePhase.ABSENT if row.here:
-                self._hear_absence(row, now, first_hand, passes_on)
+                self._suspect(row, now, forward)
+            case PresencePhase.ABSENT if row.is_online:
+                self._apply_absence_claim(row, now, from_gossip, forward)
             case _:
-                self._conclude(row, claim.phase, now, passes_on)
+                self._mark_offline(row, claim.phase, now, forward)
 
-    def _hear_absence(self, row: Row, now: Instant, first_hand: bool, passes_on: bool) -> None:
-        patience_s = self._config.confirm_s
+    def _apply_absence_claim(self, row: PresenceRow, now: Instant, from_gossip: bool, forward: bool) -> None:
+        timeout_s = self._config.confirm_s
         if row.phase is PresencePhase.PRESENT:
-            self._suspect(row, now, passes_on)
-        elif first_hand:
+            self._suspect(row, now, forward)
+        elif from_gossip:
             # This node saw the suspicion, so it waits the same `refutation_s` as the watchers.
-            patience_s = self._config.refutation_s
-        self._wait_for_refutation(row, patience_s, STAGE_CONFIRM, now)
+            timeout_s = self._config.refutation_s
+        self._wait_for_refutation(row, timeout_s, STAGE_CONFIRM, now)
 
-    def _suspect(self, row: Row, now: Instant, passes_on: bool) -> None:
+    def _suspect(self, row: PresenceRow, now: Instant, forward: bool) -> None:
         node = row.entry.node
-        self._table.put(node, PresencePhase.SUSPECTED, now.boot_s)
+        self._table.set_phase(node, PresencePhase.SUSPECTED, now.boot_s)
         self._changes.append(PresenceChange(node, PresencePhase.SUSPECTED))
         self._wait_for_refutation(row, self._config.lapse_s, STAGE_LAPSE, now)
-        if passes_on:
-            self._gossip.pass_on(node, row.claim(), None, now)
-        if self._links.accepted(node):
+        if forward:
+            self._gossip.forward(node, row.claim(), None, now)
+        if self._links.is_accepted(node):
             # Notify the suspect directly, so that it can refute quickly.
-            self._outbox.send(node, News((row.claim(),), ()), unbarriered=True)
+            self._outbox.send(node, PresenceUpdate((row.claim(),), ()), unbarriered=True)
 
-    def _conclude(self, row: Row, phase: PresencePhase, now: Instant, passes_on: bool) -> None:
+    def _mark_offline(self, row: PresenceRow, phase: PresencePhase, now: Instant, forward: bool) -> None:
         node = row.entry.node
-        was_here = row.here
-        self._table.put(node, phase, now.boot_s)
-        self._neighbours.forget(node)
-        if was_here:
+        was_online = row.is_online
+        self._table.set_phase(node, phase, now.boot_s)
+        self._detector.forget(node)
+        if was_online:
             self._changes.append(PresenceChange(node, phase))
-        if passes_on:
-            self._gossip.pass_on(node, row.claim(), None, now)
+        if forward:
+            self._gossip.forward(node, row.claim(), None, now)
 
-    def _wait_for_refutation(self, row: Row, patience_s: float, stage: int, now: Instant) -> None:
-        wait_s = max(0.0, row.suspected_s + patience_s - now.boot_s)
+    def _wait_for_refutation(self, row: PresenceRow, timeout_s: float, stage: int, now: Instant) -> None:
+        wait_s = max(0.0, row.suspected_s + timeout_s - now.boot_s)
         self._outbox.wake_in(wait_s, SuspicionDue(row.entry.node, *row.version, stage), now)
 
-    def _suspicion_due(self, timer: SuspicionDue, now: Instant) -> None:
+    def _on_suspicion_due(self, timer: SuspicionDue, now: Instant) -> None:
         row = self._table.row(timer.node)
         same = row is not None and row.version == (timer.start, timer.revision)
         if row is None or not same or row.phase is not PresencePhase.SUSPECTED:
             return
-        patience_s = self._config.lapse_s if timer.stage == STAGE_LAPSE else self._config.refutation_s
-        if now.boot_s - row.suspected_s < patience_s - CLOCK_GRAIN_S:
+        timeout_s = self._config.lapse_s if timer.stage == STAGE_LAPSE else self._config.refutation_s
+        if now.boot_s - row.suspected_s < timeout_s - TIMER_TOLERANCE_S:
             # The suspicion restarted after the timer was set, because of a local stall or a new suspicion.
-            self._wait_for_refutation(row, patience_s, timer.stage, now)
-        elif timer.stage == STAGE_LAPSE or self._neighbours.hears(timer.node, now.boot_s):
-            self._table.put(timer.node, PresencePhase.PRESENT, now.boot_s)
+            self._wait_for_refutation(row, timeout_s, timer.stage, now)
+        elif timer.stage == STAGE_LAPSE or self._detector.has_recent_contact(timer.node, now.boot_s):
+            self._table.set_phase(timer.node, PresencePhase.PRESENT, now.boot_s)
             self._changes.append(PresenceChange(timer.node, PresencePhase.PRESENT))
         else:
-            self._conclude(row, PresencePhase.ABSENT, now, passes_on=True)
+            self._mark_offline(row, PresencePhase.ABSENT, now, forward=True)
 
-    def _tell(self, peer: NodeId, now: Instant) -> None:
+    def _send_own_claim_back(self, peer: NodeId, now: Instant) -> None:
         """Send an active peer that is marked offline the claim about it, or compare tables if it is
         unknown.
         """
         row = self._table.row(peer)
         if row is None:
-            self._compare(peer, now)
-        elif self._may_tell(peer, now):
-            self._outbox.send(peer, News((row.claim(),), ()), unbarriered=True)
+            self._compare_tables(peer, now)
+        elif self._may_correct(peer, now):
+            self._outbox.send(peer, PresenceUpdate((row.claim(),), ()), unbarriered=True)
 
-    def _compare(self, peer: NodeId, now: Instant) -> None:
+    def _compare_tables(self, peer: NodeId, now: Instant) -> None:
         """Compare tables with a peer that knows more, subject to a rate limit."""
-        if self._links.accepted(peer) and self._may_tell(peer, now):
-            self._exchange.begin(peer, now)
+        if self._links.is_accepted(peer) and self._may_correct(peer, now):
+            self._anti_entropy.begin(peer, now)
 
-    def _may_tell(self, peer: NodeId, now: Instant) -> bool:
-        if now.boot_s - self._told_s.get(peer, NEVER) < TELL_AT_MOST_EVERY_S:
+    def _may_correct(self, peer: NodeId, now: Instant) -> bool:
+        if now.boot_s - self._corrected_s.get(peer, NEVER) < CORRECTION_INTERVAL_MIN_S:
             return False
-        self._told_s[peer] = now.boot_s
+        self._corrected_s[peer] = now.boot_s
         return True
 
     # Timers.
 
     def _tick(self, now: Instant) -> None:
-        if self._beats_now(now) and not self._stopping:
-            self._neighbours.beat(now)
-            self._links.seek(self.absent(), len(self._table.present()), now)
-            self._exchange.round(self._links.all_accepted(), now)
+        if self._advance_heartbeat_timer(now) and not self._stopping:
+            self._detector.send_heartbeats(now)
+            self._links.redial_absent(self.absent(), len(self._table.present()), now)
+            self._anti_entropy.tick(self._links.all_accepted(), now)
         if not self._stopping:
-            for subject in self._neighbours.judge(now):
-                self._agreed(subject, now)
+            for subject in self._detector.detect_failures(now):
+                self._on_silence_agreed(subject, now)
         self._schedule(now)
 
-    def _beats_now(self, now: Instant) -> bool:
+    def _advance_heartbeat_timer(self, now: Instant) -> bool:
         """Return whether heartbeats are due, and if so set the time of the next round."""
-        if now.boot_s < self._next_beat_s - CLOCK_GRAIN_S:
+        if now.boot_s < self._next_beat_s - TIMER_TOLERANCE_S:
             return False
-        if self._rhythm.given:
+        if self._rhythm.is_enabled:
             self._next_beat_s = now.boot_s + self._rhythm.wait_s(now)
             return True
         self._next_beat_s += self._config.heartbeat_interval_s
@@ -571,39 +582,39 @@ class Presence:
             self._next_beat_s = now.boot_s + self._config.heartbeat_interval_s
         return True
 
-    def _agreed(self, subject: NodeId, now: Instant) -> None:
+    def _on_silence_agreed(self, subject: NodeId, now: Instant) -> None:
         """Suspect a node whose watchers agree that it is silent, or mark it absent if it failed to refute
         that in time.
         """
         row = self._table.row(subject)
-        if row is None or not row.here:
+        if row is None or not row.is_online:
             return
         if row.phase is PresencePhase.PRESENT:
-            self._suspect(row, now, passes_on=False)
-        elif now.boot_s - row.suspected_s >= self._config.refutation_s - CLOCK_GRAIN_S:
-            self._conclude(row, PresencePhase.ABSENT, now, passes_on=False)
+            self._suspect(row, now, forward=False)
+        elif now.boot_s - row.suspected_s >= self._config.refutation_s - TIMER_TOLERANCE_S:
+            self._mark_offline(row, PresencePhase.ABSENT, now, forward=False)
         else:
             return
-        self._gossip.begin(subject, row.claim(), None, now)
+        self._gossip.publish(subject, row.claim(), None, now)
 
     def _schedule(self, now: Instant) -> None:
-        due_s = min(self._next_beat_s, self._neighbours.next_judgement_s(now.boot_s))
+        due_s = min(self._next_beat_s, self._detector.next_check_s(now.boot_s))
         self._tick_serial += 1
         self._outbox.wake_in(max(0.0, due_s - now.boot_s), PresenceTick(self._tick_serial), now)
 
-    def _count_out(self, now: Instant) -> None:
-        self._late_s = now.boot_s
-        self._pairs.count_anew(now.boot_s)
-        self._neighbours.withdraw()
-        self._table.suspect_anew(now.boot_s)
+    def _on_local_stall(self, now: Instant) -> None:
+        self._stalled_s = now.boot_s
+        self._heartbeats.reset_all_silence(now.boot_s)
+        self._detector.abandon_votes()
+        self._table.restart_suspicions(now.boot_s)
 
-    def _own_row(self) -> Row:
+    def _own_row(self) -> PresenceRow:
         row = self._table.row(self._identity.node)
         assert row is not None, "presence was not started"
         return row
 
-    def _finish(self, now: Instant) -> list[PresenceChanged]:
-        self._neighbours.reshape(now)
+    def _flush_changes(self, now: Instant) -> list[PresenceChanged]:
+        self._detector.update_rings(now)
         self._gossip.flush(now)
         changes, self._changes = self._changes, []
         return [PresenceChanged(tuple(changes))] if changes else []

@@ -19,9 +19,9 @@ from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
-from colla.core.contract.bounds import QuotaConfig, RecordConfig
+from colla.core.contract.config import QuotaConfig, RecordConfig
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, LogId, NodeId, digest
-from colla.model.record import Key, Log, Record, Seen, SignedRecord, Stamp, parse_record
+from colla.model.record import LogName, Record, RecordKey, SeenEntry, SignedRecord, Stamp, parse_record
 
 NUMBER_MAX = 2**53
 WALL_MS_MAX = 2**48
@@ -38,15 +38,15 @@ NAME_BYTES = 16
 DIGEST_BYTES = 16
 NUMBER_BYTES = 8
 ENTRY_BYTES = NUMBER_BYTES + DIGEST_BYTES
-ANY = NUMBER_MAX
+UNLIMITED = NUMBER_MAX
 """A value for a limit that means no limit."""
 
 _encoder = msgspec.msgpack.Encoder()
 
-Validate = Callable[[Record], None]
+RecordValidator = Callable[[Record], None]
 
 
-class Topic:
+class TopicRecords:
     """All stored logs of one topic, with an index by key.
 
     `validate` raises `ValueError` for a record whose body is invalid in this topic.
@@ -55,11 +55,11 @@ class Topic:
     def __init__(
         self,
         name: str,
-        validate: Validate,
+        validate: RecordValidator,
         tombstone: str,
         config: RecordConfig,
-        retention: Retention | None,
-        quota: Quota,
+        retention: StreamRetention | None,
+        quota: RecordQuota,
     ) -> None:
         self.name = name
         self.validate = validate
@@ -68,78 +68,78 @@ class Topic:
         self.bytes_of: dict[NodeId, int] = {}
         """The bytes stored for each author."""
         self.bytes_held = 0
-        self.shed = False
+        self.has_dropped = False
         """Whether any record was dropped as over quota."""
         self._tombstone = tombstone
         self._config = config
-        self._logs: dict[Log, HeldLog] = {}
-        self._sorted: tuple[HeldLog, ...] = ()
-        self._by_key: dict[Key, list[Record]] = {}
-        self._by_kind: dict[str, dict[Key, None]] = {}
+        self._logs: dict[LogName, StoredLog] = {}
+        self._sorted: tuple[StoredLog, ...] = ()
+        self._by_key: dict[RecordKey, list[Record]] = {}
+        self._by_kind: dict[str, dict[RecordKey, None]] = {}
         self._highest: dict[LogId, int] = {}
-        self._logs_of: dict[NodeId, list[HeldLog]] = {}
+        self._logs_of: dict[NodeId, list[StoredLog]] = {}
         self._contents: bytes | None = None
 
-    def find(self, log: Log) -> HeldLog | None:
+    def find(self, log: LogName) -> StoredLog | None:
         """Return the stored log, or None if it is unknown."""
         return self._logs.get(log)
 
-    def logs(self) -> Sequence[HeldLog]:
+    def logs(self) -> Sequence[StoredLog]:
         """Return all stored logs, sorted by name."""
         if len(self._sorted) != len(self._logs):
             self._sorted = tuple(sorted(self._logs.values(), key=lambda held: held.name))
         return self._sorted
 
-    def log_of(self, log: Log) -> HeldLog:
+    def get_or_create_log(self, log: LogName) -> StoredLog:
         """Return the stored log, creating an empty one if it is new."""
         held = self._logs.get(log)
         if held is None:
-            held = self._logs[log] = HeldLog(
+            held = self._logs[log] = StoredLog(
                 log, self._tombstone, self._config.ahead_numbers_max, self.retention, self.quota
             )
             self._logs_of.setdefault(log.node, []).append(held)
         return held
 
-    def has_all_logs(self, node: NodeId) -> bool:
+    def is_at_log_limit(self, node: NodeId) -> bool:
         """Return whether `node` already has the maximum number of logs in this topic."""
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
-    def subjects_of(self, node: NodeId, like: bytes) -> int:
+    def count_subjects(self, node: NodeId, sample_subject: bytes) -> int:
         """Return the number of distinct subjects in the logs of `node` that are in the family of
         `sample_subject`.
         """
         logs = self._logs_of.get(node, ())
         if len(logs) == 1:
-            return len(logs[0].subjects(like))
-        return len({subject for held in logs for subject in held.subjects(like)})
+            return len(logs[0].subjects(sample_subject))
+        return len({subject for held in logs for subject in held.subjects(sample_subject)})
 
-    def new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
+    def count_new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
         """Return how many of the distinct `subjects` appear in no log of `node`."""
         logs = self._logs_of.get(node, ())
         return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
 
-    def ends_family(self, log: Log, key: Key) -> bool:
+    def is_family_tombstone(self, log: LogName, key: RecordKey) -> bool:
         """Return whether `key` is a tombstone that deletes a subject family from `log`, and so is exempt from
         quotas.
         """
         held = self._logs.get(log)
         return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
 
-    def takes(self, log: Log) -> bool:
+    def accepts_log(self, log: LogName) -> bool:
         """Return whether the limit on logs per author allows storing `log`, possibly by evicting another."""
-        if log in self._logs or not self.has_all_logs(log.node):
+        if log in self._logs or not self.is_at_log_limit(log.node):
             return True
-        return not self.quota.earliest_logs and log_name(log) < self._last_of(log.node).name
+        return not self.quota.earliest_logs and log_name(log) < self._lowest_priority_log(log.node).name
 
-    def make_room(self, log: Log) -> tuple[HeldLog, list[Record]] | None:
+    def evict_log_for(self, log: LogName) -> tuple[StoredLog, list[Record]] | None:
         """Evict another log of the same author if `log`, which `accepts_log` allowed, needs its slot.
 
         Returns:
             The evicted log and its records, or None if no eviction was needed.
         """
-        if log in self._logs or not self.has_all_logs(log.node):
+        if log in self._logs or not self.is_at_log_limit(log.node):
             return None
-        last = self._last_of(log.node)
+        last = self._lowest_priority_log(log.node)
         records = last.records()
         for record in records:
             self._forget(record)
@@ -147,10 +147,10 @@ class Topic:
         self._logs_of[log.node].remove(last)
         self._sorted = ()
         self._contents = None
-        self.shed = True
+        self.has_dropped = True
         return last, records
 
-    def _last_of(self, node: NodeId) -> HeldLog:
+    def _lowest_priority_log(self, node: NodeId) -> StoredLog:
         return max(self._logs_of[node], key=lambda held: held.name)
 
     def highest(self, log: LogId) -> int:
@@ -163,30 +163,30 @@ class Topic:
         The result includes the record itself if it is over quota. It is None if the record is already
         superseded, in which case only its number is noted.
         """
-        held = self.log_of(record.log)
-        if held.replaced(record):
-            held.note(record.number)
+        held = self.get_or_create_log(record.log)
+        if held.is_superseded(record):
+            held.mark_applied(record.number)
             return None
         # Share one `Log` object among all its records to save memory, since a stream has many small ones.
         content = msgspec.structs.replace(record.content, log=held.log)
         record = Record(record.signed, content, record.digest)
         replaced = held.add(record)
         self._by_key.setdefault(record.key, []).append(record)
-        self._weigh(record, 1)
+        self._account_size(record, 1)
         if self.retention is None:
             self._by_kind.setdefault(record.key.kind, {})[record.key] = None
         for old in replaced:
             self._forget(old)
-        self.shed = self.shed or any(old.digest == record.digest for old in replaced)
+        self.has_dropped = self.has_dropped or any(old.digest == record.digest for old in replaced)
         self._highest[record.log.id] = max(record.number, self.highest(record.log.id))
         self._contents = None
         return replaced
 
-    def versions(self, key: Key) -> list[Record]:
+    def versions(self, key: RecordKey) -> list[Record]:
         """Return all stored records of `key`, sorted by (log, number)."""
-        return sorted(self._by_key.get(key, ()), key=_place)
+        return sorted(self._by_key.get(key, ()), key=_sort_key)
 
-    def keys(self, kind: str) -> tuple[Key, ...]:
+    def keys(self, kind: str) -> tuple[RecordKey, ...]:
         """Return all keys of the given kind, sorted.
 
         Empty for a stream, whose keys are not indexed by kind.
@@ -208,13 +208,13 @@ class Topic:
         parts = [held.name + held.frontier.to_bytes(8) + held.hash for held in self.logs()]
         return digest(self.name.encode() + b"".join(parts))
 
-    def _weigh(self, record: Record, sign: int) -> None:
+    def _account_size(self, record: Record, sign: int) -> None:
         size = sign * record.size
         self.bytes_held += size
         self.bytes_of[record.log.node] = self.bytes_of.get(record.log.node, 0) + size
 
     def _forget(self, record: Record) -> None:
-        self._weigh(record, -1)
+        self._account_size(record, -1)
         same_key = self._by_key[record.key]
         same_key.remove(record)
         if not same_key:
@@ -222,7 +222,7 @@ class Topic:
             self._by_kind.get(record.key.kind, {}).pop(record.key, None)
 
 
-class HeldLog:
+class StoredLog:
     """The live records of one author's log, with its frontier and the numbers received beyond the frontier.
 
     `tombstone` is the record kind that deletes its subject, or "". With `retention`, the log belongs to a
@@ -239,16 +239,16 @@ class HeldLog:
 
     def __init__(
         self,
-        log: Log,
+        log: LogName,
         tombstone: str,
         ahead_numbers_max: int,
-        retention: Retention | None,
-        quota: Quota,
+        retention: StreamRetention | None,
+        quota: RecordQuota,
     ) -> None:
         self.log = log
         self.name = log_name(log)
-        self._complete = 0
-        self._shed_any = False
+        self._contiguous = 0
+        self._dropped_any = False
         self.floor = 0
         self._retention = retention
         self._quota = quota
@@ -257,9 +257,9 @@ class HeldLog:
         self._ahead: dict[int, None] = {}
         self._entries: list[bytes] = []
         self._records: dict[bytes, Record] = {}
-        self._by_key: dict[Key, list[Record]] = {}
-        self._by_subject: dict[bytes, dict[Key, None]] = {}
-        self._gone: dict[bytes, int] = {}
+        self._by_key: dict[RecordKey, list[Record]] = {}
+        self._by_subject: dict[bytes, dict[RecordKey, None]] = {}
+        self._tombstone_numbers: dict[bytes, int] = {}
         self._families: dict[bytes, dict[bytes, None]] = {}
         self.family_sizes: dict[bytes, int] = {}
         """The bytes stored in each subject family, excluding tombstones. Empty families are omitted."""
@@ -279,7 +279,7 @@ class HeldLog:
     def frontier(self) -> int:
         """The record number up to which the log has been received without gaps."""
         # Records dropped as over quota count as received, except at the end, where no peer could verify them.
-        return min(self._complete, self.highest) if self._shed_any else self._complete
+        return min(self._contiguous, self.highest) if self._dropped_any else self._contiguous
 
     @property
     def highest(self) -> int:
@@ -293,20 +293,23 @@ class HeldLog:
             self._hash = digest(b"".join(self._entries))[:DIGEST_BYTES]
         return self._hash
 
-    def replaced(self, record: Record) -> bool:
+    def is_superseded(self, record: Record) -> bool:
         """Return whether a stored record or the stream's floor makes `record` obsolete."""
         if self._retention is not None:
             return record.number <= self.floor
-        if self._gone.get(self._family(record.key.subject) or record.key.subject, 0) > record.number:
+        if (
+            self._tombstone_numbers.get(self._family(record.key.subject) or record.key.subject, 0)
+            > record.number
+        ):
             return True
         held = self._by_key.get(record.key, ())
         return any(seen_number(later, self.log.id) >= record.number for later in held)
 
-    def rival(self, record: Record) -> bool:
+    def has_conflicting_number(self, record: Record) -> bool:
         """Return whether a different record with the same number is stored, which means that the log has
         forked.
         """
-        same_number = self.stretch(record.number - 1, record.number)
+        same_number = self.records_between(record.number - 1, record.number)
         return any(other.digest != record.digest for other in same_number)
 
     def add(self, record: Record) -> list[Record]:
@@ -314,86 +317,86 @@ class HeldLog:
 
         Those are the records that it supersedes and those now over quota, possibly including itself.
         """
-        self.note(record.number)
+        self.mark_applied(record.number)
         if self._retention is not None:
             self._insert(record)
             return self._raise_floor(self._retention.floor(record, self.highest))
         seen = seen_number(record, self.log.id)
-        gone = [old for old in self._by_key.get(record.key, ()) if seen >= old.number]
+        dropped = [old for old in self._by_key.get(record.key, ()) if seen >= old.number]
         if self._tombstone and record.key.kind == self._tombstone:
             subject = record.key.subject
             ended = self.subjects(subject) if self._quota.family_bytes else (subject,)
             keys = [key for one in ended for key in self._by_subject.get(one, {})]
-            gone += [
+            dropped += [
                 old
                 for key in keys
                 for old in self._by_key[key]
-                if old.number < record.number and old not in gone
+                if old.number < record.number and old not in dropped
             ]
-            self._gone[subject] = max(record.number, self._gone.get(subject, 0))
-        for old in gone:
+            self._tombstone_numbers[subject] = max(record.number, self._tombstone_numbers.get(subject, 0))
+        for old in dropped:
             self._remove(old)
         self._insert(record)
-        return gone + self._shed(record.key.subject)
+        return dropped + self._enforce_quota(record.key.subject)
 
-    def subjects(self, like: bytes) -> Collection[bytes]:
+    def subjects(self, sample_subject: bytes) -> Collection[bytes]:
         """Return the log's subjects that are in the same family as `sample_subject`."""
-        return self._families.get(self._family(like), {})
+        return self._families.get(self._family(sample_subject), {})
 
     def _family(self, subject: bytes) -> bytes:
         return subject[: self._quota.family_bytes]
 
-    def _weigh(self, record: Record, sign: int) -> None:
+    def _account_size(self, record: Record, sign: int) -> None:
         family = self._family(record.key.subject)
         if family and record.key.kind != self._tombstone:
             self.family_sizes[family] = self.family_sizes.get(family, 0) + sign * record.size
             if not self.family_sizes[family]:
                 del self.family_sizes[family]
 
-    def _shed(self, subject: bytes) -> list[Record]:
+    def _enforce_quota(self, subject: bytes) -> list[Record]:
         """Drop and return the records that exceed the quota after a record of `subject` was added."""
-        about = self._by_subject[subject]
-        gone = self._quota.beyond([one for key in about for one in self._by_key[key]])
-        for record in gone:
+        subject_keys = self._by_subject[subject]
+        dropped = self._quota.excess_records([one for key in subject_keys for one in self._by_key[key]])
+        for record in dropped:
             self._remove(record)
         if len(self.subjects(subject)) > self._quota.subjects_max:
             last = max(self.subjects(subject))
-            crowded = [one for key in self._by_subject[last] for one in self._by_key[key]]
-            for record in crowded:
+            evicted = [one for key in self._by_subject[last] for one in self._by_key[key]]
+            for record in evicted:
                 self._remove(record)
-            gone += crowded
-            self._gone.pop(last, None)
-        if gone:
-            self._shed_any = True
-        return gone
+            dropped += evicted
+            self._tombstone_numbers.pop(last, None)
+        if dropped:
+            self._dropped_any = True
+        return dropped
 
     def _insert(self, record: Record) -> None:
-        insort(self._entries, entry_of(record.number, record.digest))
+        insort(self._entries, encode_entry(record.number, record.digest))
         self._records[record.digest] = record
         if self._retention is None:
             self._by_key.setdefault(record.key, []).append(record)
             self._by_subject.setdefault(record.key.subject, {})[record.key] = None
             self._families.setdefault(self._family(record.key.subject), {})[record.key.subject] = None
-            self._weigh(record, 1)
+            self._account_size(record, 1)
         self._hash = None
 
     def _raise_floor(self, floor: int) -> list[Record]:
         """Drop and return all records up to `floor`. They count as received from now on."""
         self.floor = max(self.floor, floor)
-        gone = self.stretch(0, self.floor)
-        for old in gone:
+        dropped = self.records_between(0, self.floor)
+        for old in dropped:
             self._remove(old)
-        self._reach(self.floor)
-        return gone
+        self._advance_to(self.floor)
+        return dropped
 
-    def note(self, number: int) -> None:
+    def mark_applied(self, number: int) -> None:
         """Note that a verified record with this number was applied, and advance the frontier if it is the
         next one.
         """
-        if number == self._complete + 1:
-            self._complete = number
-            self._close_up()
-        elif number > self._complete and len(self._ahead) < self._ahead_numbers_max:
+        if number == self._contiguous + 1:
+            self._contiguous = number
+            self._absorb_ahead()
+        elif number > self._contiguous and len(self._ahead) < self._ahead_numbers_max:
             self._ahead[number] = None
 
     def advance(self, after: int, through: int) -> None:
@@ -402,28 +405,28 @@ class HeldLog:
         It moves at most to the highest stored record, so an unsigned claim of a peer cannot move it further.
         """
         through = min(through, self.highest)
-        if after <= self._complete:
-            self._reach(through)
+        if after <= self._contiguous:
+            self._advance_to(through)
 
-    def stretch(self, after: int, through: int) -> list[Record]:
+    def records_between(self, after: int, through: int) -> list[Record]:
         """Return the stored records with `after` < number ≤ `through`, in sequence order."""
-        first = bisect_left(self._entries, entry_of(after + 1, b""))
-        last = bisect_left(self._entries, entry_of(through + 1, b""))
+        first = bisect_left(self._entries, encode_entry(after + 1, b""))
+        last = bisect_left(self._entries, encode_entry(through + 1, b""))
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries[first:last]]
 
     def records(self) -> list[Record]:
         """Return all stored records in sequence order."""
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
-    def page(self, after: int, entries_max: int) -> Page:
+    def inventory_page(self, after: int, entries_max: int) -> InventoryPage:
         """Return at most `entries_max` inventory entries after record number `after`.
 
         Entries with the same number stay on one page, unless they alone overflow it.
         """
-        first = bisect_left(self._entries, entry_of(after + 1, b""))
+        first = bisect_left(self._entries, encode_entry(after + 1, b""))
         entries = self._entries[first : first + entries_max]
         if first + len(entries) == len(self._entries):
-            return Page(max(after, self.frontier, self.highest), b"".join(entries), False)
+            return InventoryPage(max(after, self.frontier, self.highest), b"".join(entries), False)
         through = entry_number(entries[-1])
         if (
             entry_number(self._entries[first + len(entries)]) == through
@@ -431,11 +434,11 @@ class HeldLog:
         ):
             through -= 1
         kept = [entry for entry in entries if entry_number(entry) <= through]
-        return Page(through, b"".join(kept), True)
+        return InventoryPage(through, b"".join(kept), True)
 
     def _remove(self, record: Record) -> None:
         del self._records[record.digest]
-        del self._entries[bisect_left(self._entries, entry_of(record.number, record.digest))]
+        del self._entries[bisect_left(self._entries, encode_entry(record.number, record.digest))]
         if self._retention is not None:
             return
         same_key = self._by_key[record.key]
@@ -443,30 +446,30 @@ class HeldLog:
         if not same_key:
             del self._by_key[record.key]
             del self._by_subject[record.key.subject][record.key]
-        self._weigh(record, -1)
+        self._account_size(record, -1)
         subject = record.key.subject
         if not self._by_subject[subject]:
             del self._by_subject[subject], self._families[self._family(subject)][subject]
 
-    def _reach(self, through: int) -> None:
+    def _advance_to(self, through: int) -> None:
         """Advance the frontier to at least `through`."""
-        if self._complete < through:
-            self._complete = through
+        if self._contiguous < through:
+            self._contiguous = through
             for number in [number for number in self._ahead if number <= through]:
                 del self._ahead[number]
-            self._close_up()
+            self._absorb_ahead()
 
-    def _close_up(self) -> None:
-        while self._complete + 1 in self._ahead:
-            self._complete += 1
-            del self._ahead[self._complete]
+    def _absorb_ahead(self) -> None:
+        while self._contiguous + 1 in self._ahead:
+            self._contiguous += 1
+            del self._ahead[self._contiguous]
 
 
-def _place(record: Record) -> tuple[Log, int, bytes]:
+def _sort_key(record: Record) -> tuple[LogName, int, bytes]:
     return (record.log, record.number, record.digest)
 
 
-class Retention(msgspec.Struct, frozen=True):
+class StreamRetention(msgspec.Struct, frozen=True):
     """The retention limits for each log of a *stream*, a topic whose records never supersede each other by
     key.
 
@@ -492,7 +495,7 @@ class Retention(msgspec.Struct, frozen=True):
         """
         return max(highest - self.records_max, seen_number(newest, newest.log.id))
 
-    def claim(self, held: Sequence[Record], body_bytes: int) -> tuple[Seen, ...]:
+    def truncation_marker(self, held: Sequence[Record], body_bytes: int) -> tuple[SeenEntry, ...]:
         """Return the `seen` value for the next own record that keeps the log within `bytes_max`.
 
         Args:
@@ -503,11 +506,11 @@ class Retention(msgspec.Struct, frozen=True):
         for record in reversed(held):
             size += record.size
             if size > self.bytes_max:
-                return (Seen(record.log.id, record.number),)
+                return (SeenEntry(record.log.id, record.number),)
         return ()
 
 
-class Quota(msgspec.Struct, frozen=True):
+class RecordQuota(msgspec.Struct, frozen=True):
     """The limits on one author's records in a topic, which every node enforces alike (decision 0021).
 
     Which records exceed the quota depends only on the set of records, so all nodes drop the same ones and
@@ -527,9 +530,9 @@ class Quota(msgspec.Struct, frozen=True):
     """
 
     numbers_max: int = NUMBER_MAX
-    subjects_max: int = ANY
-    subject_records_max: int = ANY
-    body_bytes_max: int = ANY
+    subjects_max: int = UNLIMITED
+    subject_records_max: int = UNLIMITED
+    body_bytes_max: int = UNLIMITED
     earliest_logs: bool = False
     family_bytes: int = 0
     """The length of the prefix that groups subjects into a *family*.
@@ -538,7 +541,7 @@ class Quota(msgspec.Struct, frozen=True):
     records of the family. Such a topic's bytes are accounted separately from those of other topics.
     """
 
-    def beyond(self, records: Sequence[Record]) -> list[Record]:
+    def excess_records(self, records: Sequence[Record]) -> list[Record]:
         """Return the oldest of one subject's `records` in one log that exceed `subject_records_max`."""
         if len(records) <= self.subject_records_max:
             return []
@@ -546,12 +549,12 @@ class Quota(msgspec.Struct, frozen=True):
         return newest_first[self.subject_records_max :]
 
 
-UNBOUNDED = Quota()
+NO_QUOTA = RecordQuota()
 
 
-def subjects_quota(config: QuotaConfig, subjects_max: int) -> Quota:
+def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
     """Return the quota for a key-value topic with at most `subjects_max` subjects per log."""
-    return Quota(subjects_max=subjects_max, subject_records_max=config.subject_records)
+    return RecordQuota(subjects_max=subjects_max, subject_records_max=config.subject_records)
 
 
 # Conflict resolution among the records of one key. See the module's docstring.
@@ -563,8 +566,8 @@ def undominated(records: Sequence[Record]) -> list[Record]:
     Only malicious authors can create a cycle of domination. If no record is left, all count as concurrent.
     """
     if len(records) > 1:
-        free = [one for one in records if not any(dominates(other, one) for other in records)]
-        records = sorted(free or records, key=_rank, reverse=True)
+        concurrent = [one for one in records if not any(dominates(other, one) for other in records)]
+        records = sorted(concurrent or records, key=_rank, reverse=True)
     return list(records)
 
 
@@ -596,7 +599,9 @@ def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
     return stamp if stamp.counter <= COUNTER_MAX else Stamp(stamp.wall_ms, COUNTER_MAX)
 
 
-def seen_of(records: Sequence[Record], highest: Callable[[LogId], int], entries_max: int) -> tuple[Seen, ...]:
+def build_version_vector(
+    records: Sequence[Record], highest: Callable[[LogId], int], entries_max: int
+) -> tuple[SeenEntry, ...]:
     """Return the version vector for a new record that overwrites `records`, all stored versions of one key.
 
     Each inherited entry is capped at the `highest` known number of its log, so that honest authors do not
@@ -616,10 +621,10 @@ def seen_of(records: Sequence[Record], highest: Callable[[LogId], int], entries_
     for record in records:
         for entry in record.seen:
             note(entry.log, min(entry.number, highest(entry.log)))
-    return tuple(Seen(log, vector[log]) for log in sorted(vector))
+    return tuple(SeenEntry(log, vector[log]) for log in sorted(vector))
 
 
-def parse_shaped(signed: SignedRecord, config: RecordConfig) -> Record:
+def parse_and_check_bounds(signed: SignedRecord, config: RecordConfig) -> Record:
     """Decode a record and check the lengths, order and ranges of its fields, but not its signature or body.
 
     All nodes apply the same checks, so they agree on which records exist.
@@ -664,12 +669,12 @@ def _check_seen(record: Record, entries_max: int) -> None:
 # How anti-entropy messages refer to logs. Part of the wire format.
 
 
-def log_name(log: Log) -> bytes:
+def log_name(log: LogName) -> bytes:
     """Return a log's short name: 16 bytes of the BLAKE3 hash of its node, id and topic."""
     return digest(_encoder.encode(log))[:NAME_BYTES]
 
 
-class Frontier(msgspec.Struct, frozen=True, array_like=True):
+class LogFrontier(msgspec.Struct, frozen=True, array_like=True):
     """States that a node stores all live records up to `number` of the log named `log`.
 
     `hash` covers all stored records of the log, or is empty if it was not requested.
@@ -680,7 +685,7 @@ class Frontier(msgspec.Struct, frozen=True, array_like=True):
     hash: bytes = b""
 
 
-class Segment(msgspec.Struct, frozen=True, array_like=True):
+class LogSegment(msgspec.Struct, frozen=True, array_like=True):
     """The range of the log named `log` with `after` < record number ≤ `through`."""
 
     log: bytes
@@ -688,14 +693,14 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
     through: int
 
 
-class Segments(msgspec.Struct, frozen=True):
+class SegmentBatch(msgspec.Struct, frozen=True):
     """Log ranges together with all their live records, in sequence order within each log."""
 
-    segments: tuple[Segment, ...]
+    segments: tuple[LogSegment, ...]
     records: tuple[SignedRecord, ...]
 
 
-class Page(msgspec.Struct, frozen=True):
+class InventoryPage(msgspec.Struct, frozen=True):
     """One page of a log's inventory up to number `through`, as concatenated 24-byte (number, digest) entries.
 
     `more` says that the log continues after this page.
@@ -706,7 +711,7 @@ class Page(msgspec.Struct, frozen=True):
     more: bool
 
 
-def entry_of(number: int, record_digest: bytes) -> bytes:
+def encode_entry(number: int, record_digest: bytes) -> bytes:
     """Encode an inventory entry: the record number as 8 big-endian bytes, followed by the digest."""
     return number.to_bytes(NUMBER_BYTES) + record_digest
 

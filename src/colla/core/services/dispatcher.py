@@ -15,53 +15,53 @@ from math import inf
 from typing import assert_never, get_args
 
 from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
 from colla.core.contract.events import (
-    CatalogueChanged,
+    CatalogChanged,
     ContributionChanged,
     MembershipChanged,
+    NodeResumed,
     PresenceChanged,
     RecordsMerged,
-    Resumed,
-    SeatsTold,
     StopRequested,
+    VolumeStatusReceived,
 )
-from colla.core.contract.hearing import hears
-from colla.core.contract.outbox import Alarm
-from colla.core.contract.setting import Setting
-from colla.core.contract.time import Instant, Rhythm
+from colla.core.contract.outbox import DeadlineTimer
+from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import PresenceChange, RecordChange
-from colla.core.services.agreement import Agreement
-from colla.core.services.ballots import is_void, tell_excessive
-from colla.core.services.election import Candidacies, founded_rule
-from colla.core.services.locating import Answering
-from colla.core.services.mastery import Masteries, Mastery, Phase
+from colla.core.services.ballots import is_void, report_excessive_ballot
+from colla.core.services.discovery import LocationServer
+from colla.core.services.election import MasterCandidacies, select_election_rule
+from colla.core.services.master_protocol import MasterProtocol
+from colla.core.services.mastership import Mastership, MastershipPhase, MastershipTable
 from colla.core.services.messages import (
-    AskWhy,
-    Bequest,
-    Claim,
-    ClaimAnswer,
-    Contention,
-    HandOver,
-    InventoryAnswer,
+    ClaimResponse,
+    ContentionBid,
+    ExplainQuery,
+    HandoffHint,
+    HandoverRequest,
     KeysQuery,
-    Locate,
+    LocateQuery,
     LocationFailed,
-    MasterAnswer,
+    MasterClaim,
     MasterDelta,
-    MasterKnowledge,
     MasterQuery,
-    Mastership,
-    MastershipAnswer,
+    MasterResponse,
+    MastershipList,
+    MastershipResponse,
+    MasterState,
     MasterSummary,
-    OfferAnswer,
+    OfferResponse,
+    ReplicaInventory,
     ReplicaReport,
-    StopAnswer,
+    StopResponse,
 )
-from colla.core.services.supervision import CheckDue, Learned, SeatsView, Supervisor
+from colla.core.services.supervision import ExecutorUpdate, ReconcileDue, ReplicaSupervisor, VolumeView
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
-from colla.model.location import Ballot, Location
-from colla.model.record import TOPIC_CATALOGUE
+from colla.model.location import Ballot, ReplicaLocation
+from colla.model.record import TOPIC_CATALOG
 
 MASTERING = "mastering"
 SECONDARY = "secondary"
@@ -96,21 +96,21 @@ class GossipDue(Timer, frozen=True):
 
 
 FromDispatcher = (
-    Claim
-    | ClaimAnswer
+    MasterClaim
+    | ClaimResponse
     | MasterQuery
-    | MasterAnswer
-    | Mastership
-    | MastershipAnswer
-    | MasterKnowledge
-    | Bequest
-    | HandOver
-    | Contention
+    | MasterResponse
+    | MastershipList
+    | MastershipResponse
+    | MasterState
+    | HandoffHint
+    | HandoverRequest
+    | ContentionBid
     | MasterSummary
     | MasterDelta
 )
-FromExecutor = InventoryAnswer | OfferAnswer | StopAnswer | ReplicaReport
-Question = Locate | LocationFailed | AskWhy | KeysQuery
+FromExecutor = ReplicaInventory | OfferResponse | StopResponse | ReplicaReport
+UserAgentQuery = LocateQuery | LocationFailed | ExplainQuery | KeysQuery
 
 
 class Dispatcher:
@@ -119,286 +119,297 @@ class Dispatcher:
     It stays idle on a node that does not contribute a dispatcher.
     """
 
-    def __init__(self, setting: Setting, seats: SeatsView) -> None:
-        self._setting = setting
-        self._config = setting.config.election
-        rule = founded_rule(setting)
-        self._masteries = Masteries(setting)
-        self._candidacies = Candidacies(setting, rule, self._masteries, self._claimed)
-        self._agreement = Agreement(setting, rule, self._masteries, self._candidacies)
-        self._supervisor = Supervisor(setting, self._masteries, seats)
-        self._answering = Answering(setting, self._masteries, self._supervisor)
-        self._review_alarm = Alarm(setting.outbox, ReviewDue)
+    def __init__(self, context: Context, volumes: VolumeView) -> None:
+        self._context = context
+        self._config = context.config.election
+        rule = select_election_rule(context)
+        self._masterships = MastershipTable(context)
+        self._candidacies = MasterCandidacies(context, rule, self._masterships, self._on_ballot_persisted)
+        self._protocol = MasterProtocol(context, rule, self._masterships, self._candidacies)
+        self._supervisor = ReplicaSupervisor(context, self._masterships, volumes)
+        self._location_server = LocationServer(context, self._masterships, self._supervisor)
+        self._review_timer = DeadlineTimer(context.outbox, ReviewDue)
         self._epoch = 0
-        self._carried = False
+        self._enabled = False
         self._partners: dict[str, dict[NodeId, None]] = {}
-        self._unseen: tuple[dict[NodeId, None], dict[NodeId, None]] = ({}, {})
+        self._pending_presence: tuple[dict[NodeId, None], dict[NodeId, None]] = ({}, {})
         """The nodes that came online and went offline since the last interval, if `ElectionConfig.on_events`
         is false.
         """
-        self._old_news: dict[ServiceId, None] = {}
-        iterations = setting.config.iterations
-        self._rhythm = Rhythm(iterations, iterations.supervision_at_s, setting.rng)
+        self._synced_services: dict[ServiceId, None] = {}
+        iterations = context.config.iterations
+        self._schedule = IterationSchedule(iterations, iterations.supervision_at_s, context.rng)
 
     # Queries for the API and the simulator.
 
-    def masters(self) -> tuple[ServiceId, ...]:
+    def mastered_services(self) -> tuple[ServiceId, ...]:
         """Return the services that this node masters, sorted."""
-        return tuple(sorted(self._masteries.mine))
+        return tuple(sorted(self._masterships.mine))
 
     def ballot_of(self, service: ServiceId) -> Ballot | None:
         """Return the ballot with which this node masters the service, or None if it is not the master."""
-        mastery = self._masteries.mine.get(service)
-        return mastery.ballot if mastery is not None else None
+        mastership = self._masterships.mine.get(service)
+        return mastership.ballot if mastership is not None else None
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
         """Return the node that this dispatcher believes to be the service's master, or b"" if it
         knows none.
         """
-        return self._masteries.master(service, now)
+        return self._masterships.master(service, now)
 
-    def locations(self, service: ServiceId, now: Instant) -> tuple[Location, ...] | None:
+    def locations(self, service: ServiceId, now: Instant) -> tuple[ReplicaLocation, ...] | None:
         """Return the locations of the service's replicas, or None if this node is not its master."""
-        mastery = self._masteries.mine.get(service)
-        return None if mastery is None else self._supervisor.locations(mastery, now)
+        mastership = self._masterships.mine.get(service)
+        return None if mastership is None else self._supervisor.locations(mastership, now)
 
     # Changes in the node's state.
 
     def start(self, now: Instant) -> None:
         """Start the dispatcher if this node contributes one."""
-        self._carried = self._setting.own.announced.carries(AgentKind.DISPATCHER)
-        if self._carried:
+        self._enabled = self._context.own.announced.has_agent(AgentKind.DISPATCHER)
+        if self._enabled:
             self._begin(now)
 
-    @hears(Resumed)
-    def resumed(self, gap_s: float, now: Instant) -> None:
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> None:
         """Give up all masterships, because other nodes may have taken over while this node slept."""
-        if self._carried:
+        if self._enabled:
             self._forget_all("this computer slept", now)
 
-    @hears(ContributionChanged)
-    def contribution_changed(self, now: Instant) -> None:
+    @handles(ContributionChanged)
+    def on_contribution_changed(self, now: Instant) -> None:
         """Start or stop the dispatcher when it is added to or removed from the node's contribution."""
-        carries = self._setting.own.announced.carries(AgentKind.DISPATCHER)
-        if carries == self._carried:
+        should_run = self._context.own.announced.has_agent(AgentKind.DISPATCHER)
+        if should_run == self._enabled:
             return
-        self._carried = carries
-        if carries:
+        self._enabled = should_run
+        if should_run:
             self._begin(now)
             return
-        self._agreement.resign(now)
+        self._protocol.resign(now)
         self._forget_all("the owner gives no dispatcher any more", now)
-        for mastery in self._masteries.all():
-            self._masteries.end(mastery.service)
+        for mastership in self._masterships.all():
+            self._masterships.end(mastership.service)
         # A disabled dispatcher ignores timers, so an uncleared deadline could never be set again.
-        self._review_alarm.clear()
+        self._review_timer.clear()
 
-    @hears(PresenceChanged)
-    def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
         """React to nodes that came online, went offline or changed their announcements."""
-        if not self._carried:
+        if not self._enabled:
             return
-        counts = self._setting.may_run
-        appeared = [change.node for change in changes if change.appeared and counts(change.node)]
-        gone = [change.node for change in changes if not counts(change.node)]
+        is_eligible = self._context.may_run
+        appeared = [change.node for change in changes if change.appeared and is_eligible(change.node)]
+        gone = [change.node for change in changes if not is_eligible(change.node)]
         if self._config.on_events:
-            self._look_around(appeared, gone, now)
-            self._finish(now)
+            self._apply_presence_changes(appeared, gone, now)
+            self._flush(now)
         else:
-            self._unseen[0].update(dict.fromkeys(appeared))
-            self._unseen[1].update(dict.fromkeys(gone))
+            self._pending_presence[0].update(dict.fromkeys(appeared))
+            self._pending_presence[1].update(dict.fromkeys(gone))
 
-    def _look_around(self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant) -> None:
+    def _apply_presence_changes(
+        self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant
+    ) -> None:
         """Update elections, secondaries and replicas for the nodes that came online or went offline."""
-        self._candidacies.gone(gone)
-        self._supervisor.presence_changed(appeared, gone, now)
-        self._agreement.presence_changed(appeared, now)
-        self._supervisor.evaluate_all(now, looks=True)
+        self._candidacies.on_nodes_offline(gone)
+        self._supervisor.on_presence_changed(appeared, gone, now)
+        self._protocol.on_presence_changed(appeared, now)
+        self._supervisor.evaluate_all(now, check_presence=True)
         self._review_all(now)
 
-    @hears(RecordsMerged)
-    def catching_up(self, changes: Sequence[RecordChange], now: Instant) -> None:
+    @handles(RecordsMerged)
+    def on_records_merged(self, changes: Sequence[RecordChange], now: Instant) -> None:
         """Remember the services that anti-entropy delivered. They may be old and already have masters."""
-        for change in changes if self._carried else ():
-            if change.topic == TOPIC_CATALOGUE:
-                self._old_news[ServiceId(change.key.subject)] = None
+        for change in changes if self._enabled else ():
+            if change.topic == TOPIC_CATALOG:
+                self._synced_services[ServiceId(change.key.subject)] = None
 
-    @hears(CatalogueChanged)
-    def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
         """Start or stop tracking the changed services, then reconcile replicas and review elections."""
-        if not self._carried:
+        if not self._enabled:
             return
         for service in services:
-            self._follow(service, now)
-            if self._setting.catalogue.eliminated(service):
+            self._track_service(service, now)
+            if self._context.catalog.is_removed(service):
                 self._candidacies.forget(service)
-        self._old_news.clear()
+        self._synced_services.clear()
         self._supervisor.evaluate_all(now)
         self._review_all(now)
-        self._finish(now)
+        self._flush(now)
 
-    def _follow(self, service: ServiceId, now: Instant) -> None:
+    def _track_service(self, service: ServiceId, now: Instant) -> None:
         """Track the service's master if the service is active and this node is allowed to master it."""
-        existing, me = self._setting.catalogue.service(service), self._setting.me
-        if existing is not None and existing.active and self._setting.entrusted(service, me):
+        existing, me = self._context.catalog.service(service), self._context.me
+        if existing is not None and existing.active and self._context.is_allowed_node(service, me):
             listen_s = max(0.0, self._candidacies.listen_until_s - now.boot_s)
-            activated = service not in self._old_news
-            self._masteries.begin(service, existing.epoch, now, activated=activated, listen_s=listen_s)
+            activated = service not in self._synced_services
+            self._masterships.begin(service, existing.epoch, now, activated=activated, listen_s=listen_s)
         else:
-            self._masteries.end(service)
+            self._masterships.end(service)
 
-    @hears(MembershipChanged)
-    def membership_changed(self, now: Instant) -> None:
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> None:
         """Check again which restricted services this node may master, because its owner may have changed."""
-        for service in self._setting.catalogue.services() if self._carried else ():
-            if not service.specification.runs_on.anybody:
-                self._follow(service.id, now)
+        for service in self._context.catalog.services() if self._enabled else ():
+            if not service.specification.runs_on.allows_any:
+                self._track_service(service.id, now)
 
-    @hears(SeatsTold)
-    def seats_told(self, now: Instant) -> None:
+    @handles(VolumeStatusReceived)
+    def on_volume_status(self, now: Instant) -> None:
         """Reconcile replicas, now that the best node for a service with a volume is known."""
-        if self._carried:
+        if self._enabled:
             self._supervisor.evaluate_all(now)
-            self._finish(now)
+            self._flush(now)
 
-    @hears(StopRequested)
-    def stopping(self, now: Instant) -> None:
+    @handles(StopRequested)
+    def on_stop_requested(self, now: Instant) -> None:
         """Hand over all mastered services before the node stops."""
-        self._agreement.resign(now)
+        self._protocol.resign(now)
 
     # Messages.
 
-    @hears(*get_args(Question))
-    def asked(self, peer: NodeId, message: Question, now: Instant) -> None:
+    @handles(*get_args(UserAgentQuery))
+    def on_query(self, peer: NodeId, message: UserAgentQuery, now: Instant) -> None:
         """Handle a location or explanation query from a user agent, or a key request from an executor."""
-        if not self._carried:
+        if not self._enabled:
             return
         match message:
-            case Locate():
-                self._answering.locate(peer, message, now)
+            case LocateQuery():
+                self._location_server.on_locate(peer, message, now)
             case LocationFailed():
-                self._answering.location_failed(message, now)
-            case AskWhy():
-                self._answering.explain(peer, message, now)
+                self._location_server.on_location_failed(message, now)
+            case ExplainQuery():
+                self._location_server.on_explain(peer, message, now)
             case KeysQuery():
-                self._supervisor.keys_asked(peer, message)
+                self._supervisor.on_keys_query(peer, message)
             case _:
                 assert_never(message)
-        self._finish(now)
+        self._flush(now)
 
-    @hears(*get_args(FromExecutor))
-    def from_executor(self, peer: NodeId, message: FromExecutor, now: Instant) -> None:
+    @handles(*get_args(FromExecutor))
+    def on_executor_message(self, peer: NodeId, message: FromExecutor, now: Instant) -> None:
         """Handle an executor's response or replica report."""
-        if not self._carried:
+        if not self._enabled:
             return
         match message:
-            case InventoryAnswer():
-                surveyed = self._candidacies.inventory_answered(peer, message)
-                heard = self._supervisor.inventory_answered(peer, message, now)
-                self._agreement.known_higher(heard.obeyed, now)
-                for mastery in surveyed:
-                    self._review(mastery.service, now)
-            case OfferAnswer():
-                heard = self._supervisor.offer_answered(peer, message, now)
-                self._obeyed(heard, now)
-            case StopAnswer():
-                heard = self._supervisor.stop_answered(peer, message, now)
-                self._obeyed(heard, now)
+            case ReplicaInventory():
+                surveyed = self._candidacies.on_inventory_response(peer, message)
+                result = self._supervisor.on_inventory_response(peer, message, now)
+                self._protocol.on_higher_ballots(result.ballots, now)
+                for mastership in surveyed:
+                    self._review(mastership.service, now)
+            case OfferResponse():
+                result = self._supervisor.on_offer_response(peer, message, now)
+                self._check_executor_ballots(result, now)
+            case StopResponse():
+                result = self._supervisor.on_stop_response(peer, message, now)
+                self._check_executor_ballots(result, now)
             case ReplicaReport():
-                heard = self._supervisor.reported(peer, message, now)
-                self._strays(message, now)
-                self._obeyed(heard, now)
+                result = self._supervisor.on_replica_report(peer, message, now)
+                self._forward_stray_replicas(message, now)
+                self._check_executor_ballots(result, now)
             case _:
                 assert_never(message)
-        if heard.touched:
+        if result.touched:
             self._supervisor.evaluate_all(now)
-        self._finish(now)
+        self._flush(now)
 
-    def _obeyed(self, heard: Learned, now: Instant) -> None:
-        for service, ballot in heard.obeyed:
-            if self._agreement.obeyed(service, ballot, now):
+    def _check_executor_ballots(self, result: ExecutorUpdate, now: Instant) -> None:
+        for service, ballot in result.ballots:
+            if self._protocol.on_executor_ballot(service, ballot, now):
                 self._review(service, now)
 
-    def _strays(self, report: ReplicaReport, now: Instant) -> None:
+    def _forward_stray_replicas(self, report: ReplicaReport, now: Instant) -> None:
         """Tell the current master about replicas that still follow a ballot that this node has given up."""
         for entry in report.entries:
-            service, me = entry.replica.service, self._setting.me
-            if entry.ballot.node == me and service not in self._masteries.mine:
-                master = self._masteries.master(service, now)
-                self._agreement.bequeath(service, master, (entry.replica.node,), now)
+            service, me = entry.replica.service, self._context.me
+            if entry.ballot.node == me and service not in self._masterships.mine:
+                master = self._masterships.master(service, now)
+                self._protocol.send_handoff_hint(service, master, (entry.replica.node,), now)
 
-    @hears(*get_args(FromDispatcher))
-    def from_dispatcher(self, peer: NodeId, message: FromDispatcher, now: Instant) -> None:
+    @handles(*get_args(FromDispatcher))
+    def on_dispatcher_message(self, peer: NodeId, message: FromDispatcher, now: Instant) -> None:
         """Handle a mastership message or query from another dispatcher."""
-        if not self._carried or not self._counts(peer, message):
+        if not self._enabled or not self._is_eligible(peer, message):
             return
-        for service in self._agreed(peer, message, now):
+        for service in self._route_dispatcher_message(peer, message, now):
             self._review(service, now)
-        self._finish(now)
+        self._flush(now)
 
-    def _counts(self, peer: NodeId, message: FromDispatcher) -> bool:
+    def _is_eligible(self, peer: NodeId, message: FromDispatcher) -> bool:
         """Return whether the sender may master the service in the message.
 
         Claims can arrive before the catalog records, so they are checked later.
         """
         match message:
-            case ClaimAnswer() | MasterQuery() | MasterAnswer() | Bequest() | HandOver() | Contention():
-                return self._setting.may_master(message.service, peer)
+            case (
+                ClaimResponse()
+                | MasterQuery()
+                | MasterResponse()
+                | HandoffHint()
+                | HandoverRequest()
+                | ContentionBid()
+            ):
+                return self._context.may_master(message.service, peer)
             case _:
                 return True
 
-    def _agreed(self, peer: NodeId, message: FromDispatcher, now: Instant) -> Sequence[ServiceId]:
+    def _route_dispatcher_message(
+        self, peer: NodeId, message: FromDispatcher, now: Instant
+    ) -> Sequence[ServiceId]:
         """Pass the message to its handler, and return the services whose master may have changed."""
         match message:
-            case Claim():
-                self._agreement.claim(peer, message, now)
+            case MasterClaim():
+                self._protocol.on_claim(peer, message, now)
                 return [message.service]
-            case ClaimAnswer():
-                self._agreement.claim_answered(peer, message, now)
+            case ClaimResponse():
+                self._protocol.on_claim_response(peer, message, now)
             case MasterQuery():
-                self._agreement.query(peer, message, now)
-            case MasterAnswer():
-                return [message.service] if self._candidacies.witness_answered(peer, message) else []
-            case Mastership():
-                return self._agreement.mastership(peer, message, now)
-            case MastershipAnswer():
-                self._agreement.mastership_answered(peer, message, now)
-            case MasterKnowledge():
-                self._agreement.knowledge(peer, message, now)
+                self._protocol.on_master_query(peer, message, now)
+            case MasterResponse():
+                return [message.service] if self._candidacies.on_witness_response(peer, message) else []
+            case MastershipList():
+                return self._protocol.on_mastership_list(peer, message, now)
+            case MastershipResponse():
+                self._protocol.on_mastership_response(peer, message, now)
+            case MasterState():
+                self._protocol.on_master_state(peer, message, now)
                 return [message.service]
-            case Bequest():
-                nodes = self._agreement.bequest(peer, message, now)
-                self._supervisor.inquire(message.service, nodes, now)
-            case HandOver():
-                mastery = self._agreement.handed_over(peer, message, now)
-                if mastery is not None:
-                    self._candidacies.take_over(mastery, now)
-            case Contention():
-                self._candidacies.contention(peer, message, now)
+            case HandoffHint():
+                nodes = self._protocol.on_handoff_hint(peer, message, now)
+                self._supervisor.query_hinted_nodes(message.service, nodes, now)
+            case HandoverRequest():
+                mastership = self._protocol.on_handover(peer, message, now)
+                if mastership is not None:
+                    self._candidacies.take_over(mastership, now)
+            case ContentionBid():
+                self._candidacies.on_contention(peer, message, now)
                 return [message.service]
             case MasterSummary():
-                self._agreement.summary(peer, message, now)
+                self._protocol.on_summary(peer, message, now)
             case MasterDelta():
-                return self._agreement.delta(peer, message, now)
+                return self._protocol.on_delta(peer, message, now)
             case _:
                 assert_never(message)
         return []
 
     # This node's ballots.
 
-    def _claimed(self, mastery: Mastery, now: Instant) -> None:
+    def _on_ballot_persisted(self, mastership: Mastership, now: Instant) -> None:
         """Become master, or continue as master, now that this node's new ballot is durable."""
-        if mastery.phase is Phase.CLAIMING:
-            self._won(mastery, now)
+        if mastership.phase is MastershipPhase.CLAIMING:
+            self._become_master(mastership, now)
         else:
-            mastery.revision += 1
-            self._agreement.tell_all(mastery, now)
-        self._finish(now)
+            mastership.revision += 1
+            self._protocol.announce_claim(mastership, now)
+        self._flush(now)
 
-    def _won(self, mastery: Mastery, now: Instant) -> None:
-        self._masteries.take(mastery)
-        self._supervisor.took_over(mastery, now)
-        self._agreement.tell_all(mastery, now)
+    def _become_master(self, mastership: Mastership, now: Instant) -> None:
+        self._masterships.become_master(mastership)
+        self._supervisor.on_became_master(mastership, now)
+        self._protocol.announce_claim(mastership, now)
         self._supervisor.evaluate_all(now)
 
     # Starting and restarting.
@@ -406,9 +417,9 @@ class Dispatcher:
     def _begin(self, now: Instant) -> None:
         """Start tracking all active services, and listen for `start_wait_s` before claiming any."""
         self._candidacies.listen_until_s = now.boot_s + self._config.start_wait_s
-        for service in self._setting.catalogue.services():
-            if service.active and self._setting.entrusted(service.id, self._setting.me):
-                self._masteries.begin(
+        for service in self._context.catalog.services():
+            if service.active and self._context.is_allowed_node(service.id, self._context.me):
+                self._masterships.begin(
                     service.id,
                     service.epoch,
                     now,
@@ -419,103 +430,103 @@ class Dispatcher:
         self._review_all(now)
 
     def _forget_all(self, why: str, now: Instant) -> None:
-        self._masteries.forget_masters(why, now, self._config.start_wait_s)
-        self._agreement.clear()
+        self._masterships.forget_masters(why, now, self._config.start_wait_s)
+        self._protocol.clear()
         self._supervisor.clear()
         self._candidacies.listen_until_s = now.boot_s + self._config.start_wait_s
         self._begin_intervals(now)
         self._review_all(now)
-        self._finish(now)
+        self._flush(now)
 
     # Timers and reviews.
 
-    @hears(ReviewDue, MastershipDue, GossipDue, CheckDue)
-    def due(
-        self, timer: ReviewDue | MastershipDue | GossipDue | CheckDue, late_s: float, now: Instant
+    @handles(ReviewDue, MastershipDue, GossipDue, ReconcileDue)
+    def on_timer(
+        self, timer: ReviewDue | MastershipDue | GossipDue | ReconcileDue, late_s: float, now: Instant
     ) -> None:
         """Handle a dispatcher timer that fired `late_s` seconds late. A long stall ends all masterships."""
-        if not self._carried:
+        if not self._enabled:
             return
-        if late_s >= self._config.heard_master_s:
+        if late_s >= self._config.master_timeout_s:
             # Other nodes have timed out on this node and may have elected new masters.
             self._forget_all("this node stalled", now)
         match timer:
             case ReviewDue():
-                if self._review_alarm.rang(timer.epoch):
+                if self._review_timer.consume(timer.epoch):
                     self._review_all(now)
-            case CheckDue():
-                self._supervisor.due(timer, now)
+            case ReconcileDue():
+                self._supervisor.on_timer(timer, now)
             case MastershipDue():
                 if timer.epoch == self._epoch:
-                    self._interval(now)
+                    self._on_interval(now)
             case GossipDue():
                 if timer.epoch == self._epoch:
-                    self._agreement.gossip(now)
-                    self._gossip_in(now)
+                    self._protocol.gossip(now)
+                    self._schedule_gossip(now)
             case _:
                 assert_never(timer)
-        self._finish(now)
+        self._flush(now)
 
     def _review_all(self, now: Instant) -> None:
-        for mastery in self._masteries.all():
-            self._review(mastery.service, now)
+        for mastership in self._masterships.all():
+            self._review(mastership.service, now)
 
     def _review(self, service: ServiceId, now: Instant) -> None:
         """Check whether the service lacks a master, and whether this node should try to become it."""
-        mastery = self._masteries.of(service)
-        if mastery is not None and not mastery.is_mine:
-            at_s = self._candidacies.review(mastery, now)
+        mastership = self._masterships.get(service)
+        if mastership is not None and not mastership.is_mine:
+            at_s = self._candidacies.review(mastership, now)
             if at_s < inf:
-                self._review_alarm.set(max(at_s, now.boot_s + REVIEW_SOONEST_S), now)
+                self._review_timer.set(max(at_s, now.boot_s + REVIEW_SOONEST_S), now)
 
     def _begin_intervals(self, now: Instant) -> None:
         self._epoch += 1
-        jitter = self._setting.rng.random()
-        self._interval_in(jitter * self._config.mastership_interval_s, now)
-        self._gossip_in(now)
+        jitter = self._context.rng.random()
+        self._schedule_interval(jitter * self._config.mastership_interval_s, now)
+        self._schedule_gossip(now)
 
-    def _interval_in(self, pause_s: float, now: Instant) -> None:
-        wait_s = self._rhythm.wait_s(now) if self._rhythm.given else pause_s
-        self._setting.outbox.wake_in(wait_s, MastershipDue(self._epoch), now)
+    def _schedule_interval(self, pause_s: float, now: Instant) -> None:
+        wait_s = self._schedule.wait_s(now) if self._schedule.is_enabled else pause_s
+        self._context.outbox.wake_in(wait_s, MastershipDue(self._epoch), now)
 
-    def _gossip_in(self, now: Instant) -> None:
-        pause_s = self._config.gossip_interval_s * (0.5 + self._setting.rng.random())
-        wait_s = self._rhythm.wait_s(now) + GOSSIP_AFTER_S if self._rhythm.given else pause_s
-        self._setting.outbox.wake_in(wait_s, GossipDue(self._epoch), now)
+    def _schedule_gossip(self, now: Instant) -> None:
+        pause_s = self._config.gossip_interval_s * (0.5 + self._context.rng.random())
+        wait_s = self._schedule.wait_s(now) + GOSSIP_AFTER_S if self._schedule.is_enabled else pause_s
+        self._context.outbox.wake_in(wait_s, GossipDue(self._epoch), now)
 
-    def _interval(self, now: Instant) -> None:
-        self._interval_in(self._config.mastership_interval_s, now)
+    def _on_interval(self, now: Instant) -> None:
+        self._schedule_interval(self._config.mastership_interval_s, now)
         if not self._config.on_events:
-            appeared, gone = self._unseen
-            self._unseen = ({}, {})
-            present = self._setting.presence.is_present
-            self._look_around([node for node in appeared if present(node)], list(gone), now)
-        self._agreement.interval(now)
-        self._supervisor.interval(now)
-        self._answering.expire(now)
-        for mastery in self._masteries.all():
-            service, ballot = mastery.service, mastery.ballot
-            tell_excessive(self._setting, service, ballot)
-            if is_void(self._setting, service, ballot):
-                self._masteries.end(service)
-                self._masteries.begin(service, ballot.epoch, now, activated=False)
+            appeared, gone = self._pending_presence
+            self._pending_presence = ({}, {})
+            present = self._context.presence.is_present
+            self._apply_presence_changes([node for node in appeared if present(node)], list(gone), now)
+        self._protocol.on_interval(now)
+        self._supervisor.on_interval(now)
+        self._location_server.expire(now)
+        for mastership in self._masterships.all():
+            service, ballot = mastership.service, mastership.ballot
+            report_excessive_ballot(self._context, service, ballot)
+            if is_void(self._context, service, ballot):
+                self._masterships.end(service)
+                self._masterships.begin(service, ballot.epoch, now, activated=False)
                 self._review(service, now)
 
-    def _finish(self, now: Instant) -> None:
+    def _flush(self, now: Instant) -> None:
         """Send this step's changes to executors, secondaries and subscribers, and update heartbeat
         partners.
         """
-        mine = self._masteries.mine.values()
+        mine = self._masterships.mine.values()
         if mine or self._partners.get(MASTERING):
             self._supervisor.flush(now)
-            self._agreement.flush(now)
-            self._answering.flush(now)
+            self._protocol.flush(now)
+            self._location_server.flush(now)
             partners = {node: None for one in mine for node in (*one.replicas, *one.secondaries)}
-            partners.pop(self._setting.me, None)
+            partners.pop(self._context.me, None)
             self._set_partners(MASTERING, partners, now)
-        self._set_partners(SECONDARY, self._masteries.partners(), now)
+        self._set_partners(SECONDARY, self._masterships.partners(), now)
 
     def _set_partners(self, purpose: str, nodes: dict[NodeId, None], now: Instant) -> None:
         if self._partners.get(purpose, {}) != nodes:
             self._partners[purpose] = nodes
-            self._setting.partners.set_partners(purpose, sorted(nodes), now)
+            self._context.partners.set_partners(purpose, sorted(nodes), now)

@@ -19,36 +19,36 @@ from functools import partial
 from math import inf
 from typing import Protocol, assert_never
 
-from colla.core.contract.bounds import ElectionConfig
-from colla.core.contract.events import Outcome
-from colla.core.contract.setting import Setting
+from colla.core.contract.config import ElectionConfig
+from colla.core.contract.context import Context
+from colla.core.contract.events import EffectOutcome
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Election, PresenceEntry, PresencePhase
+from colla.core.contract.views import ElectionKind, PresenceEntry, PresencePhase
 from colla.core.services.ballots import BallotFloors
-from colla.core.services.catalogue import KIND_WANTED
-from colla.core.services.mastery import (
-    NOBODY,
-    Contending,
-    Masteries,
-    Mastery,
-    Phase,
-    Survey,
-    Vacancy,
+from colla.core.services.catalog import KIND_WANTED
+from colla.core.services.mastership import (
+    NO_NODE,
+    ContentionState,
+    Mastership,
+    MastershipPhase,
+    MastershipTable,
+    MasterSurvey,
+    MasterVacancy,
     VacancyKind,
 )
 from colla.core.services.messages import (
-    Contention,
-    InventoryAnswer,
+    ContentionBid,
     InventoryQuery,
-    MasterAnswer,
     MasterDelta,
     MasterQuery,
-    MasteryEntry,
+    MasterResponse,
+    MastershipEntry,
+    ReplicaInventory,
 )
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot
-from colla.model.record import TOPIC_CATALOGUE, Key
-from colla.model.rendezvous import nearest, proximity
+from colla.model.record import TOPIC_CATALOG, RecordKey
+from colla.model.rendezvous import proximity, rank_nodes_by_hash
 
 CLAIMED_PREFIX = "claimed-ballot/"
 MARGIN_S = 0.02
@@ -61,29 +61,31 @@ MARGIN_S = 0.02
 class ElectionRule(Protocol):
     """A policy that decides which dispatcher tries to become master, and when."""
 
-    def claim_at_s(self, service: ServiceId, vacancy: Vacancy, now_s: float) -> float:
+    def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
         """Return the boot clock time, in seconds, at which this dispatcher should try to become master."""
 
     def wait_s(self) -> float | None:
         """Return a random contention delay in seconds, or None if this rule has no contention phase."""
 
-    def secondaries(self, service: ServiceId, kept: tuple[NodeId, ...], now_s: float) -> tuple[NodeId, ...]:
+    def secondaries(
+        self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
+    ) -> tuple[NodeId, ...]:
         """Return the secondaries that this node should choose as master, given the `current` ones."""
 
-    def heir(self, service: ServiceId, now_s: float) -> NodeId | None:
+    def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         """Return the dispatcher to which this master should hand the service over, or None to keep it."""
 
 
-def founded_rule(setting: Setting) -> Callable[[], ElectionRule]:
+def select_election_rule(context: Context) -> Callable[[], ElectionRule]:
     """Return a function that returns the group's election rule.
 
     The rule is looked up on each call, because a node that has not joined yet does not know it.
     """
-    rules: dict[Election, ElectionRule] = {
-        Election.HASHING: Hashing(setting),
-        Election.CONTENTION: ContentionElection(setting),
+    rules: dict[ElectionKind, ElectionRule] = {
+        ElectionKind.HASHING: HashingElection(context),
+        ElectionKind.CONTENTION: ContentionElection(context),
     }
-    return lambda: rules[setting.membership.election]
+    return lambda: rules[context.membership.election]
 
 
 def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float) -> bool:
@@ -101,7 +103,7 @@ def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float
     return now_s - entry.since_s >= needed_s
 
 
-class Hashing:
+class HashingElection:
     """Elects the dispatcher nearest to the service id by rendezvous hashing. The next ones are secondaries.
 
     A candidate's rank r is its position among the online dispatchers, excluding the lost master, with settled
@@ -118,17 +120,19 @@ class Hashing:
     Source: the paper's pseudo-DHT.
     """
 
-    def __init__(self, setting: Setting) -> None:
-        self._setting = setting
-        self._config = setting.config.election
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.election
 
-    def ranked(self, service: ServiceId, now_s: float, *, without: NodeId = NOBODY) -> list[NodeId]:
+    def rank_dispatchers(
+        self, service: ServiceId, now_s: float, *, without: NodeId = NO_NODE
+    ) -> list[NodeId]:
         """Return the allowed online dispatchers: settled, then unsettled, then suspected, each
         nearest first.
         """
-        presence = self._setting.presence
+        presence = self._context.presence
         classes: tuple[list[NodeId], list[NodeId], list[NodeId]] = ([], [], [])
-        for node in nearest(service, self._setting.dispatchers_for(service)):
+        for node in rank_nodes_by_hash(service, self._context.dispatchers_for(service)):
             if node == without:
                 continue
             entry = presence.entry(node)
@@ -138,19 +142,19 @@ class Hashing:
                 classes[0 if is_settled(entry, self._config, now_s) else 1].append(node)
         return classes[0] + classes[1] + classes[2]
 
-    def claim_at_s(self, service: ServiceId, vacancy: Vacancy, now_s: float) -> float:
-        me = self._setting.me
-        lost = vacancy.master if vacancy.master != me else NOBODY
-        ranked = self.ranked(service, now_s, without=lost)
-        rank = ranked.index(me) if me in ranked else len(ranked)
+    def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
+        me = self._context.me
+        lost = vacancy.master if vacancy.master != me else NO_NODE
+        ranking = self.rank_dispatchers(service, now_s, without=lost)
+        rank = ranking.index(me) if me in ranking else len(ranking)
         wait_s = self._config.rank_wait_s
         kind = vacancy.kind
         match kind:
             case VacancyKind.ACTIVATED:
                 return vacancy.since_s + ((rank + 1) * wait_s if rank else 0.0)
             case VacancyKind.SILENT:
-                patience_s = max(self._config.heard_master_s + rank * wait_s, (rank + 1) * wait_s)
-                return vacancy.since_s + patience_s
+                timeout_s = max(self._config.master_timeout_s + rank * wait_s, (rank + 1) * wait_s)
+                return vacancy.since_s + timeout_s
             case VacancyKind.UNKNOWN | VacancyKind.GONE | VacancyKind.RELEASED:
                 return vacancy.since_s + rank * wait_s
             case _:
@@ -159,17 +163,19 @@ class Hashing:
     def wait_s(self) -> float | None:
         return None
 
-    def secondaries(self, service: ServiceId, kept: tuple[NodeId, ...], now_s: float) -> tuple[NodeId, ...]:
-        ranked = self.ranked(service, now_s, without=self._setting.me)
-        return tuple(ranked[: self._config.secondaries])
+    def secondaries(
+        self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
+    ) -> tuple[NodeId, ...]:
+        ranking = self.rank_dispatchers(service, now_s, without=self._context.me)
+        return tuple(ranking[: self._config.secondaries])
 
-    def heir(self, service: ServiceId, now_s: float) -> NodeId | None:
-        me = self._setting.me
-        first = nearest(service, self._setting.dispatchers_for(service))
+    def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
+        me = self._context.me
+        first = rank_nodes_by_hash(service, self._context.dispatchers_for(service))
         for node in first:
             if node == me:
                 return None
-            if is_settled(self._setting.presence.entry(node), self._config, now_s):
+            if is_settled(self._context.presence.entry(node), self._config, now_s):
                 return node
         return None
 
@@ -191,299 +197,319 @@ class ContentionElection:
     Source: the paper's pseudo-CSMA/CD.
     """
 
-    def __init__(self, setting: Setting) -> None:
-        self._setting = setting
-        self._config = setting.config.election
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.election
 
-    def drawn(self, service: ServiceId) -> NodeId:
+    def initial_master(self, service: ServiceId) -> NodeId:
         """Return the online dispatcher that the hash of the service's activation record selects."""
-        record = self._setting.records.winner(TOPIC_CATALOGUE, Key(KIND_WANTED, service))
+        record = self._context.records.winner(TOPIC_CATALOG, RecordKey(KIND_WANTED, service))
         draw = service + (record.digest if record is not None else b"")
-        dispatchers = self._setting.dispatchers_for(service)
-        return nearest(draw, dispatchers)[0] if dispatchers else self._setting.me
+        dispatchers = self._context.dispatchers_for(service)
+        return rank_nodes_by_hash(draw, dispatchers)[0] if dispatchers else self._context.me
 
-    def claim_at_s(self, service: ServiceId, vacancy: Vacancy, now_s: float) -> float:
+    def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
         orphan_s = vacancy.since_s + self._config.contention_orphan_wait_s
         kind = vacancy.kind
         match kind:
             case VacancyKind.ACTIVATED:
-                return vacancy.since_s if self.drawn(service) == self._setting.me else orphan_s
+                return vacancy.since_s if self.initial_master(service) == self._context.me else orphan_s
             case VacancyKind.UNKNOWN:
                 return orphan_s
             case VacancyKind.SILENT:
-                return vacancy.since_s + self._config.heard_master_s
+                return vacancy.since_s + self._config.master_timeout_s
             case VacancyKind.GONE | VacancyKind.RELEASED:
                 return vacancy.since_s if vacancy.secondary else orphan_s
             case _:
                 assert_never(kind)
 
     def wait_s(self) -> float | None:
-        return self._setting.rng.uniform(0.0, self._config.contention_wait_max_s)
+        return self._context.rng.uniform(0.0, self._config.contention_wait_max_s)
 
-    def secondaries(self, service: ServiceId, kept: tuple[NodeId, ...], now_s: float) -> tuple[NodeId, ...]:
-        present = [node for node in self._setting.dispatchers_for(service) if node != self._setting.me]
-        chosen = [node for node in kept if node in present][: self._config.secondaries]
+    def secondaries(
+        self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
+    ) -> tuple[NodeId, ...]:
+        present = [node for node in self._context.dispatchers_for(service) if node != self._context.me]
+        chosen = [node for node in current if node in present][: self._config.secondaries]
         others = [node for node in present if node not in chosen]
         missing = min(self._config.secondaries - len(chosen), len(others))
-        return tuple(chosen + self._setting.rng.sample(others, missing))
+        return tuple(chosen + self._context.rng.sample(others, missing))
 
-    def heir(self, service: ServiceId, now_s: float) -> NodeId | None:
+    def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         return None
 
 
 # From a vacancy to a claim.
 
 
-class Candidacies:
+class MasterCandidacies:
     """Runs this dispatcher's attempts to become master, at most one per service."""
 
     def __init__(
         self,
-        setting: Setting,
+        context: Context,
         rule: Callable[[], ElectionRule],
-        masteries: Masteries,
-        claimed: Callable[[Mastery, Instant], None],
+        masterships: MastershipTable,
+        on_claimed: Callable[[Mastership, Instant], None],
     ) -> None:
         """Load the ballot floors.
 
         `on_claimed` is called when a new ballot of this node has become durable.
         """
-        self._setting = setting
-        self._config = setting.config.election
+        self._context = context
+        self._config = context.config.election
         self._rule = rule
-        self._masteries = masteries
-        self._floors = BallotFloors(CLAIMED_PREFIX, setting.durable)
-        self._claimed = claimed
+        self._masterships = masterships
+        self._floors = BallotFloors(CLAIMED_PREFIX, context.durable)
+        self._on_claimed = on_claimed
         self.listen_until_s = 0.0
         """The boot clock time before which this node claims nothing, because it has just started or
         woken up.
         """
 
-    def review(self, mastery: Mastery, now: Instant) -> float:
+    def review(self, mastership: Mastership, now: Instant) -> float:
         """Advance the election for a service that this node does not master.
 
         Returns:
             The boot clock time, in seconds, of the next review, or infinity if none is needed.
         """
-        if mastery.phase is Phase.CLAIMING:
+        if mastership.phase is MastershipPhase.CLAIMING:
             return inf
-        doubtful = self._masteries.to_confirm(mastery, now)
-        if doubtful:
-            self._ask_master(mastery, doubtful, now)
-        vacancy = self._masteries.vacancy(mastery, now)
+        unconfirmed = self._masterships.take_unconfirmed_master(mastership, now)
+        if unconfirmed:
+            self._query_witness(mastership, unconfirmed, now)
+        vacancy = self._masterships.vacancy(mastership, now)
         if vacancy is None:
-            mastery.follow()
-            mastery.hold_until_s = -inf
-            return self._masteries.next_look_s(mastery, now)
-        if mastery.phase is Phase.FOLLOWING:
-            due_s = self._rule().claim_at_s(mastery.service, vacancy, now.boot_s)
-            due_s = max(due_s, mastery.hold_until_s, self.listen_until_s)
+            mastership.become_observer()
+            mastership.hold_until_s = -inf
+            return self._masterships.next_check_s(mastership, now)
+        if mastership.phase is MastershipPhase.FOLLOWING:
+            due_s = self._rule().claim_at_s(mastership.service, vacancy, now.boot_s)
+            due_s = max(due_s, mastership.hold_until_s, self.listen_until_s)
             if now.boot_s < due_s:
                 return due_s
             at_once = vacancy.kind is VacancyKind.ACTIVATED and now.boot_s - vacancy.since_s < MARGIN_S
-            self._ask(mastery, vacancy, () if at_once else self._witnesses(mastery), now)
+            self._start_survey(mastership, vacancy, () if at_once else self._witnesses(mastership), now)
             if at_once:
-                self._claim(mastery)
+                self._claim(mastership)
                 return inf
-        return self._progress(mastery, now)
+        return self._progress(mastership, now)
 
-    def _progress(self, mastery: Mastery, now: Instant) -> float:
-        survey = mastery.survey
+    def _progress(self, mastership: Mastership, now: Instant) -> float:
+        survey = mastership.survey
         if survey is None:
             return inf
-        heard = self._heard_by_witness(survey, now)
-        news = self._masteries.hearsay(mastery.service, survey.ballot(), now)
+        heard = self._recently_seen_masters(survey, now)
+        is_new = self._masterships.record_unconfirmed(mastership.service, survey.highest_ballot(), now)
         if heard:
-            hold_s = self._config.heard_master_s - min(age_s for age_s, _ in heard)
-            self._tell_outranked(mastery, max(ballot for _, ballot in heard))
-            mastery.follow()
-            if mastery.known is not None and mastery.known.claimed_s == -inf:
+            hold_s = self._config.master_timeout_s - min(age_s for age_s, _ in heard)
+            self._notify_outranked_master(mastership, max(ballot for _, ballot in heard))
+            mastership.become_observer()
+            if mastership.known_master is not None and mastership.known_master.claimed_s == -inf:
                 # Extend the trust in a master that is known only from other nodes' reports.
-                mastery.known.learned_s, mastery.known.asked = now.boot_s, False
-            mastery.hold_until_s = now.boot_s + hold_s + MARGIN_S
-            return mastery.hold_until_s
-        if news and self._masteries.vacancy(mastery, now) is None:
-            mastery.follow()
-            return self._masteries.next_look_s(mastery, now)
-        if mastery.phase is Phase.ASKING:
+                mastership.known_master.learned_s, mastership.known_master.confirmation_requested = (
+                    now.boot_s,
+                    False,
+                )
+            mastership.hold_until_s = now.boot_s + hold_s + MARGIN_S
+            return mastership.hold_until_s
+        if is_new and self._masterships.vacancy(mastership, now) is None:
+            mastership.become_observer()
+            return self._masterships.next_check_s(mastership, now)
+        if mastership.phase is MastershipPhase.ASKING:
             ask_until_s = survey.began_s + self._config.witness_s
             if survey.unanswered() and now.boot_s < ask_until_s:
                 return ask_until_s
             # Without the old master's state, only the executors know what runs, so wait even for slow ones.
-            survey.give_up_silent(executors=mastery.knowledge is not None)
-            self._contend(mastery, survey.vacancy, now)
-        if mastery.contending is not None and now.boot_s < mastery.contending.until_s:
-            return mastery.contending.until_s
-        self._claim(mastery)
+            survey.stop_waiting(executors=mastership.master_state is not None)
+            self._contend(mastership, survey.vacancy, now)
+        if mastership.contending is not None and now.boot_s < mastership.contending.until_s:
+            return mastership.contending.until_s
+        self._claim(mastership)
         return inf
 
-    def take_over(self, mastery: Mastery, now: Instant) -> None:
+    def take_over(self, mastership: Mastership, now: Instant) -> None:
         """Claim a service that its live master is handing over, without querying witnesses."""
-        if mastery.phase is Phase.FOLLOWING:
-            self._ask(mastery, Vacancy(VacancyKind.RELEASED, now.boot_s, NOBODY, False), (), now)
-            self._claim(mastery)
+        if mastership.phase is MastershipPhase.FOLLOWING:
+            self._start_survey(
+                mastership, MasterVacancy(VacancyKind.RELEASED, now.boot_s, NO_NODE, False), (), now
+            )
+            self._claim(mastership)
 
-    def _claim(self, mastery: Mastery) -> None:
-        named = mastery.survey.ballot() if mastery.survey is not None else mastery.ballot
-        mastery.phase, mastery.contending = Phase.CLAIMING, None
-        if not self.claim_above(mastery, max(mastery.ballot, named)):
-            mastery.follow()
+    def _claim(self, mastership: Mastership) -> None:
+        named = mastership.survey.highest_ballot() if mastership.survey is not None else mastership.ballot
+        mastership.phase, mastership.contending = MastershipPhase.CLAIMING, None
+        if not self.claim_above(mastership, max(mastership.ballot, named)):
+            mastership.become_observer()
 
-    def claim_above(self, mastery: Mastery, above: Ballot) -> bool:
+    def claim_above(self, mastership: Mastership, above: Ballot) -> bool:
         """Persist a ballot higher than `above` and all earlier ones, to claim the service once it is durable.
 
         Returns:
             False only if a Byzantine node has exhausted the terms. The service then has no master until it is
             reactivated.
         """
-        service, me = mastery.service, self._setting.me
-        self._floors.void_from(service, mastery.beyond)
-        highest = max(self._floors.pledged(service), mastery.ballot, above)
-        if highest.excessive:
+        service, me = mastership.service, self._context.me
+        self._floors.discard_from(service, mastership.next_epoch_ballot)
+        highest = max(self._floors.promised(service), mastership.ballot, above)
+        if highest.is_excessive:
             return False
         ballot = highest.next(proximity(service, me), me)
         write = self._floors.raise_to(service, ballot)
         if write is not None:
-            self._setting.outbox.persist(write, then=partial(self._persisted, mastery, ballot))
+            self._context.outbox.persist(write, then=partial(self._on_persisted, mastership, ballot))
         return write is not None
 
-    def _persisted(self, mastery: Mastery, ballot: Ballot, outcome: Outcome, now: Instant) -> None:
-        if self._masteries.of(mastery.service) is not mastery:
+    def _on_persisted(
+        self, mastership: Mastership, ballot: Ballot, outcome: EffectOutcome, now: Instant
+    ) -> None:
+        if self._masterships.get(mastership.service) is not mastership:
             return
-        if ballot > mastery.ballot:
-            mastery.ballot = ballot
-            self._claimed(mastery, now)
-        elif mastery.phase is Phase.CLAIMING:
+        if ballot > mastership.ballot:
+            mastership.ballot = ballot
+            self._on_claimed(mastership, now)
+        elif mastership.phase is MastershipPhase.CLAIMING:
             # Another dispatcher claimed a higher ballot first.
-            mastery.follow()
+            mastership.become_observer()
 
     def forget(self, service: ServiceId) -> None:
         """Delete the ballot floor of a removed service, whose id is never reused."""
         forgotten = self._floors.forget(service)
         if forgotten is not None:
-            self._setting.outbox.persist(forgotten)
+            self._context.outbox.persist(forgotten)
 
     # Witnesses.
 
-    def inventory_answered(self, peer: NodeId, answer: InventoryAnswer) -> list[Mastery]:
+    def on_inventory_response(self, peer: NodeId, answer: ReplicaInventory) -> list[Mastership]:
         """Record an executor's inventory, and return the masterships whose survey advanced."""
         touched = []
         for entry in answer.entries:
-            mastery = self._masteries.of(entry.service)
-            survey = mastery.survey if mastery is not None else None
-            if mastery is not None and survey is not None and answer.ready and peer in survey.executors:
+            mastership = self._masterships.get(entry.service)
+            survey = mastership.survey if mastership is not None else None
+            if mastership is not None and survey is not None and answer.ready and peer in survey.executors:
                 survey.entries[peer] = entry
-                touched.append(mastery)
+                touched.append(mastership)
         return touched
 
-    def witness_answered(self, peer: NodeId, answer: MasterAnswer) -> bool:
+    def on_witness_response(self, peer: NodeId, answer: MasterResponse) -> bool:
         """Record a dispatcher's response about the master, and return whether a survey advanced."""
-        mastery = self._masteries.of(answer.service)
-        survey = mastery.survey if mastery is not None else None
+        mastership = self._masterships.get(answer.service)
+        survey = mastership.survey if mastership is not None else None
         if survey is None or peer not in survey.dispatchers:
             return False
         survey.witnesses[peer] = answer
         return True
 
-    def gone(self, nodes: Sequence[NodeId]) -> None:
+    def on_nodes_offline(self, nodes: Sequence[NodeId]) -> None:
         """Stop waiting for survey responses from nodes that went offline."""
-        for mastery in self._masteries.all() if nodes else ():
-            if mastery.survey is not None:
-                mastery.survey.given_up.update(dict.fromkeys(nodes))
+        for mastership in self._masterships.all() if nodes else ():
+            if mastership.survey is not None:
+                mastership.survey.given_up.update(dict.fromkeys(nodes))
 
-    def _ask(self, mastery: Mastery, vacancy: Vacancy, witnesses: tuple[NodeId, ...], now: Instant) -> None:
+    def _start_survey(
+        self, mastership: Mastership, vacancy: MasterVacancy, witnesses: tuple[NodeId, ...], now: Instant
+    ) -> None:
         """Start a survey by querying all allowed online executors and the given dispatchers."""
-        mastery.phase = Phase.ASKING
-        executors = self._setting.executors_for(mastery.service)
-        mastery.survey = Survey(vacancy, mastery.ballot.epoch, now.boot_s, executors, witnesses)
-        for node in mastery.survey.executors:
-            query = InventoryQuery((mastery.service,))
-            self._setting.outbox.send(node, query)
+        mastership.phase = MastershipPhase.ASKING
+        executors = self._context.executors_for(mastership.service)
+        mastership.survey = MasterSurvey(vacancy, mastership.ballot.epoch, now.boot_s, executors, witnesses)
+        for node in mastership.survey.executors:
+            query = InventoryQuery((mastership.service,))
+            self._context.outbox.send(node, query)
         for node in witnesses:
-            self._ask_master(mastery, node, now)
+            self._query_witness(mastership, node, now)
 
-    def _ask_master(self, mastery: Mastery, node: NodeId, now: Instant) -> None:
+    def _query_witness(self, mastership: Mastership, node: NodeId, now: Instant) -> None:
         """Ask a dispatcher when it last had contact with the master, or whether it is the master itself."""
-        self._setting.outbox.send(node, MasterQuery(mastery.service))
+        self._context.outbox.send(node, MasterQuery(mastership.service))
 
-    def _witnesses(self, mastery: Mastery) -> tuple[NodeId, ...]:
+    def _witnesses(self, mastership: Mastership) -> tuple[NodeId, ...]:
         """Return the dispatchers to query: the known master, and its secondaries or else the nearest
         dispatchers.
         """
-        present = self._setting.dispatchers_for(mastery.service)
-        named = [mastery.known.ballot.node] if mastery.known is not None else []
-        if mastery.knowledge is not None:
-            named.extend(mastery.knowledge.secondaries)
+        present = self._context.dispatchers_for(mastership.service)
+        named = [mastership.known_master.ballot.node] if mastership.known_master is not None else []
+        if mastership.master_state is not None:
+            named.extend(mastership.master_state.secondaries)
         else:
-            named.extend(nearest(mastery.service, present)[: self._config.witnesses_max])
-        chosen = [node for node in dict.fromkeys(named) if node in present and node != self._setting.me]
+            named.extend(rank_nodes_by_hash(mastership.service, present)[: self._config.witnesses_max])
+        chosen = [node for node in dict.fromkeys(named) if node in present and node != self._context.me]
         return tuple(chosen[: self._config.witnesses_max])
 
-    def _heard_by_witness(self, survey: Survey, now: Instant) -> list[tuple[float, Ballot]]:
+    def _recently_seen_masters(self, survey: MasterSurvey, now: Instant) -> list[tuple[float, Ballot]]:
         """Return (age in seconds, ballot) for each master that a witness saw recently.
 
         Any entry blocks a claim.
         """
         heard, vacancy = [], survey.vacancy
-        for heard_age_s, ballot in survey.heard():
+        for heard_age_s, ballot in survey.master_contacts():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
                 # That node's own response, which is still expected, takes precedence.
                 continue
-            asked_about_me = ballot.node == self._setting.me
+            asked_about_me = ballot.node == self._context.me
             known_lost = vacancy.kind is VacancyKind.RELEASED and ballot.node == vacancy.master
-            if heard_age_s <= self._config.heard_master_s and not asked_about_me and not known_lost:
+            if heard_age_s <= self._config.master_timeout_s and not asked_about_me and not known_lost:
                 heard.append((heard_age_s, ballot))
         return heard
 
-    def _tell_outranked(self, mastery: Mastery, heard: Ballot) -> None:
+    def _notify_outranked_master(self, mastership: Mastership, heard: Ballot) -> None:
         """Tell a live master that this node knows a higher ballot, so that the master claims above it.
 
         The node that claimed the higher ballot may have failed before it reached any other node. This node
         could then neither follow nor replace the master, and would keep querying witnesses until gossip
         happened to pair the two.
         """
-        outranked = heard < mastery.ballot and heard.node != mastery.ballot.node
-        if outranked and heard.node in self._setting.dispatchers_for(mastery.service):
-            known = MasteryEntry(mastery.service, mastery.ballot)
-            self._setting.outbox.send(heard.node, MasterDelta((known,), False, False))
+        outranked = heard < mastership.ballot and heard.node != mastership.ballot.node
+        if outranked and heard.node in self._context.dispatchers_for(mastership.service):
+            known = MastershipEntry(mastership.service, mastership.ballot)
+            self._context.outbox.send(heard.node, MasterDelta((known,), False, False))
 
     # Contention. A candidate yields only to a smaller (delay, node id). In a model in which it yielded to any
     # message, most rounds elected nobody.
 
-    def _contend(self, mastery: Mastery, vacancy: Vacancy, now: Instant) -> None:
+    def _contend(self, mastership: Mastership, vacancy: MasterVacancy, now: Instant) -> None:
         """If the election rule has a contention phase, draw a delay and send it to the other candidates."""
         wait_s = self._rule().wait_s()
         if wait_s is None:
             return
-        mastery.phase, mastery.contending = Phase.CONTENDING, Contending(wait_s, now.boot_s + wait_s)
-        present, knowledge = self._setting.dispatchers_for(mastery.service), mastery.knowledge
+        mastership.phase, mastership.contending = (
+            MastershipPhase.CONTENDING,
+            ContentionState(wait_s, now.boot_s + wait_s),
+        )
+        present, knowledge = self._context.dispatchers_for(mastership.service), mastership.master_state
         among = knowledge.secondaries if vacancy.secondary and knowledge is not None else present
         for node in among:
-            if node in present and node not in (self._setting.me, vacancy.master):
-                self._tell_wait(mastery.service, wait_s, node, now)
+            if node in present and node not in (self._context.me, vacancy.master):
+                self._send_delay(mastership.service, wait_s, node, now)
 
-    def contention(self, peer: NodeId, message: Contention, now: Instant) -> None:
+    def on_contention(self, peer: NodeId, message: ContentionBid, now: Instant) -> None:
         """Handle another candidate's contention delay, and withdraw if that candidate has priority."""
-        mastery = self._masteries.of(message.service)
-        if mastery is not None and not mastery.is_mine and self._is_silenced(peer, message, mastery, now):
+        mastership = self._masterships.get(message.service)
+        if (
+            mastership is not None
+            and not mastership.is_mine
+            and self._should_yield(peer, message, mastership, now)
+        ):
             wait_s = min(message.wait_s, self._config.contention_wait_max_s)
-            mastery.hold_until_s = now.boot_s + wait_s + self._config.contention_hold_s
-            mastery.follow()
+            mastership.hold_until_s = now.boot_s + wait_s + self._config.contention_hold_s
+            mastership.become_observer()
 
-    def _is_silenced(self, peer: NodeId, message: Contention, mastery: Mastery, now: Instant) -> bool:
+    def _should_yield(
+        self, peer: NodeId, message: ContentionBid, mastership: Mastership, now: Instant
+    ) -> bool:
         """Return whether the other candidate has priority. If not, send it this node's delay."""
-        counts, mine = self._setting.hears_me(peer, now), mastery.contending
+        is_valid, mine = self._context.has_liveness_proof(peer, now), mastership.contending
         if mine is None:
-            return counts and mastery.phase is not Phase.CLAIMING
-        if counts and (message.wait_s, peer) < (mine.wait_s, self._setting.me):
+            return is_valid and mastership.phase is not MastershipPhase.CLAIMING
+        if is_valid and (message.wait_s, peer) < (mine.wait_s, self._context.me):
             return True
         # Messages sent before the liveness proof are ignored, so send the delay again once the proof exists.
-        if mine.answered.get(peer) is not counts:
-            mine.answered[peer] = counts
-            self._tell_wait(message.service, mine.wait_s, peer, now)
+        if mine.answered.get(peer) is not is_valid:
+            mine.answered[peer] = is_valid
+            self._send_delay(message.service, mine.wait_s, peer, now)
         return False
 
-    def _tell_wait(self, service: ServiceId, wait_s: float, peer: NodeId, now: Instant) -> None:
-        contention = Contention(service, wait_s)
-        self._setting.outbox.send(peer, contention)
+    def _send_delay(self, service: ServiceId, wait_s: float, peer: NodeId, now: Instant) -> None:
+        message = ContentionBid(service, wait_s)
+        self._context.outbox.send(peer, message)

@@ -19,65 +19,65 @@ from typing import assert_never
 import msgspec
 
 from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
 from colla.core.contract.events import (
-    CatalogueChanged,
+    CatalogChanged,
     ContributionChanged,
-    Outcome,
+    EffectOutcome,
+    NodeResumed,
     PresenceChanged,
     ReplicaExited,
     ReplicaReady,
     ReplicaUnhealthy,
-    ReplicaWroteUnkept,
-    Resumed,
+    ReplicaWroteOutsideVolume,
 )
-from colla.core.contract.hearing import hears
-from colla.core.contract.setting import Setting
-from colla.core.contract.time import Instant, Rhythm
+from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import PresenceChange
-from colla.core.services.ballots import BallotFloors, is_void, tell_excessive
+from colla.core.services.ballots import BallotFloors, is_void, report_excessive_ballot
 from colla.core.services.messages import (
     NO_REPLICA,
-    Capacity,
-    InventoryAnswer,
+    ExecutorCapacity,
     InventoryEntry,
     InventoryQuery,
-    KeysAnswer,
     KeysQuery,
+    KeysResponse,
     Offer,
-    OfferAnswer,
-    Preseed,
+    OfferResponse,
+    PrefetchHint,
+    ReplicaInventory,
     ReplicaReport,
     ReportEntry,
-    StopAnswer,
     StopOrder,
-    StrandedAnswer,
+    StopResponse,
     StrandedQuery,
-    Supervision,
+    StrandedResponse,
     SupervisionEntry,
+    SupervisionRequest,
     digest_of,
     digest_of_reports,
 )
 from colla.core.services.replicas import (
-    SOON_S,
-    Changes,
+    SHORT_RETRY_S,
+    AdmissionRefusal,
     DrainDue,
-    ObjectsHere,
-    Owner,
-    OwnReplica,
-    PensHere,
+    LocalReplica,
+    LocalVolumes,
+    ObjectAvailability,
+    OwnerPolicy,
     ProgramPhase,
-    Running,
-    Stage,
+    ReplicaChanges,
+    ReplicaLifecycle,
+    ReplicaStage,
     StartSlotDue,
     StopRetryDue,
     SurveyDue,
-    Unwilling,
 )
-from colla.core.services.secrets import SecretsHere
-from colla.model.contribution import GIVES_NOTHING
+from colla.core.services.secrets import LocalSecrets
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
-from colla.model.service import SealedSecret, Service, SignedSpecification, lacking_text
+from colla.model.service import EncryptedSecret, Service, SignedSpecification, unset_secrets_message
 
 OBEYED_PREFIX = "obeyed-ballot/"
 WAITING_MAX = 256
@@ -87,7 +87,7 @@ Further orders are dropped, and their master repeats them.
 """
 EARLY = "early"
 """The refusal code for an order whose ballot belongs to an activation that this node does not know yet."""
-Order = StopOrder | Supervision
+Order = StopOrder | SupervisionRequest
 
 
 class HeldOfferDue(Timer, frozen=True):
@@ -116,14 +116,14 @@ class KeysDue(Timer, frozen=True):
     attempt: int
 
 
-class Supervised(msgspec.Struct):
+class SupervisionList(msgspec.Struct):
     """The latest list of supervised services received from one master, with its digest."""
 
     digest: bytes
     entries: tuple[SupervisionEntry, ...]
 
 
-class Claimed(msgspec.Struct, frozen=True):
+class LastMasterClaim(msgspec.Struct, frozen=True):
     """The ballot and boot clock time of a master's last valid order, and its node's start number then."""
 
     ballot: Ballot
@@ -131,7 +131,7 @@ class Claimed(msgspec.Struct, frozen=True):
     start: int
 
 
-class Obeying:
+class OrderHandler:
     """The executor's side of the protocol with masters: it validates orders, responds, and reports replicas.
 
     Transitions of one order (an offer, a stop order, a supervision) for one service:
@@ -149,23 +149,23 @@ class Obeying:
     catalog contains.
     """
 
-    def __init__(self, setting: Setting, running: Running) -> None:
-        self._setting = setting
-        self._config = setting.config
-        self._running = running
-        self.floors = BallotFloors(OBEYED_PREFIX, setting.durable)
-        self._supervised: dict[NodeId, Supervised] = {}
-        self._claimed: dict[ServiceId, Claimed] = {}
-        self._held: dict[ServiceId, tuple[NodeId, Offer]] = {}
+    def __init__(self, context: Context, lifecycle: ReplicaLifecycle) -> None:
+        self._context = context
+        self._config = context.config
+        self._lifecycle = lifecycle
+        self.floors = BallotFloors(OBEYED_PREFIX, context.durable)
+        self._supervised: dict[NodeId, SupervisionList] = {}
+        self._claimed: dict[ServiceId, LastMasterClaim] = {}
+        self._held_offers: dict[ServiceId, tuple[NodeId, Offer]] = {}
         self._waiting = 0
 
     # Queries.
 
-    def inventory(self, peer: NodeId, query: InventoryQuery, now: Instant) -> None:
+    def on_inventory_query(self, peer: NodeId, query: InventoryQuery, now: Instant) -> None:
         """Send a dispatcher the local replicas and ballots of the services that it asked about."""
         self._send_inventory(peer, query.services, now)
 
-    def tell_orphans(self, now: Instant) -> None:
+    def report_orphans(self, now: Instant) -> None:
         """Report to all dispatchers the local replicas that no master has claimed for `orphan_after_s`.
 
         The current or next master might otherwise never learn of them, for example if the offering master
@@ -173,20 +173,20 @@ class Obeying:
         """
         stale_s = self._config.supervision.orphan_after_s
         orphans = tuple(
-            own.service
-            for own in self._running.table.all()
-            if not own.going and now.boot_s - self._claimed_at_s(own.service) > stale_s
+            local.service
+            for local in self._lifecycle.table.all()
+            if not local.is_stopping and now.boot_s - self._claimed_at_s(local.service) > stale_s
         )
-        for node in self._setting.dispatchers() if orphans else ():
+        for node in self._context.dispatchers() if orphans else ():
             self._send_inventory(node, orphans, now)
 
-    def judge_floors(self) -> None:
+    def check_excessive_floors(self) -> None:
         """Report each excessive ballot floor, which no master can outbid, or discard it if it is void."""
         for service in self.floors.services():
-            ballot = self.floors.pledged(service)
-            tell_excessive(self._setting, service, ballot)
-            if is_void(self._setting, service, ballot):
-                self.floors.void_from(service, ballot)
+            ballot = self.floors.promised(service)
+            report_excessive_ballot(self._context, service, ballot)
+            if is_void(self._context, service, ballot):
+                self.floors.discard_from(service, ballot)
 
     def master_silence_s(self, service: ServiceId, asker: NodeId, now: Instant) -> float:
         """Return the seconds since the last contact with the service's master.
@@ -198,12 +198,12 @@ class Obeying:
         if claimed is None or claimed.ballot.node == asker:
             return -1.0
         master, age_s = claimed.ballot.node, now.boot_s - claimed.at_s
-        if self._setting.start_of(master) > claimed.start:
+        if self._context.start_number_of(master) > claimed.start:
             return -1.0
-        heard_age_s = self._setting.presence.heard_age_s(master, now.boot_s)
+        heard_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
         stale = age_s > self._config.election.claim_stale_s
         silence_s = age_s if heard_age_s is None or stale else min(age_s, heard_age_s)
-        echo_age_s = self._setting.presence.echo_age_s(master, now.boot_s)
+        echo_age_s = self._context.presence.echo_age_s(master, now.boot_s)
         if echo_age_s > self._config.election.echo_silence_s:
             return -1.0 if echo_age_s == inf else max(silence_s, echo_age_s)
         return silence_s
@@ -212,92 +212,96 @@ class Obeying:
 
     def offer(self, peer: NodeId, offer: Offer, now: Instant) -> None:
         """Handle a master's offer: reserve a replica and accept, or refuse with a reason."""
-        code = self._refused_order(peer, offer.service, offer.ballot, now)
+        code = self._order_refusal_code(peer, offer.service, offer.ballot, now)
         if code == EARLY:
-            self._hold(peer, offer, now)
+            self._hold_offer(peer, offer, now)
             return
         if code:
-            self._refuse(peer, offer, Unwilling(code, "its ballot does not count here", SOON_S), now)
+            self._refuse(
+                peer, offer, AdmissionRefusal(code, "its ballot does not count here", SHORT_RETRY_S), now
+            )
             return
-        service = self._setting.catalogue.service(offer.service)
+        service = self._context.catalog.service(offer.service)
         if service is None or service.specification.version < offer.version:
-            self._hold(peer, offer, now)
+            self._hold_offer(peer, offer, now)
             return
-        unwilling = self._unwilling(service, offer, now)
-        own = self._running.table.of(offer.service)
-        if unwilling is not None:
-            self._refuse(peer, offer, unwilling, now)
-        elif own is not None:
+        refusal = self._check_offer(service, offer, now)
+        local = self._lifecycle.table.get(offer.service)
+        if refusal is not None:
+            self._refuse(peer, offer, refusal, now)
+        elif local is not None:
             self._accept_again(peer, offer, now)
         else:
             raised = self.floors.raise_to(offer.service, offer.ballot)
             writes = (raised,) if raised is not None else ()
-            self._running.reserve(
+            self._lifecycle.reserve(
                 offer.service,
                 service.specification,
-                offer.living,
+                offer.live_replicas,
                 offer.holders,
                 writes,
-                partial(self._reserved, peer, offer),
+                partial(self._on_reserved, peer, offer),
             )
 
-    def _reserved(self, peer: NodeId, offer: Offer, own: OwnReplica | None, now: Instant) -> None:
+    def _on_reserved(self, peer: NodeId, offer: Offer, local: LocalReplica | None, now: Instant) -> None:
         """Respond to the offer, now that the replica's id and the offer's ballot are durable."""
-        self.floors.persisted(offer.service, offer.ballot)
-        if own is None:
-            gone = Unwilling("stopped", "the owner or the catalogue decided otherwise meanwhile", SOON_S)
+        self.floors.mark_persisted(offer.service, offer.ballot)
+        if local is None:
+            gone = AdmissionRefusal(
+                "stopped", "the owner or the catalogue decided otherwise meanwhile", SHORT_RETRY_S
+            )
             self._refuse(peer, offer, gone, now)
         else:
-            self._note_claim(offer.service, offer.ballot, now)
-            self._answer_offer(peer, offer, own.id, Unwilling("", ""), now)
+            self._record_claim(offer.service, offer.ballot, now)
+            self._send_offer_response(peer, offer, local.id, AdmissionRefusal("", ""), now)
 
     def order(self, peer: NodeId, order: Order, now: Instant) -> None:
         """Handle a stop order or a supervision message, once its ballots are durable."""
         match order:
             case StopOrder():
-                self._stop_order(peer, order, now)
-            case Supervision():
-                self._supervision(peer, order, now)
+                self._on_stop_order(peer, order, now)
+            case SupervisionRequest():
+                self._on_supervision(peer, order, now)
             case _:
                 assert_never(order)
 
-    def held_offer_due(self, timer: HeldOfferDue, now: Instant) -> None:
+    def on_held_offer_due(self, timer: HeldOfferDue, now: Instant) -> None:
         """Refuse a held offer, because the local catalog did not learn its version in time."""
-        if timer.service in self._held and self._held[timer.service][1].offer == timer.offer:
-            peer, offer = self._held.pop(timer.service)
+        if timer.service in self._held_offers and self._held_offers[timer.service][1].offer == timer.offer:
+            peer, offer = self._held_offers.pop(timer.service)
             text = "this computer has not heard of that version of the service yet"
-            self._refuse(peer, offer, Unwilling("unknown_service", text, SOON_S), now)
+            self._refuse(peer, offer, AdmissionRefusal("unknown_service", text, SHORT_RETRY_S), now)
 
-    def catalogue_changed(self, services: list[ServiceId], now: Instant) -> None:
+    def on_catalog_changed(self, services: list[ServiceId], now: Instant) -> None:
         """Retry the held offers for these services, and drop the state of those that were removed."""
         for service in services:
-            if service in self._held:
-                self.offer(*self._held.pop(service), now)
-            if self._setting.catalogue.eliminated(service):
+            if service in self._held_offers:
+                self.offer(*self._held_offers.pop(service), now)
+            if self._context.catalog.is_removed(service):
                 self._claimed.pop(service, None)
-                self._running.backoff.forget(service)
+                self._lifecycle.backoff.forget(service)
                 forgotten = self.floors.forget(service)
                 if forgotten is not None:
-                    self._setting.outbox.persist(forgotten)
+                    self._context.outbox.persist(forgotten)
 
     # Reports.
 
-    def report(self, changes: Changes, now: Instant) -> None:
+    def report(self, changes: ReplicaChanges, now: Instant) -> None:
         """Send each affected online master a report of its changed and failed replicas."""
         failed: dict[NodeId, list[ReportEntry]] = {}
         for replica in changes.failed:
-            ballot = self.floors.obeyed(replica.service)
+            ballot = self.floors.durable_ballot(replica.service)
             failed.setdefault(ballot.node, []).append(ReportEntry(replica, ballot))
-        masters = {self.floors.obeyed(service).node: None for service in changes.services}
+        masters = {self.floors.durable_ballot(service).node: None for service in changes.services}
         for master in [*masters, *(node for node in failed if node not in masters)]:
-            if master != NO_BALLOT.node and self._setting.presence.is_present(master):
+            if master != NO_BALLOT.node and self._context.presence.is_present(master):
                 entries = tuple(self._entries(master) + failed.get(master, []))
                 self._send_report(master, entries, (), now, unchanged=False, unknown=False)
 
     def partners(self) -> list[NodeId]:
         """Return the other nodes that master the local replicas."""
-        masters = [self.floors.obeyed(own.service).node for own in self._running.table.all()]
-        return [node for node in dict.fromkeys(masters) if node not in (NO_BALLOT.node, self._setting.me)]
+        masters = [self.floors.durable_ballot(local.service).node for local in self._lifecycle.table.all()]
+        return [node for node in dict.fromkeys(masters) if node not in (NO_BALLOT.node, self._context.me)]
 
     def forget_node(self, node: NodeId) -> None:
         """Drop the supervision list of a node that went offline."""
@@ -307,7 +311,7 @@ class Obeying:
         """Drop the soft state received from masters, as after a sleep. The durable ballots remain."""
         self._supervised.clear()
         self._claimed.clear()
-        self._held.clear()
+        self._held_offers.clear()
 
     # Helpers.
 
@@ -318,192 +322,212 @@ class Obeying:
     def _send_inventory(self, peer: NodeId, services: tuple[ServiceId, ...], now: Instant) -> None:
         entries = []
         for service in services[: self._config.supervision.services_per_inventory_max]:
-            if not self._setting.may_master(service, peer):
+            if not self._context.may_master(service, peer):
                 continue
-            existing = self._setting.catalogue.service(service)
-            own = self._running.table.of(service)
+            existing = self._context.catalog.service(service)
+            local = self._lifecycle.table.get(service)
             entries.append(
                 InventoryEntry(
                     service=service,
-                    ballot=self.floors.pledged(service),
-                    heard_age_s=self.master_silence_s(service, peer, now),
-                    holds=existing is not None and self._running.holds(existing.specification.object),
-                    replica=self._running.shown(own) if own is not None else None,
+                    ballot=self.floors.promised(service),
+                    contact_age_s=self.master_silence_s(service, peer, now),
+                    has_object=existing is not None and self._lifecycle.holds(existing.specification.object),
+                    replica=self._lifecycle.to_report(local) if local is not None else None,
                 )
             )
-        ready, capacity = self._running.surveyed, self._running.capacity()
-        self._setting.outbox.send(peer, InventoryAnswer(tuple(entries), capacity, ready))
+        ready, capacity = self._lifecycle.surveyed, self._lifecycle.capacity()
+        self._context.outbox.send(peer, ReplicaInventory(tuple(entries), capacity, ready))
 
-    def _refused_order(self, peer: NodeId, service: ServiceId, ballot: Ballot, now: Instant) -> str:
-        if not self._setting.hears_me(peer, now):
+    def _order_refusal_code(self, peer: NodeId, service: ServiceId, ballot: Ballot, now: Instant) -> str:
+        if not self._context.has_liveness_proof(peer, now):
             return "echo"
         if ballot.node != peer:
             return "not_its_ballot"
-        if self._setting.catalogue.eliminated(service):
+        if self._context.catalog.is_removed(service):
             # The floor of a removed service has been deleted, and no order may recreate it.
             return "unknown_service"
         if self._is_early(service, ballot):
             return EARLY
-        if not self._setting.may_master(service, peer):
+        if not self._context.may_master(service, peer):
             return "not_entitled"
-        return "lower_ballot" if ballot < self.floors.pledged(service) else ""
+        return "lower_ballot" if ballot < self.floors.promised(service) else ""
 
     def _is_early(self, service: ServiceId, ballot: Ballot) -> bool:
         """Return whether the ballot belongs to an activation that the local catalog does not know yet."""
-        existing = self._setting.catalogue.service(service)
+        existing = self._context.catalog.service(service)
         if existing is None:
             return True
         beyond = first_ballot(existing.epoch + 1)
-        self.floors.void_from(service, beyond)
+        self.floors.discard_from(service, beyond)
         return ballot >= beyond
 
-    def _unwilling(self, service: Service, offer: Offer, now: Instant) -> Unwilling | None:
+    def _check_offer(self, service: Service, offer: Offer, now: Instant) -> AdmissionRefusal | None:
         specification = service.specification
         if not service.active:
-            return Unwilling("inactive", "this computer's catalogue shows the service inactive", SOON_S)
+            return AdmissionRefusal(
+                "inactive", "this computer's catalogue shows the service inactive", SHORT_RETRY_S
+            )
         if specification.version > offer.version:
-            return Unwilling("old_version", f"version {specification.version} is known here", SOON_S)
-        if service.lacking:
-            return Unwilling("secret_missing", lacking_text(service), SOON_S)
-        own = self._running.table.of(service.id)
-        if own is None:
-            return self._running.refuses(service.id, specification, now)
-        if own.going or own.version != offer.version:
-            return Unwilling("already_here", "an older replica has not stopped yet", SOON_S)
+            return AdmissionRefusal(
+                "old_version", f"version {specification.version} is known here", SHORT_RETRY_S
+            )
+        if service.unset_secrets:
+            return AdmissionRefusal("secret_missing", unset_secrets_message(service), SHORT_RETRY_S)
+        local = self._lifecycle.table.get(service.id)
+        if local is None:
+            return self._lifecycle.check_admission(service.id, specification, now)
+        if local.is_stopping or local.version != offer.version:
+            return AdmissionRefusal("already_here", "an older replica has not stopped yet", SHORT_RETRY_S)
         return None
 
     def _accept_again(self, peer: NodeId, offer: Offer, now: Instant) -> None:
         """Accept an offer for an existing replica, whose acceptance was lost or which another master
         started.
         """
-        own = self._running.table.of(offer.service)
-        if own is None or own.stage is Stage.RESERVING:
+        local = self._lifecycle.table.get(offer.service)
+        if local is None or local.stage is ReplicaStage.RESERVING:
             return
-        if offer.ballot > self.floors.pledged(offer.service):
-            self._raise([(offer.service, offer.ballot)], None)
+        if offer.ballot > self.floors.promised(offer.service):
+            self._raise_floors([(offer.service, offer.ballot)], None)
         # Messages wait for earlier writes, so the response is sent only when the ballot is durable.
-        self._answer_offer(peer, offer, own.id, Unwilling("", ""), now)
+        self._send_offer_response(peer, offer, local.id, AdmissionRefusal("", ""), now)
 
-    def _hold(self, peer: NodeId, offer: Offer, now: Instant) -> None:
+    def _hold_offer(self, peer: NodeId, offer: Offer, now: Instant) -> None:
         """Hold the offer briefly, because the catalog update may arrive just after it."""
         config = self._config.supervision
-        if self._setting.catalogue.eliminated(offer.service) or len(self._held) >= config.held_offers_max:
-            self._refuse(peer, offer, Unwilling("unknown_service", "the service does not exist", SOON_S), now)
+        if (
+            self._context.catalog.is_removed(offer.service)
+            or len(self._held_offers) >= config.held_offers_max
+        ):
+            self._refuse(
+                peer,
+                offer,
+                AdmissionRefusal("unknown_service", "the service does not exist", SHORT_RETRY_S),
+                now,
+            )
             return
-        self._held[offer.service] = (peer, offer)
+        self._held_offers[offer.service] = (peer, offer)
         due = HeldOfferDue(offer.service, offer.offer)
-        self._setting.outbox.wake_in(config.held_offer_s, due, now)
+        self._context.outbox.wake_in(config.held_offer_s, due, now)
 
-    def _stop_order(self, peer: NodeId, order: StopOrder, now: Instant) -> None:
-        code = self._refused_order(peer, order.service, order.ballot, now)
-        own = self._running.table.of(order.service)
-        if not code and (own is None or own.id != order.replica):
+    def _on_stop_order(self, peer: NodeId, order: StopOrder, now: Instant) -> None:
+        code = self._order_refusal_code(peer, order.service, order.ballot, now)
+        local = self._lifecycle.table.get(order.service)
+        if not code and (local is None or local.id != order.replica):
             code = "unknown_replica"
-        if not code and self._must_wait(peer, order, [(order.service, order.ballot)]):
+        if not code and self._defer_until_durable(peer, order, [(order.service, order.ballot)]):
             return
-        if not code and own is not None:
-            self._note_claim(order.service, order.ballot, now)
-            self._running.stop(own, order.drain_s, order.why, now)
-        ballot = self.floors.pledged(order.service)
-        self._setting.outbox.send(peer, StopAnswer(order.service, order.replica, ballot, code))
+        if not code and local is not None:
+            self._record_claim(order.service, order.ballot, now)
+            self._lifecycle.stop(local, order.drain_s, order.why, now)
+        ballot = self.floors.promised(order.service)
+        self._context.outbox.send(peer, StopResponse(order.service, order.replica, ballot, code))
 
-    def _supervision(self, peer: NodeId, message: Supervision, now: Instant) -> None:
+    def _on_supervision(self, peer: NodeId, message: SupervisionRequest, now: Instant) -> None:
         before = self._supervised.get(peer)
         entries = message.entries
-        unknown = not self._setting.hears_me(peer, now)
+        unknown = not self._context.has_liveness_proof(peer, now)
         if not entries and before is not None and before.digest == message.digest:
             entries = before.entries
         unknown = unknown or message.digest != digest_of(entries)
         if unknown:
             self._send_report(peer, (), (), now, unchanged=True, unknown=True)
             return
-        over = self._setting.catalogue.eliminated
-        mine = [entry for entry in entries if entry.ballot.node == peer and not over(entry.service)]
-        counting = [
+        is_removed = self._context.catalog.is_removed
+        mine = [entry for entry in entries if entry.ballot.node == peer and not is_removed(entry.service)]
+        valid = [
             entry
             for entry in mine
             if not self._is_early(entry.service, entry.ballot)
-            and self._setting.may_master(entry.service, peer)
-            and entry.ballot >= self.floors.pledged(entry.service)
+            and self._context.may_master(entry.service, peer)
+            and entry.ballot >= self.floors.promised(entry.service)
         ]
-        if self._must_wait(peer, message, [(entry.service, entry.ballot) for entry in counting]):
+        if self._defer_until_durable(peer, message, [(entry.service, entry.ballot) for entry in valid]):
             return
-        self._supervised[peer] = Supervised(message.digest, entries)
-        for entry in counting:
-            self._note_claim(entry.service, entry.ballot, now)
+        self._supervised[peer] = SupervisionList(message.digest, entries)
+        for entry in valid:
+            self._record_claim(entry.service, entry.ballot, now)
         refused = tuple(
-            SupervisionEntry(entry.service, self.floors.pledged(entry.service))
+            SupervisionEntry(entry.service, self.floors.promised(entry.service))
             for entry in mine
-            if entry not in counting
+            if entry not in valid
         )
-        own = self._entries(peer)
-        unchanged = digest_of_reports(own) == message.reports
-        shown = () if unchanged else tuple(own)
+        local = self._entries(peer)
+        unchanged = digest_of_reports(local) == message.reports
+        shown = () if unchanged else tuple(local)
         self._send_report(peer, shown, refused, now, unchanged=unchanged, unknown=False)
 
-    def _must_wait(self, peer: NodeId, order: Order, ballots: list[tuple[ServiceId, Ballot]]) -> bool:
+    def _defer_until_durable(
+        self, peer: NodeId, order: Order, ballots: list[tuple[ServiceId, Ballot]]
+    ) -> bool:
         """Return whether the order must wait for its ballots to be persisted. It is then handled again."""
-        pending = [(service, ballot) for service, ballot in ballots if ballot > self.floors.obeyed(service)]
+        pending = [
+            (service, ballot) for service, ballot in ballots if ballot > self.floors.durable_ballot(service)
+        ]
         if not pending:
             return False
         if self._waiting < WAITING_MAX:
             self._waiting += 1
-            self._raise(pending, (peer, order))
+            self._raise_floors(pending, (peer, order))
         return True
 
-    def _raise(self, ballots: list[tuple[ServiceId, Ballot]], waiting: tuple[NodeId, Order] | None) -> None:
+    def _raise_floors(
+        self, ballots: list[tuple[ServiceId, Ballot]], waiting: tuple[NodeId, Order] | None
+    ) -> None:
         """Persist the ballots as new floors, and handle the `waiting` order again when they are durable."""
         writes = [self.floors.raise_to(service, ballot) for service, ballot in ballots]
 
-        def durable(outcome: Outcome, now: Instant) -> None:
+        def durable(outcome: EffectOutcome, now: Instant) -> None:
             for service, ballot in ballots:
-                self.floors.persisted(service, ballot)
+                self.floors.mark_persisted(service, ballot)
             if waiting is not None:
                 self._waiting -= 1
                 self.order(*waiting, now)
 
-        then = self._running.after(durable)
-        self._setting.outbox.persist(*(write for write in writes if write is not None), then=then)
+        then = self._lifecycle.wrap_callback(durable)
+        self._context.outbox.persist(*(write for write in writes if write is not None), then=then)
 
     def _entries(self, master: NodeId) -> list[ReportEntry]:
         """Return report entries for the replicas that the master listed, or whose ballot belongs to it."""
         supervised = self._supervised.get(master)
         named = {entry.service for entry in supervised.entries} if supervised is not None else set()
         entries = []
-        for own in self._running.table.all():
-            ballot = self.floors.obeyed(own.service)
+        for local in self._lifecycle.table.all():
+            ballot = self.floors.durable_ballot(local.service)
             # Include replicas whose ballot is still being persisted. The master knows of them, and would
             # treat unlisted ones as lost.
-            if own.service in named or master in (ballot.node, self.floors.pledged(own.service).node):
-                entries.append(ReportEntry(self._running.shown(own), ballot))
+            if local.service in named or master in (ballot.node, self.floors.promised(local.service).node):
+                entries.append(ReportEntry(self._lifecycle.to_report(local), ballot))
         return entries
 
-    def _note_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> None:
-        self._claimed[service] = Claimed(ballot, now.boot_s, self._setting.start_of(ballot.node))
+    def _record_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> None:
+        self._claimed[service] = LastMasterClaim(
+            ballot, now.boot_s, self._context.start_number_of(ballot.node)
+        )
 
-    def _refuse(self, peer: NodeId, offer: Offer, why: Unwilling, now: Instant) -> None:
-        if why.retry_s > SOON_S and why.code != "backing_off":
-            service = self._setting.catalogue.service(offer.service)
+    def _refuse(self, peer: NodeId, offer: Offer, why: AdmissionRefusal, now: Instant) -> None:
+        if why.retry_s > SHORT_RETRY_S and why.code != "backing_off":
+            service = self._context.catalog.service(offer.service)
             name = service.name if service is not None else offer.service.hex()[:10]
-            self._setting.outbox.notify(
-                "refused", f"{name}: {why.reason}", service=offer.service, node=self._setting.me
+            self._context.outbox.notify(
+                "refused", f"{name}: {why.reason}", service=offer.service, node=self._context.me
             )
-        self._answer_offer(peer, offer, NO_REPLICA, why, now)
+        self._send_offer_response(peer, offer, NO_REPLICA, why, now)
 
-    def _answer_offer(
-        self, peer: NodeId, offer: Offer, replica: ReplicaId, why: Unwilling, now: Instant
+    def _send_offer_response(
+        self, peer: NodeId, offer: Offer, replica: ReplicaId, why: AdmissionRefusal, now: Instant
     ) -> None:
-        answer = OfferAnswer(
+        answer = OfferResponse(
             offer.service,
             offer.offer,
             replica,
-            self.floors.pledged(offer.service),
+            self.floors.promised(offer.service),
             why.code,
             why.reason,
             why.retry_s,
-            self._running.capacity(),
+            self._lifecycle.capacity(),
         )
-        self._setting.outbox.send(peer, answer)
+        self._context.outbox.send(peer, answer)
 
     def _send_report(
         self,
@@ -522,17 +546,17 @@ class Obeying:
             refused,
             unknown,
             supervised.digest if supervised is not None else b"",
-            self._running.capacity(),
+            self._lifecycle.capacity(),
         )
-        self._setting.outbox.send(peer, report)
+        self._context.outbox.send(peer, report)
 
 
-ATTEMPTS_LEAST = 2
-RARELY_S = 30.0
+ATTEMPTS_MIN = 2
+SLOW_RETRY_S = 30.0
 """The interval, in seconds, at which a running replica repeats an unanswered key request."""
 
 
-class Entrusting:
+class SecretKeyFetcher:
     """Requests the keys of the secrets that local replicas need from the master, until they arrive.
 
     Transitions of one replica's question:
@@ -551,79 +575,95 @@ class Entrusting:
     """
 
     def __init__(
-        self, setting: Setting, running: Running, secrets: SecretsHere, obeyed: Callable[[ServiceId], Ballot]
+        self,
+        context: Context,
+        lifecycle: ReplicaLifecycle,
+        secrets: LocalSecrets,
+        durable_ballot: Callable[[ServiceId], Ballot],
     ) -> None:
-        self._setting = setting
-        self._config = setting.config.secrets
-        self._running = running
+        self._context = context
+        self._config = context.config.secrets
+        self._lifecycle = lifecycle
         self._secrets = secrets
-        self._obeyed = obeyed
+        self._durable_ballot = durable_ballot
 
-    def look(self, now: Instant) -> None:
+    def request_missing_keys(self, now: Instant) -> None:
         """Request keys for the local replicas that lack them, and let those that have all keys proceed."""
-        for own in self._running.table.all():
-            if own.going or own.stage is Stage.RESERVING:
+        for local in self._lifecycle.table.all():
+            if local.is_stopping or local.stage is ReplicaStage.RESERVING:
                 continue
-            lacking = self._secrets.lacking(own.service)
-            if not lacking:
-                own.asked_s = None
-                self._running.entrusted(own, now)
-            elif own.asked_s is None:
-                own.asked_s, own.asked = now.boot_s, 0
-                self._ask(own, lacking, now)
+            missing = self._secrets.missing_secrets(local.service)
+            if not missing:
+                local.keys_requested_s = None
+                self._lifecycle.on_keys_received(local, now)
+            elif local.keys_requested_s is None:
+                local.keys_requested_s, local.key_requests = now.boot_s, 0
+                self._send_query(local, missing, now)
 
-    def answered(self, peer: NodeId, answer: KeysAnswer, now: Instant) -> None:
+    def on_keys_response(self, peer: NodeId, answer: KeysResponse, now: Instant) -> None:
         """Store the keys that a holder sent, or give up if the master reports that no holder is online."""
         if answer.sealed:
-            self._secrets.take(answer.service, answer.sealed)
+            self._secrets.accept_keys(answer.service, answer.sealed)
             return
-        own = self._running.table.of(answer.service)
-        asked = own is not None and own.asked_s is not None and peer == self._obeyed(own.service).node
+        local = self._lifecycle.table.get(answer.service)
+        asked = (
+            local is not None
+            and local.keys_requested_s is not None
+            and peer == self._durable_ballot(local.service).node
+        )
         # A new master may not know yet which nodes run the service.
-        if own is not None and asked and own.asked >= ATTEMPTS_LEAST:
-            self._give_up(own, now)
+        if local is not None and asked and local.key_requests >= ATTEMPTS_MIN:
+            self._fail_waiting_replica(local, now)
 
-    def readers_came(self, nodes: Sequence[NodeId]) -> None:
+    def on_key_holders_online(self, nodes: Sequence[NodeId]) -> None:
         """Clear the backoff of services whose secrets these nodes can read, so that they can be retried at
         once.
         """
-        for service in self._setting.catalogue.services():
+        for service in self._context.catalog.services():
             if any(key.node in nodes for secret in service.secrets for key in secret.keys):
-                self._running.backoff.forget(service.id)
+                self._lifecycle.backoff.forget(service.id)
 
-    def due(self, timer: KeysDue, now: Instant) -> None:
+    def on_timer(self, timer: KeysDue, now: Instant) -> None:
         """Repeat a replica's key request, or fail the replica if it has waited too long."""
-        own = self._running.table.by_id(timer.replica)
-        if own is None or own.going or own.asked_s is None or own.asked != timer.attempt:
+        local = self._lifecycle.table.by_id(timer.replica)
+        if (
+            local is None
+            or local.is_stopping
+            or local.keys_requested_s is None
+            or local.key_requests != timer.attempt
+        ):
             return
-        lacking = self._secrets.lacking(own.service)
-        if own.stage is Stage.ENTRUSTING and now.boot_s - own.asked_s >= self._config.wait_s:
-            self._give_up(own, now)
-        elif lacking:
-            self._ask(own, lacking, now)
+        missing = self._secrets.missing_secrets(local.service)
+        if (
+            local.stage is ReplicaStage.AWAITING_KEYS
+            and now.boot_s - local.keys_requested_s >= self._config.wait_s
+        ):
+            self._fail_waiting_replica(local, now)
+        elif missing:
+            self._send_query(local, missing, now)
 
-    def _give_up(self, own: OwnReplica, now: Instant) -> None:
-        lacking = self._secrets.lacking(own.service)
-        if own.stage is Stage.ENTRUSTING and lacking:
-            self._running.not_entrusted(own, self._why(lacking), now)
+    def _fail_waiting_replica(self, local: LocalReplica, now: Instant) -> None:
+        missing = self._secrets.missing_secrets(local.service)
+        if local.stage is ReplicaStage.AWAITING_KEYS and missing:
+            self._lifecycle.on_keys_unavailable(local, self._failure_reason(missing), now)
 
-    def _ask(self, own: OwnReplica, lacking: tuple[SealedSecret, ...], now: Instant) -> None:
-        own.asked += 1
-        master = self._obeyed(own.service).node
+    def _send_query(self, local: LocalReplica, missing: tuple[EncryptedSecret, ...], now: Instant) -> None:
+        local.key_requests += 1
+        master = self._durable_ballot(local.service).node
         if master != NO_BALLOT.node:
-            wanted = tuple(secret.id for secret in lacking)
-            self._setting.outbox.send(master, KeysQuery(own.service, wanted, own.asked))
-        waited_s = now.boot_s - (own.asked_s or now.boot_s)
-        pause_s = self._config.ask_again_s if waited_s < self._config.wait_s else RARELY_S
-        self._setting.outbox.wake_in(pause_s, KeysDue(own.id, own.asked), now)
-        if own.stage is Stage.ENTRUSTING and not own.detail:
-            own.detail = "waits for the keys of its secrets"
+            wanted = tuple(secret.id for secret in missing)
+            self._context.outbox.send(master, KeysQuery(local.service, wanted, local.key_requests))
+        waited_s = now.boot_s - (local.keys_requested_s or now.boot_s)
+        pause_s = self._config.retry_s if waited_s < self._config.wait_s else SLOW_RETRY_S
+        self._context.outbox.wake_in(pause_s, KeysDue(local.id, local.key_requests), now)
+        if local.stage is ReplicaStage.AWAITING_KEYS and not local.detail:
+            local.detail = "waits for the keys of its secrets"
 
-    def _why(self, lacking: tuple[SealedSecret, ...]) -> str:
+    def _failure_reason(self, missing: tuple[EncryptedSecret, ...]) -> str:
         """Return a message that names the missing secrets and the nodes that could provide their keys."""
-        named = ", ".join(secret.name for secret in lacking)
-        holders = list(dict.fromkeys(key.node for secret in lacking for key in secret.keys))
-        here = [node for node in holders if self._setting.presence.is_present(node)]
+        named = ", ".join(secret.name for secret in missing)
+        holders = list(dict.fromkeys(key.node for secret in missing for key in secret.keys))
+        here = [node for node in holders if self._context.presence.is_present(node)]
         if here:
             return f"its secrets {named} did not come from {self._names(here)}"
         return (
@@ -632,7 +672,7 @@ class Entrusting:
         )
 
     def _names(self, nodes: list[NodeId]) -> str:
-        names = [self._setting.name(node) for node in nodes[:3]]
+        names = [self._context.node_name(node) for node in nodes[:3]]
         return ", ".join(names) + (", …" if len(nodes) > len(names) else "")
 
 
@@ -646,242 +686,258 @@ class Executor:
     """
 
     def __init__(
-        self, setting: Setting, holdings: ObjectsHere, secrets: SecretsHere, pens: Callable[[], PensHere]
+        self,
+        context: Context,
+        holdings: ObjectAvailability,
+        secrets: LocalSecrets,
+        volumes: Callable[[], LocalVolumes],
     ) -> None:
-        self._pens = pens
+        self._volumes = volumes
         self._secrets = secrets
-        self._setting = setting
-        self._running = Running(setting, holdings, self._owner, secrets, self._flush, pens)
-        self._obeying = Obeying(setting, self._running)
-        obeyed = self._obeying.floors.obeyed
-        self._entrusting = Entrusting(setting, self._running, secrets, obeyed)
+        self._context = context
+        self._lifecycle = ReplicaLifecycle(
+            context, holdings, self._owner_policy, secrets, self._flush, volumes
+        )
+        self._orders = OrderHandler(context, self._lifecycle)
+        durable_ballot = self._orders.floors.durable_ballot
+        self._key_fetcher = SecretKeyFetcher(context, self._lifecycle, secrets, durable_ballot)
         self._partners: list[NodeId] = []
         self._epoch = 0
-        iterations = setting.config.iterations
-        self._rhythm = Rhythm(iterations, iterations.orphans_at_s, setting.rng)
+        iterations = context.config.iterations
+        self._schedule = IterationSchedule(iterations, iterations.orphans_at_s, context.rng)
 
     # Queries for the API and the core.
 
     def replicas(self) -> tuple[Replica, ...]:
         """Return the current state of this node's replicas, oldest first."""
-        return tuple(self._running.shown(own) for own in self._running.table.all())
+        return tuple(self._lifecycle.to_report(local) for local in self._lifecycle.table.all())
 
     def cpus_for(self, member: MemberId) -> float:
         """Return the most CPU cores that a replica of this member's service may use on this node."""
-        gives = self._owner().contribution
-        return (gives.share if gives.share and self._setting.sharer(member) is not None else gives).cpus
+        contribution = self._owner_policy().contribution
+        return (
+            contribution.share
+            if contribution.share and self._context.quota_member(member) is not None
+            else contribution
+        ).cpus
 
-    def expected(self, now: Instant) -> list[SignedSpecification]:
+    def standby_services(self, now: Instant) -> list[SignedSpecification]:
         """Return the active single-replica services that could fail over to this node without a download."""
-        running = self._running
+        lifecycle = self._lifecycle
         return [
             one.specification
-            for one in self._setting.catalogue.services()
+            for one in self._context.catalog.services()
             if one.active
             and one.replicas == 1
-            and running.table.of(one.id) is None
-            and running.holds(one.specification.object)
-            and running.refuses(one.id, one.specification, now) is None
+            and lifecycle.table.get(one.id) is None
+            and lifecycle.holds(one.specification.object)
+            and lifecycle.check_admission(one.id, one.specification, now) is None
         ]
 
-    def room_for(self, service: ServiceId) -> Capacity:
+    def capacity_for_update(self, service: ServiceId) -> ExecutorCapacity:
         """Return the capacity available to a new version of the service, ignoring its own and stopping
         replicas.
         """
-        return self._running.capacity(lambda own: not own.going and own.service != service)
+        return self._lifecycle.capacity(lambda local: not local.is_stopping and local.service != service)
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
         """Return the master that the service's local replica follows, or b"" if there is no local replica."""
-        own = self._running.table.of(service)
-        return self._obeying.floors.obeyed(service).node if own is not None else NO_BALLOT.node
+        local = self._lifecycle.table.get(service)
+        return self._orders.floors.durable_ballot(service).node if local is not None else NO_BALLOT.node
 
     # The interface for volumes (`colla.core.volumes.controller.LocalPrograms`).
 
-    def program(self, service: ServiceId) -> ProgramPhase:
+    def program_phase(self, service: ServiceId) -> ProgramPhase:
         """Return the phase of the local replica of a service with a volume."""
-        return self._running.program(service)
+        return self._lifecycle.program_phase(service)
 
     def lacks_keys(self, service: ServiceId) -> bool:
         """Return whether this node lacks the key of any of the service's secrets."""
-        return bool(self._secrets.lacking(service))
+        return bool(self._secrets.missing_secrets(service))
 
-    def prepare(self, service: Service, holder: NodeId, now: Instant) -> None:
+    def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None:
         """Fetch the service's files from the primary in advance, because a standby may have to run it at any
         time.
         """
-        self._running.preseed(Preseed(service.id, service.specification.version, (holder,)), now)
+        self._lifecycle.prefetch(PrefetchHint(service.id, service.specification.version, (primary,)), now)
 
-    def end_program(self, service: ServiceId, why: str, now: Instant) -> None:
+    def stop_program(self, service: ServiceId, why: str, now: Instant) -> None:
         """Stop the service's local replica without draining, if the service has a volume."""
-        own = self._running.table.of(service)
-        if own is not None and own.specification.keeps is not None and not own.going:
-            self._running.stop(own, 0.0, why, now)
+        local = self._lifecycle.table.get(service)
+        if local is not None and local.specification.volume is not None and not local.is_stopping:
+            self._lifecycle.stop(local, 0.0, why, now)
             self._flush(now)
 
-    def await_pen(self, service: ServiceId, why: str, now: Instant) -> None:
+    def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None:
         """Set the reason why the local replica still waits for the primary lease, or launch it if `why` is
         empty.
         """
-        own = self._running.table.of(service)
-        if own is not None and own.stage is Stage.AWAITING and (not why or why != own.detail):
+        local = self._lifecycle.table.get(service)
+        if (
+            local is not None
+            and local.stage is ReplicaStage.AWAITING_PRIMARY
+            and (not why or why != local.detail)
+        ):
             if not why:
                 # The lease may arrive in the same step in which the owner withdraws permission, before the
                 # executor has seen that.
-                self._running.enforce(now)
-            if own.stage is Stage.AWAITING and self._running.table.of(service) is own:
-                self._running.await_pen(own, why)
+                self._lifecycle.enforce(now)
+            if local.stage is ReplicaStage.AWAITING_PRIMARY and self._lifecycle.table.get(service) is local:
+                self._lifecycle.update_primary_wait(local, why)
             self._flush(now)
 
     # Event handlers.
 
     def start(self, now: Instant) -> None:
         """List the replicas that survived the last run, and start the periodic check for orphans."""
-        self._running.survey()
-        self._look_for_orphans_in(self._setting.config.supervision.orphans_interval_s, now)
+        self._lifecycle.survey()
+        self._schedule_orphan_check(self._context.config.supervision.orphans_interval_s, now)
 
-    @hears(Resumed)
-    def resumed(self, gap_s: float, now: Instant) -> None:
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> None:
         """Drop stale master state after a sleep, and check which replicas still run."""
-        self._obeying.clear()
-        self._running.survey()
+        self._orders.clear()
+        self._lifecycle.survey()
         self._flush(now)
 
-    @hears(InventoryQuery, Offer, StopOrder, Supervision)
-    def from_dispatcher(
-        self, peer: NodeId, message: InventoryQuery | Offer | StopOrder | Supervision, now: Instant
+    @handles(InventoryQuery, Offer, StopOrder, SupervisionRequest)
+    def on_dispatcher_message(
+        self, peer: NodeId, message: InventoryQuery | Offer | StopOrder | SupervisionRequest, now: Instant
     ) -> None:
         """Handle a master's order or a dispatcher's query. A node with a full disk ignores both."""
-        if self._setting.own.disk_full:
+        if self._context.own.disk_full:
             return
         match message:
             case InventoryQuery():
-                self._obeying.inventory(peer, message, now)
+                self._orders.on_inventory_query(peer, message, now)
             case Offer():
-                self._obeying.offer(peer, message, now)
-            case StopOrder() | Supervision():
-                self._obeying.order(peer, message, now)
+                self._orders.offer(peer, message, now)
+            case StopOrder() | SupervisionRequest():
+                self._orders.order(peer, message, now)
             case _:
                 assert_never(message)
         self._flush(now)
 
-    @hears(StrandedQuery)
-    def stranded(self, peer: NodeId, query: StrandedQuery, now: Instant) -> None:
+    @handles(StrandedQuery)
+    def on_stranded_query(self, peer: NodeId, query: StrandedQuery, now: Instant) -> None:
         """Tell a user agent whether a ready replica still runs here without a master."""
-        own = self._running.table.of(query.service)
-        replica = own.id if own is not None and own.stage is Stage.READY else None
-        self._setting.outbox.send(peer, StrandedAnswer(query.service, replica), unbarriered=True)
+        local = self._lifecycle.table.get(query.service)
+        replica = local.id if local is not None and local.stage is ReplicaStage.READY else None
+        self._context.outbox.send(peer, StrandedResponse(query.service, replica), unbarriered=True)
 
-    @hears(Preseed)
-    def preseed(self, peer: NodeId, message: Preseed, now: Instant) -> None:
+    @handles(PrefetchHint)
+    def on_prefetch(self, peer: NodeId, message: PrefetchHint, now: Instant) -> None:
         """Fetch the files of a service that its master may soon place on this node."""
-        if self._setting.may_master(message.service, peer):
-            self._running.preseed(message, now)
+        if self._context.may_master(message.service, peer):
+            self._lifecycle.prefetch(message, now)
         self._flush(now)
 
-    @hears(KeysAnswer)
-    def keys_answered(self, peer: NodeId, message: KeysAnswer, now: Instant) -> None:
+    @handles(KeysResponse)
+    def on_keys_response(self, peer: NodeId, message: KeysResponse, now: Instant) -> None:
         """Handle keys from a key holder, or the master's report that no holder is online."""
-        self._entrusting.answered(peer, message, now)
+        self._key_fetcher.on_keys_response(peer, message, now)
         self._flush(now)
 
-    @hears(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue)
+    @handles(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> None:
         """Pass an executor timer to the component that set it."""
         match timer:
             case HeldOfferDue():
-                self._obeying.held_offer_due(timer, now)
+                self._orders.on_held_offer_due(timer, now)
             case DrainDue():
-                self._running.drain_due(timer)
+                self._lifecycle.on_drain_due(timer)
             case StopRetryDue():
-                self._running.stop_retry_due(timer)
+                self._lifecycle.on_stop_retry_due(timer)
             case StartSlotDue():
-                self._running.slot_due(now)
+                self._lifecycle.on_slot_due(now)
             case SurveyDue():
-                self._running.survey_due(timer)
+                self._lifecycle.on_survey_due(timer)
             case KeysDue():
-                self._entrusting.due(timer, now)
+                self._key_fetcher.on_timer(timer, now)
             case OrphansDue():
                 if timer.epoch == self._epoch:
-                    self._obeying.judge_floors()
-                    self._obeying.tell_orphans(now)
-                    self._look_for_orphans_in(self._setting.config.supervision.orphans_interval_s, now)
+                    self._orders.check_excessive_floors()
+                    self._orders.report_orphans(now)
+                    self._schedule_orphan_check(self._context.config.supervision.orphans_interval_s, now)
             case _:
                 raise TypeError(f"not for an executor: {timer!r}")
         self._flush(now)
 
-    @hears(ReplicaReady)
-    def replica_ready(self, replica: ReplicaId, now: Instant) -> None:
+    @handles(ReplicaReady)
+    def on_replica_ready(self, replica: ReplicaId, now: Instant) -> None:
         """Mark the replica as ready, and report that to its master."""
-        self._running.ready(replica, now)
+        self._lifecycle.on_ready(replica, now)
         self._flush(now)
 
-    @hears(ReplicaUnhealthy)
-    def replica_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
+    @handles(ReplicaUnhealthy)
+    def on_replica_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
         """Mark the replica as unhealthy, and report that to its master."""
-        self._running.unhealthy(replica, why, now)
+        self._lifecycle.on_unhealthy(replica, why, now)
         self._flush(now)
 
-    @hears(ReplicaWroteUnkept)
-    def replica_wrote_unkept(self, replica: ReplicaId, folder: str, now: Instant) -> None:
+    @handles(ReplicaWroteOutsideVolume)
+    def on_write_outside_volume(self, replica: ReplicaId, directory: str, now: Instant) -> None:
         """Warn the service's owner that the replica writes data to a directory that is not in a volume."""
-        if (own := self._running.table.by_id(replica)) is not None:
-            first, kept = ("", folder) if folder.startswith("~") else ("write to $COLLA_DATA and ", "/data")
-            text = (
-                f"what it writes to {folder} is lost at each deploy or move. "
-                f'To keep it, {first}add data = "{kept}" below [keeps] in colla.toml.'
+        if (local := self._lifecycle.table.by_id(replica)) is not None:
+            first, volume_path = (
+                ("", directory) if directory.startswith("~") else ("write to $COLLA_DATA and ", "/data")
             )
-            self._setting.outbox.notify("unkept", text, service=own.service)
+            text = (
+                f"what it writes to {directory} is lost at each deploy or move. "
+                f'To keep it, {first}add data = "{volume_path}" below [keeps] in colla.toml.'
+            )
+            self._context.outbox.notify("unkept", text, service=local.service)
 
-    @hears(ReplicaExited)
-    def replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
+    @handles(ReplicaExited)
+    def on_replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
         """Record that the replica exited on its own, and report that to its master."""
-        self._running.exited(replica, why, now)
+        self._lifecycle.on_exited(replica, why, now)
         self._flush(now)
 
-    @hears(PresenceChanged)
-    def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
         for change in changes:
-            if not self._setting.presence.is_present(change.node):
-                self._obeying.forget_node(change.node)
-        self._entrusting.readers_came([change.node for change in changes if change.appeared])
+            if not self._context.presence.is_present(change.node):
+                self._orders.forget_node(change.node)
+        self._key_fetcher.on_key_holders_online([change.node for change in changes if change.appeared])
 
-    @hears(CatalogueChanged)
-    def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
-        self._running.enforce(now)
-        self._obeying.catalogue_changed(list(services), now)
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+        self._lifecycle.enforce(now)
+        self._orders.on_catalog_changed(list(services), now)
         self._flush(now)
 
-    @hears(ContributionChanged)
-    def contribution_changed(self, now: Instant) -> None:
-        self._running.enforce(now)
-        self._running.mark_all_changed()
+    @handles(ContributionChanged)
+    def on_contribution_changed(self, now: Instant) -> None:
+        self._lifecycle.enforce(now)
+        self._lifecycle.mark_all_changed()
         # Newly attached environments may already run replicas.
-        self._running.survey()
+        self._lifecycle.survey()
         self._flush(now)
 
     # Helpers.
 
-    def _look_for_orphans_in(self, seconds: float, now: Instant) -> None:
+    def _schedule_orphan_check(self, seconds: float, now: Instant) -> None:
         self._epoch += 1
-        if self._rhythm.given:
-            seconds = self._rhythm.wait_s(now)
-        self._setting.outbox.wake_in(seconds, OrphansDue(self._epoch), now)
+        if self._schedule.is_enabled:
+            seconds = self._schedule.wait_s(now)
+        self._context.outbox.wake_in(seconds, OrphansDue(self._epoch), now)
 
-    def _owner(self) -> Owner:
-        member = self._setting.membership.owner_of(self._setting.identity.node)
+    def _owner_policy(self) -> OwnerPolicy:
+        member = self._context.membership.owner_of(self._context.identity.node)
         # A node that was removed from the group runs nothing for it.
-        given = self._setting.own.contribution if member is not None else GIVES_NOTHING
-        own = self._setting.own
-        return Owner(given, own.environments, member, own.isolation, own.unbounded)
+        contribution = self._context.own.contribution if member is not None else NO_CONTRIBUTION
+        local = self._context.own
+        return OwnerPolicy(contribution, local.environments, member, local.isolation, local.unbounded)
 
     def _flush(self, now: Instant) -> None:
-        self._entrusting.look(now)
-        self._running.renew(now)
-        changes = self._running.take_changes()
-        self._obeying.report(changes, now)
+        self._key_fetcher.request_missing_keys(now)
+        self._lifecycle.upgrade_stateful(now)
+        changes = self._lifecycle.take_changes()
+        self._orders.report(changes, now)
         for service in changes.services:
-            self._pens().program_changed(service, now)
-        partners = self._obeying.partners()
+            self._volumes().on_program_changed(service, now)
+        partners = self._orders.partners()
         if partners != self._partners:
             self._partners = partners
-            self._setting.partners.set_partners(PARTNERS_PURPOSE, partners, now)
+            self._context.partners.set_partners(PARTNERS_PURPOSE, partners, now)

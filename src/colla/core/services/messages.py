@@ -11,23 +11,23 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from colla.core.contract.codec import Message
+from colla.core.contract.codec import PeerMessage
 from colla.model.contribution import AgentKind
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
-from colla.model.location import Ballot, Location, Replica
+from colla.model.location import Ballot, Replica, ReplicaLocation
 from colla.model.service import SECRETS_MAX
 
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
 FAILURES_MAX = 8
-NOT_ENTRUSTED = "the service's owner lets other computers run it"
+NODE_NOT_ALLOWED = "the service's owner lets other computers run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
 
 # Messages between dispatchers about mastership.
 
 
-class Claim(Message, frozen=True, tag="claim"):
+class MasterClaim(PeerMessage, frozen=True, tag="claim"):
     """A dispatcher's claim that it masters the service with `ballot` and has `running` ready replicas.
 
     It is sent to all online dispatchers after an election, and to a competing master. Response:
@@ -39,7 +39,7 @@ class Claim(Message, frozen=True, tag="claim"):
     running: int
 
 
-class ClaimAnswer(Message, frozen=True, tag="claim!"):
+class ClaimResponse(PeerMessage, frozen=True, tag="claim!"):
     """The response to `MasterClaim`.
 
     `ballot` is the highest ballot that the sender knows, and `mastering` is true if the sender masters the
@@ -53,13 +53,13 @@ class ClaimAnswer(Message, frozen=True, tag="claim!"):
     counted: bool
 
 
-class MasterQuery(Message, frozen=True, tag="mas?"):
+class MasterQuery(PeerMessage, frozen=True, tag="mas?"):
     """A candidate's query to a witness: when did it last have contact with the service's master?"""
 
     service: ServiceId
 
 
-class MasterAnswer(Message, frozen=True, tag="mas!"):
+class MasterResponse(PeerMessage, frozen=True, tag="mas!"):
     """The response to `MasterQuery`: the sender last had contact with `ballot`'s master `contact_age_s` ago.
 
     A negative age means that there was no contact, or that the master does not receive the sender's messages.
@@ -67,10 +67,10 @@ class MasterAnswer(Message, frozen=True, tag="mas!"):
 
     service: ServiceId
     ballot: Ballot
-    heard_age_s: float
+    contact_age_s: float
 
 
-class MasteryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
+class MastershipEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A service and its master's ballot.
 
     `revision` is the `MasterState` revision that secondaries should have.
@@ -81,17 +81,17 @@ class MasteryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
     revision: int = 0
 
 
-class Mastership(Message, frozen=True, tag="rule"):
+class MastershipList(PeerMessage, frozen=True, tag="rule"):
     """A master's periodic list of all services for which the receiver is its secondary.
 
     `entries` is empty if it is unchanged since the last message with the same `digest`.
     """
 
     digest: bytes
-    entries: tuple[MasteryEntry, ...]
+    entries: tuple[MastershipEntry, ...]
 
 
-class MastershipAnswer(Message, frozen=True, tag="rule!"):
+class MastershipResponse(PeerMessage, frozen=True, tag="rule!"):
     """A secondary's response to `MastershipList`, normally sent only if something is wrong.
 
     `unknown` means that it does not know the digest. `wants` lists the services whose state it needs, and
@@ -100,10 +100,10 @@ class MastershipAnswer(Message, frozen=True, tag="rule!"):
 
     unknown: bool
     wants: tuple[ServiceId, ...]
-    refused: tuple[MasteryEntry, ...]
+    refused: tuple[MastershipEntry, ...]
 
 
-class MasterKnowledge(Message, frozen=True, tag="know"):
+class MasterState(PeerMessage, frozen=True, tag="know"):
     """The state that a master sends to its secondaries on every change: the secondaries and the replicas."""
 
     service: ServiceId
@@ -113,7 +113,7 @@ class MasterKnowledge(Message, frozen=True, tag="know"):
     replicas: tuple[Replica, ...]
 
 
-class HandOver(Message, frozen=True, tag="hand"):
+class HandoverRequest(PeerMessage, frozen=True, tag="hand"):
     """A master's request that the receiver take over the service.
 
     If `fingerprint` is not empty, the receiver accepts only if its catalog has the same fingerprint.
@@ -124,7 +124,7 @@ class HandOver(Message, frozen=True, tag="hand"):
     fingerprint: bytes
 
 
-class Bequest(Message, frozen=True, tag="left"):
+class HandoffHint(PeerMessage, frozen=True, tag="left"):
     """A former master's list of the nodes on which it started replicas, for the new master to query.
 
     A receiver that is not the master forwards the hint once, to the master that it knows.
@@ -132,10 +132,10 @@ class Bequest(Message, frozen=True, tag="left"):
 
     service: ServiceId
     nodes: tuple[NodeId, ...]
-    passed_on: bool = False
+    forwarded: bool = False
 
 
-class Contention(Message, frozen=True, tag="cont"):
+class ContentionBid(PeerMessage, frozen=True, tag="cont"):
     """A candidate's announcement that it will claim the service after `wait_s` seconds.
 
     The candidate with the smallest (`wait_s`, node id) wins.
@@ -145,7 +145,7 @@ class Contention(Message, frozen=True, tag="cont"):
     wait_s: float
 
 
-class MasterSummary(Message, frozen=True, tag="who?"):
+class MasterSummary(PeerMessage, frozen=True, tag="who?"):
     """A gossip digest of all masters that the sender knows.
 
     A receiver that differs responds with `MasterDelta`.
@@ -154,18 +154,18 @@ class MasterSummary(Message, frozen=True, tag="who?"):
     digest: bytes
 
 
-class MasterDelta(Message, frozen=True, tag="who!"):
+class MasterDelta(PeerMessage, frozen=True, tag="who!"):
     """The ballots that the sender knows or, if `mine` is true, those with which it masters services itself.
 
     `reply` asks the receiver to respond with the ballots that the sender lacks.
     """
 
-    entries: tuple[MasteryEntry, ...]
+    entries: tuple[MastershipEntry, ...]
     mine: bool
     reply: bool
 
 
-class ExcessiveBallot(Message, frozen=True, tag="term"):
+class ExcessiveBallot(PeerMessage, frozen=True, tag="term"):
     """A report that the ballot's node claimed a term that no node can outbid.
 
     It is sent to nodes that may reactivate the service.
@@ -178,7 +178,7 @@ class ExcessiveBallot(Message, frozen=True, tag="term"):
 # Messages between masters and executors.
 
 
-class Capacity(msgspec.Struct, frozen=True, array_like=True):
+class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
     """The resources that an executor contributes, and how much of them its replicas have reserved.
 
     `disk_free_bytes` is the space left for objects. `cpus_reserved` is the replicas' expected use; it affects
@@ -194,7 +194,7 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     replicas_max: int
 
 
-class InventoryQuery(Message, frozen=True, tag="inv?"):
+class InventoryQuery(PeerMessage, frozen=True, tag="inv?"):
     """A dispatcher's query for an executor's replicas of these services.
 
     It commits neither side to anything.
@@ -213,12 +213,12 @@ class InventoryEntry(msgspec.Struct, frozen=True, array_like=True):
 
     service: ServiceId
     ballot: Ballot
-    heard_age_s: float
-    holds: bool
+    contact_age_s: float
+    has_object: bool
     replica: Replica | None = None
 
 
-class InventoryAnswer(Message, frozen=True, tag="inv!"):
+class ReplicaInventory(PeerMessage, frozen=True, tag="inv!"):
     """The response to `InventoryQuery`, which an executor sends even if it runs nothing.
 
     `ready` is false until the executor has listed its replicas after a start. Executors also send this
@@ -226,11 +226,11 @@ class InventoryAnswer(Message, frozen=True, tag="inv!"):
     """
 
     entries: tuple[InventoryEntry, ...]
-    capacity: Capacity
+    capacity: ExecutorCapacity
     ready: bool
 
 
-class Offer(Message, frozen=True, tag="offer"):
+class Offer(PeerMessage, frozen=True, tag="offer"):
     """A master's request that an executor run a replica of this version of the service.
 
     `live_replicas` counts the replicas that run elsewhere; the executor starts the services with the fewest
@@ -242,11 +242,11 @@ class Offer(Message, frozen=True, tag="offer"):
     ballot: Ballot
     version: int
     offer: int
-    living: int
+    live_replicas: int
     holders: tuple[NodeId, ...]
 
 
-class OfferAnswer(Message, frozen=True, tag="offer!"):
+class OfferResponse(PeerMessage, frozen=True, tag="offer!"):
     """The response to `Offer`: either the reserved `replica`, or a refusal.
 
     A refusal has a stable `code`, a `reason` for users, and `retry_s`, the seconds to wait before the next
@@ -260,14 +260,14 @@ class OfferAnswer(Message, frozen=True, tag="offer!"):
     code: str
     reason: str
     retry_s: float
-    capacity: Capacity
+    capacity: ExecutorCapacity
 
     @property
     def accepted(self) -> bool:
         return not self.code
 
 
-class StopOrder(Message, frozen=True, tag="stop"):
+class StopOrder(PeerMessage, frozen=True, tag="stop"):
     """A master's order to stop a replica after `drain_s` seconds, during which it gets no new requests."""
 
     service: ServiceId
@@ -277,7 +277,7 @@ class StopOrder(Message, frozen=True, tag="stop"):
     why: str
 
 
-class StopAnswer(Message, frozen=True, tag="stop!"):
+class StopResponse(PeerMessage, frozen=True, tag="stop!"):
     """The response to `StopOrder`.
 
     `code` is empty on success, and `ballot` is the one that the executor follows.
@@ -296,7 +296,7 @@ class SupervisionEntry(msgspec.Struct, frozen=True, array_like=True, order=True)
     ballot: Ballot
 
 
-class Supervision(Message, frozen=True, tag="sup"):
+class SupervisionRequest(PeerMessage, frozen=True, tag="sup"):
     """A master's list of the services that it supervises on an executor. Response: `ReplicaReport`.
 
     It is sent periodically and on changes. `entries` is empty if it is unchanged since the last message with
@@ -316,7 +316,7 @@ class ReportEntry(msgspec.Struct, frozen=True, array_like=True):
     ballot: Ballot
 
 
-class ReplicaReport(Message, frozen=True, tag="rep"):
+class ReplicaReport(PeerMessage, frozen=True, tag="rep"):
     """An executor's report to a master, sent on every change and in response to `SupervisionRequest`.
 
     Unless `unchanged` is true, `entries` holds all local replicas of the master's services. `refused` lists
@@ -330,10 +330,10 @@ class ReplicaReport(Message, frozen=True, tag="rep"):
     refused: tuple[SupervisionEntry, ...]
     unknown: bool
     covers: bytes
-    capacity: Capacity
+    capacity: ExecutorCapacity
 
 
-class Preseed(Message, frozen=True, tag="seed"):
+class PrefetchHint(PeerMessage, frozen=True, tag="seed"):
     """A master's hint that the service may be placed on the receiver next, which should fetch its object now.
 
     The receiver does so only if its owner's contribution allows it.
@@ -344,7 +344,7 @@ class Preseed(Message, frozen=True, tag="seed"):
     holders: tuple[NodeId, ...]
 
 
-def digest_of(entries: Iterable[MasteryEntry] | Iterable[SupervisionEntry]) -> bytes:
+def digest_of(entries: Iterable[MastershipEntry] | Iterable[SupervisionEntry]) -> bytes:
     """Return a short digest of the entries that does not depend on their order."""
     return digest(msgspec.msgpack.encode(sorted(entries)))[:DIGEST_BYTES]
 
@@ -360,7 +360,7 @@ def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
 # Queries from user agents about where replicas run, and why.
 
 
-class StrandedQuery(Message, frozen=True, tag="stranded?"):
+class StrandedQuery(PeerMessage, frozen=True, tag="stranded?"):
     """A query to a node with a full disk, which follows no master: does it still run a replica of the
     service?
     """
@@ -368,14 +368,14 @@ class StrandedQuery(Message, frozen=True, tag="stranded?"):
     service: ServiceId
 
 
-class StrandedAnswer(Message, frozen=True, tag="stranded!"):
+class StrandedResponse(PeerMessage, frozen=True, tag="stranded!"):
     """The response to `StrandedQuery`: the ready replica on the sender, or None."""
 
     service: ServiceId
     replica: Annotated[ReplicaId, Meta(max_length=RANDOM_ID_BYTES)] | None
 
 
-class Locate(Message, frozen=True, tag="loc?"):
+class LocateQuery(PeerMessage, frozen=True, tag="loc?"):
     """A user agent's query for the locations of a service's replicas.
 
     With `subscribe`, the master also pushes changes for `AccessConfig.location_ttl_s`. Another query renews
@@ -386,7 +386,7 @@ class Locate(Message, frozen=True, tag="loc?"):
     subscribe: bool = True
 
 
-class Located(Message, frozen=True, tag="loc!"):
+class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
     """A dispatcher's response to `LocateQuery`, or a master's pushed update.
 
     `master` is b"" if the sender knows none. Only the master and its secondaries know `locations`.
@@ -395,18 +395,18 @@ class Located(Message, frozen=True, tag="loc!"):
 
     service: ServiceId
     master: NodeId
-    locations: tuple[Location, ...]
+    locations: tuple[ReplicaLocation, ...]
     authoritative: bool
 
 
-class LocationFailed(Message, frozen=True, tag="loc-"):
+class LocationFailed(PeerMessage, frozen=True, tag="loc-"):
     """A user agent's hint that a replica was unreachable. The master verifies it before acting."""
 
     service: ServiceId
     replica: ReplicaId
 
 
-class AskWhy(Message, frozen=True, tag="why?"):
+class ExplainQuery(PeerMessage, frozen=True, tag="why?"):
     """A user agent's query for the reasons behind a service's placement and for any missing replicas.
 
     If `without` is set, the master also predicts what would happen if that node failed now.
@@ -417,7 +417,7 @@ class AskWhy(Message, frozen=True, tag="why?"):
     without: NodeId | None = None
 
 
-class Forecast(msgspec.Struct, frozen=True):
+class FailureForecast(msgspec.Struct, frozen=True):
     """A prediction of what would happen to a service if one node failed now.
 
     `staying` lists the nodes that would keep serving. `takers` lists the candidates for a new replica, best
@@ -430,7 +430,7 @@ class Forecast(msgspec.Struct, frozen=True):
     lacks: Literal["", "master", "files", "secrets", "room"] = ""
 
 
-class WhyLine(msgspec.Struct, frozen=True, array_like=True):
+class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
     """The master's explanation of why one node does or does not run a replica.
 
     `verdict` is one of the words in docs/reference/verdicts.md, such as `runs`, `chosen` or `unfit`.
@@ -442,7 +442,7 @@ class WhyLine(msgspec.Struct, frozen=True, array_like=True):
     score: float = 0.0
 
 
-class Explanation(Message, frozen=True, tag="why!"):
+class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
     """The response to `ExplainQuery`. If the sender is not the master, only `master` is filled in."""
 
     service: ServiceId
@@ -451,9 +451,9 @@ class Explanation(Message, frozen=True, tag="why!"):
     term: int
     wanted: int
     running: int
-    lines: tuple[WhyLine, ...]
+    lines: tuple[PlacementReason, ...]
     history: tuple[str, ...] = ()
-    forecast: Forecast | None = None
+    forecast: FailureForecast | None = None
     replicas: tuple[Replica, ...] = ()
     failed: Annotated[tuple[tuple[Replica, float], ...], Meta(max_length=FAILURES_MAX)] = ()
     """Replicas that failed recently, each with the seconds since its failure."""
@@ -464,7 +464,7 @@ class Explanation(Message, frozen=True, tag="why!"):
 # takes instructions only from the master, so an executor that was not chosen gets no keys.
 
 
-class KeysQuery(Message, frozen=True, tag="key?"):
+class KeysQuery(PeerMessage, frozen=True, tag="key?"):
     """An executor's request to its master for the keys of these secrets. `attempt` counts from 1."""
 
     service: ServiceId
@@ -472,7 +472,7 @@ class KeysQuery(Message, frozen=True, tag="key?"):
     attempt: int
 
 
-class KeysErrand(Message, frozen=True, tag="key>"):
+class KeyDeliveryOrder(PeerMessage, frozen=True, tag="key>"):
     """A master's order to a possible key holder to send the keys of these secrets to the executor on
     `node`.
     """
@@ -482,7 +482,7 @@ class KeysErrand(Message, frozen=True, tag="key>"):
     node: NodeId
 
 
-class KeysAnswer(Message, frozen=True, tag="key!"):
+class KeysResponse(PeerMessage, frozen=True, tag="key!"):
     """The keys that a holder sends to an executor, encrypted for it with `secrets.seal_keys`.
 
     An empty response from the master means that no key holder is online.
@@ -495,25 +495,34 @@ class KeysAnswer(Message, frozen=True, tag="key!"):
 # Most of these messages come from one kind of agent, and are ignored if the sender's role may not run that
 # agent.
 
-_FROM_DISPATCHERS: tuple[type[Message], ...] = (
-    *(Claim, ClaimAnswer, MasterQuery, MasterAnswer, Mastership, MastershipAnswer, MasterKnowledge, HandOver),
+_FROM_DISPATCHERS: tuple[type[PeerMessage], ...] = (
     *(
-        Bequest,
-        Contention,
+        MasterClaim,
+        ClaimResponse,
+        MasterQuery,
+        MasterResponse,
+        MastershipList,
+        MastershipResponse,
+        MasterState,
+        HandoverRequest,
+    ),
+    *(
+        HandoffHint,
+        ContentionBid,
         MasterSummary,
         MasterDelta,
         InventoryQuery,
         Offer,
         StopOrder,
-        Supervision,
-        Preseed,
+        SupervisionRequest,
+        PrefetchHint,
     ),
-    *(Located, Explanation, KeysErrand),
+    *(LocateResponse, PlacementExplanation, KeyDeliveryOrder),
 )
-_FROM_EXECUTORS: tuple[type[Message], ...] = (
-    *(InventoryAnswer, OfferAnswer, StopAnswer, ReplicaReport, KeysQuery),
+_FROM_EXECUTORS: tuple[type[PeerMessage], ...] = (
+    *(ReplicaInventory, OfferResponse, StopResponse, ReplicaReport, KeysQuery),
 )
-SAID_BY: dict[type[Message], AgentKind] = {
+REQUIRED_SENDER_AGENT: dict[type[PeerMessage], AgentKind] = {
     **dict.fromkeys(_FROM_DISPATCHERS, AgentKind.DISPATCHER),
     **dict.fromkeys(_FROM_EXECUTORS, AgentKind.EXECUTOR),
 }

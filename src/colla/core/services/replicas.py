@@ -53,43 +53,43 @@ from typing import Protocol
 
 import msgspec
 
-from colla.core.contract.bounds import SupervisionConfig
 from colla.core.contract.codec import Timer
+from colla.core.contract.config import SupervisionConfig
+from colla.core.contract.context import Context
 from colla.core.contract.effects import (
-    DropCell,
-    Durable,
+    DiskWrite,
+    DropLocalEntry,
+    DurableState,
     FetchObject,
     LaunchReplica,
     StopReplica,
-    StoreCell,
+    StoreLocalEntry,
     SurveyReplicas,
-    Write,
 )
 from colla.core.contract.events import (
+    EffectOutcome,
     FetchFailed,
     FetchProgressed,
     LaunchFailed,
-    Outcome,
     ReplicasSurveyed,
     StopFailed,
     SurveyedReplica,
 )
-from colla.core.contract.outbox import Alarm, Then
-from colla.core.contract.setting import Setting
+from colla.core.contract.outbox import DeadlineTimer, OutcomeCallback
 from colla.core.contract.time import Instant
-from colla.core.services.messages import NOT_ENTRUSTED, Capacity, Preseed
-from colla.core.services.secrets import SecretsHere
-from colla.model.contribution import AgentKind, Contribution, refuses, refuses_unbounded
+from colla.core.services.messages import NODE_NOT_ALLOWED, ExecutorCapacity, PrefetchHint
+from colla.core.services.secrets import LocalSecrets
+from colla.model.contribution import AgentKind, Contribution, check_policy, check_unbounded_policy
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.location import Replica, ReplicaPhase
-from colla.model.rendezvous import nearest
+from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.service import SignedSpecification
 
-CELL_PREFIX = "replica/"
-PRESEEDS_MAX = 2
+ENTRY_PREFIX = "replica/"
+PREFETCHES_MAX = 2
 """The most objects that are prefetched at the same time."""
-SOON_S = 1.0
-LATER_S = 10.0
+SHORT_RETRY_S = 1.0
+LONG_RETRY_S = 10.0
 MIB = 2**20
 
 
@@ -118,21 +118,21 @@ class SurveyDue(Timer, frozen=True):
     epoch: int
 
 
-class ReplicaCell(msgspec.Struct, frozen=True, array_like=True):
+class StoredReplica(msgspec.Struct, frozen=True, array_like=True):
     """The data that are stored on disk for each local replica, so that it can be adopted after a restart."""
 
     service: ServiceId
     specification: SignedSpecification
 
 
-class Stage(enum.StrEnum):
+class ReplicaStage(enum.StrEnum):
     """The life cycle stage of a local replica. The module docstring lists the transitions."""
 
     RESERVING = "reserving"
-    ENTRUSTING = "entrusting"
+    AWAITING_KEYS = "entrusting"
     QUEUED = "queued"
     FETCHING = "fetching"
-    AWAITING = "awaiting"
+    AWAITING_PRIMARY = "awaiting"
     LAUNCHING = "launching"
     STARTING = "starting"
     READY = "ready"
@@ -142,21 +142,27 @@ class Stage(enum.StrEnum):
 
 
 PHASES = {
-    Stage.RESERVING: ReplicaPhase.PREPARING,
-    Stage.ENTRUSTING: ReplicaPhase.PREPARING,
-    Stage.QUEUED: ReplicaPhase.PREPARING,
-    Stage.FETCHING: ReplicaPhase.PREPARING,
-    Stage.AWAITING: ReplicaPhase.PREPARING,
-    Stage.LAUNCHING: ReplicaPhase.STARTING,
-    Stage.STARTING: ReplicaPhase.STARTING,
-    Stage.READY: ReplicaPhase.READY,
-    Stage.UNHEALTHY: ReplicaPhase.UNHEALTHY,
-    Stage.LEAVING: ReplicaPhase.STOPPING,
-    Stage.STOPPING: ReplicaPhase.STOPPING,
+    ReplicaStage.RESERVING: ReplicaPhase.PREPARING,
+    ReplicaStage.AWAITING_KEYS: ReplicaPhase.PREPARING,
+    ReplicaStage.QUEUED: ReplicaPhase.PREPARING,
+    ReplicaStage.FETCHING: ReplicaPhase.PREPARING,
+    ReplicaStage.AWAITING_PRIMARY: ReplicaPhase.PREPARING,
+    ReplicaStage.LAUNCHING: ReplicaPhase.STARTING,
+    ReplicaStage.STARTING: ReplicaPhase.STARTING,
+    ReplicaStage.READY: ReplicaPhase.READY,
+    ReplicaStage.UNHEALTHY: ReplicaPhase.UNHEALTHY,
+    ReplicaStage.LEAVING: ReplicaPhase.STOPPING,
+    ReplicaStage.STOPPING: ReplicaPhase.STOPPING,
 }
-UNLAUNCHED = (Stage.RESERVING, Stage.ENTRUSTING, Stage.QUEUED, Stage.FETCHING, Stage.AWAITING)
-IN_SLOT = (Stage.FETCHING, Stage.LAUNCHING, Stage.STARTING)
-RUNS = (Stage.STARTING, Stage.READY, Stage.UNHEALTHY)
+UNLAUNCHED = (
+    ReplicaStage.RESERVING,
+    ReplicaStage.AWAITING_KEYS,
+    ReplicaStage.QUEUED,
+    ReplicaStage.FETCHING,
+    ReplicaStage.AWAITING_PRIMARY,
+)
+IN_SLOT = (ReplicaStage.FETCHING, ReplicaStage.LAUNCHING, ReplicaStage.STARTING)
+RUNNING_STAGES = (ReplicaStage.STARTING, ReplicaStage.READY, ReplicaStage.UNHEALTHY)
 
 
 class ProgramPhase(enum.Enum):
@@ -164,21 +170,21 @@ class ProgramPhase(enum.Enum):
 
     NONE = "there is none"
     UNKNOWN = "one of an earlier start may run"
-    COMES = "its files or secrets are not here yet"
-    WAITS = "it lacks only the pen"
-    RUNS = "it was launched"
-    ENDS = "it was told to stop"
+    PREPARING = "its files or secrets are not here yet"
+    WAITING = "it lacks only the pen"
+    RUNNING = "it was launched"
+    STOPPING = "it was told to stop"
 
 
-class PensHere(Protocol):
+class LocalVolumes(Protocol):
     """The queries and notifications that the executor needs from the volume subsystem."""
 
-    def refuses(self, service: ServiceId, now: Instant) -> str: ...
-    def seated(self) -> list[ServiceId]: ...
-    def program_changed(self, service: ServiceId, now: Instant) -> None: ...
+    def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
+    def stored_volumes(self) -> list[ServiceId]: ...
+    def on_program_changed(self, service: ServiceId, now: Instant) -> None: ...
 
 
-class OwnReplica(msgspec.Struct):
+class LocalReplica(msgspec.Struct):
     """The executor's state for one replica on this node. Times are in seconds of the boot clock.
 
     `order` is its creation sequence number. `pending` is true while an effect for it is in flight. It
@@ -189,9 +195,9 @@ class OwnReplica(msgspec.Struct):
     id: ReplicaId
     service: ServiceId
     specification: SignedSpecification
-    stage: Stage
+    stage: ReplicaStage
     order: int
-    living: int = 0
+    live_replicas: int = 0
     holders: tuple[NodeId, ...] = ()
     pending: bool = False
     ready_since_s: float | None = None
@@ -200,8 +206,8 @@ class OwnReplica(msgspec.Struct):
     why: str = ""
     stop_attempts: int = 0
     stop_due: bool = False
-    asked_s: float | None = None
-    asked: int = 0
+    keys_requested_s: float | None = None
+    key_requests: int = 0
     renew_s: float = 0.0
     """The boot clock time before which the files of its next version are not requested again."""
 
@@ -210,105 +216,110 @@ class OwnReplica(msgspec.Struct):
         return self.specification.version
 
     @property
-    def going(self) -> bool:
+    def is_stopping(self) -> bool:
         """Whether the replica has been told to stop."""
-        return self.stage in (Stage.LEAVING, Stage.STOPPING)
+        return self.stage in (ReplicaStage.LEAVING, ReplicaStage.STOPPING)
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(ReplicaCell)
+_decoder = msgspec.msgpack.Decoder(StoredReplica)
 
 
 class ReplicaTable:
     """All replicas on this node, and the stored entries from an earlier start that are not reconciled yet."""
 
-    def __init__(self, durable: Durable, detail_chars_max: int) -> None:
+    def __init__(self, durable: DurableState, detail_chars_max: int) -> None:
         """Load the stored replica entries. Raises `ValueError` if one is corrupt."""
         self._detail_chars_max = detail_chars_max
-        self._by_service: dict[ServiceId, OwnReplica] = {}
+        self._by_service: dict[ServiceId, LocalReplica] = {}
         self._order = 0
-        self.remembered: dict[ReplicaId, ReplicaCell] = {}
-        for name in sorted(durable.cells):
-            if name.startswith(CELL_PREFIX):
-                replica = ReplicaId(bytes.fromhex(name.removeprefix(CELL_PREFIX)))
+        self.remembered: dict[ReplicaId, StoredReplica] = {}
+        for name in sorted(durable.local_entries):
+            if name.startswith(ENTRY_PREFIX):
+                replica = ReplicaId(bytes.fromhex(name.removeprefix(ENTRY_PREFIX)))
                 try:
-                    self.remembered[replica] = _decoder.decode(durable.cells[name])
+                    self.remembered[replica] = _decoder.decode(durable.local_entries[name])
                 except msgspec.DecodeError as error:
                     raise ValueError(f"the cell {name} is corrupt: {error}") from None
 
     def add(
-        self, replica: ReplicaId, service: ServiceId, specification: SignedSpecification, stage: Stage
-    ) -> OwnReplica:
+        self, replica: ReplicaId, service: ServiceId, specification: SignedSpecification, stage: ReplicaStage
+    ) -> LocalReplica:
         """Add a replica and return it. Raises `AssertionError` if the service already has a local replica."""
         if service in self._by_service:
             raise AssertionError("at most one replica per service on a node")
         self._order += 1
-        own = OwnReplica(replica, service, specification, stage, self._order)
-        self._by_service[service] = own
-        return own
+        local = LocalReplica(replica, service, specification, stage, self._order)
+        self._by_service[service] = local
+        return local
 
-    def remove(self, own: OwnReplica) -> None:
+    def remove(self, local: LocalReplica) -> None:
         """Remove the replica from the table, unless it has already been replaced."""
-        if self._by_service.get(own.service) is own:
-            del self._by_service[own.service]
+        if self._by_service.get(local.service) is local:
+            del self._by_service[local.service]
 
-    def of(self, service: ServiceId) -> OwnReplica | None:
+    def get(self, service: ServiceId) -> LocalReplica | None:
         """Return the service's local replica, or None if there is none."""
         return self._by_service.get(service)
 
-    def may_run_in(self, service: ServiceId) -> str:
+    def unconfirmed_environment(self, service: ServiceId) -> str:
         """Return the kind of environment that may still run the service's replica from an earlier start, or
         "".
         """
-        cells = self.remembered.values()
-        return next((cell.specification.environment for cell in cells if cell.service == service), "")
+        stored_replicas = self.remembered.values()
+        return next(
+            (stored.specification.environment for stored in stored_replicas if stored.service == service), ""
+        )
 
-    def by_id(self, replica: ReplicaId) -> OwnReplica | None:
-        for own in self._by_service.values():
-            if own.id == replica:
-                return own
+    def by_id(self, replica: ReplicaId) -> LocalReplica | None:
+        for local in self._by_service.values():
+            if local.id == replica:
+                return local
         return None
 
-    def all(self) -> list[OwnReplica]:
+    def all(self) -> list[LocalReplica]:
         """Return all local replicas, oldest first."""
-        return sorted(self._by_service.values(), key=lambda own: own.order)
+        return sorted(self._by_service.values(), key=lambda local: local.order)
 
-    def in_slots(self, now_s: float) -> int:
+    def count_starting(self, now_s: float) -> int:
         """Return how many replicas currently occupy a start slot."""
         return sum(
             1
-            for own in self._by_service.values()
-            if own.stage in IN_SLOT and (own.stage is not Stage.STARTING or now_s < own.slot_until_s)
+            for local in self._by_service.values()
+            if local.stage in IN_SLOT
+            and (local.stage is not ReplicaStage.STARTING or now_s < local.slot_until_s)
         )
 
-    def next_queued(self) -> OwnReplica | None:
+    def next_queued(self) -> LocalReplica | None:
         """Return the queued replica to start next: the one with the fewest live replicas elsewhere, then the
         oldest.
         """
-        queued = [own for own in self._by_service.values() if own.stage is Stage.QUEUED]
-        return min(queued, key=lambda own: (own.living, own.order), default=None)
+        queued = [local for local in self._by_service.values() if local.stage is ReplicaStage.QUEUED]
+        return min(queued, key=lambda local: (local.live_replicas, local.order), default=None)
 
-    def shown(self, own: OwnReplica, node: NodeId, *, draining: bool) -> Replica:
+    def to_report(self, local: LocalReplica, node: NodeId, *, draining: bool) -> Replica:
         """Return the replica's state in the form that is reported to masters."""
-        phase = PHASES[own.stage]
+        phase = PHASES[local.stage]
         if draining and phase is ReplicaPhase.READY:
             phase = ReplicaPhase.DRAINING
-        detail = (own.why if own.going else own.detail)[: self._detail_chars_max]
-        return Replica(own.id, own.service, node, own.version, phase, detail)
+        detail = (local.why if local.is_stopping else local.detail)[: self._detail_chars_max]
+        return Replica(local.id, local.service, node, local.version, phase, detail)
 
 
-def store_cell(replica: ReplicaId, service: ServiceId, specification: SignedSpecification) -> Write:
+def store_replica_write(
+    replica: ReplicaId, service: ServiceId, specification: SignedSpecification
+) -> DiskWrite:
     """Return the disk write that stores a replica's id, service and specification."""
-    cell = ReplicaCell(service, specification)
-    return StoreCell(CELL_PREFIX + replica.hex(), _encoder.encode(cell))
+    stored = StoredReplica(service, specification)
+    return StoreLocalEntry(ENTRY_PREFIX + replica.hex(), _encoder.encode(stored))
 
 
-def drop_cell(replica: ReplicaId) -> Write:
+def drop_replica_write(replica: ReplicaId) -> DiskWrite:
     """Return the disk write that deletes a replica's stored entry."""
-    return DropCell(CELL_PREFIX + replica.hex())
+    return DropLocalEntry(ENTRY_PREFIX + replica.hex())
 
 
-class Changes(msgspec.Struct):
+class ReplicaChanges(msgspec.Struct):
     """The services whose local replica changed, and the replicas that failed, since the last
     `take_changes`.
     """
@@ -317,7 +328,7 @@ class Changes(msgspec.Struct):
     failed: list[Replica] = []
 
 
-class ObjectsHere(Protocol):
+class ObjectAvailability(Protocol):
     """The queries that the executor needs about the objects on this node's disk."""
 
     def holds(self, wanted: ObjectId) -> bool: ...
@@ -325,7 +336,7 @@ class ObjectsHere(Protocol):
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool: ...
 
 
-class Running:
+class ReplicaLifecycle:
     """Fetches, launches, stops and reconciles this node's replicas, and enforces the owner's limits.
 
     `holdings` describes the objects on disk, `owner` returns the owner's current policy, and `secrets` gives
@@ -335,22 +346,22 @@ class Running:
 
     def __init__(
         self,
-        setting: Setting,
-        holdings: ObjectsHere,
-        owner: Callable[[], Owner],
-        secrets: SecretsHere,
+        context: Context,
+        holdings: ObjectAvailability,
+        owner: Callable[[], OwnerPolicy],
+        secrets: LocalSecrets,
         finished: Callable[[Instant], None],
-        pens: Callable[[], PensHere],
+        volumes: Callable[[], LocalVolumes],
     ) -> None:
-        self._pens = pens
-        self._setting = setting
-        self._config = setting.config.supervision
+        self._volumes = volumes
+        self._context = context
+        self._config = context.config.supervision
         self._holdings = holdings
         self._owner = owner
         self._secrets = secrets
         self._finished = finished
-        self.table = ReplicaTable(setting.durable, self._config.detail_chars_max)
-        self.backoff = Backoff(self._config)
+        self.table = ReplicaTable(context.durable, self._config.detail_chars_max)
+        self.backoff = RestartBackoff(self._config)
         self.surveyed = False
         self._surveying = False
         self._enforcing = False
@@ -358,53 +369,55 @@ class Running:
 
         No replica starts meanwhile, because the next one in the queue may be about to be stopped.
         """
-        self._survey_alarm = Alarm(setting.outbox, SurveyDue)
+        self._survey_timer = DeadlineTimer(context.outbox, SurveyDue)
         self._strays: dict[ReplicaId, None] = {}
-        self._preseeds: dict[ObjectId, None] = {}
-        self._changes = Changes()
+        self._prefetches: dict[ObjectId, None] = {}
+        self._changes = ReplicaChanges()
 
     # Offers and orders.
 
-    def capacity(self, counts: Callable[[OwnReplica], bool] | None = None) -> Capacity:
+    def capacity(self, counts: Callable[[LocalReplica], bool] | None = None) -> ExecutorCapacity:
         """Return the contributed resources and how much of them the local replicas have reserved.
 
         If `counts` is given, only the replicas for which it returns True are included.
         """
-        gives = self._owner().contribution
+        contribution = self._owner().contribution
         replicas = list(filter(counts, self.table.all()))
-        return Capacity(
-            cpus=gives.cpus,
-            cpus_reserved=round(sum(own.specification.limits.cpus for own in replicas), 6),
-            memory_bytes=gives.memory_bytes,
-            memory_reserved_bytes=sum(own.specification.limits.memory_bytes for own in replicas),
-            disk_free_bytes=gives.disk_bytes - self._holdings.bytes_given(),
+        return ExecutorCapacity(
+            cpus=contribution.cpus,
+            cpus_reserved=round(sum(local.specification.limits.cpus for local in replicas), 6),
+            memory_bytes=contribution.memory_bytes,
+            memory_reserved_bytes=sum(local.specification.limits.memory_bytes for local in replicas),
+            disk_free_bytes=contribution.disk_bytes - self._holdings.bytes_given(),
             replicas=len(replicas),
-            replicas_max=gives.replicas_max,
+            replicas_max=contribution.replicas_max,
         )
 
-    def refuses(
+    def check_admission(
         self, service: ServiceId, specification: SignedSpecification, now: Instant
-    ) -> Unwilling | None:
+    ) -> AdmissionRefusal | None:
         """Return why this node cannot start a replica of the service now, or None if it can."""
-        if not self._setting.entrusted(service, self._setting.me):
-            return Unwilling("not_entrusted", NOT_ENTRUSTED)
+        if not self._context.is_allowed_node(service, self._context.me):
+            return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)
         if not self.surveyed:
-            return Unwilling("not_ready", "this computer still looks what runs on it", SOON_S)
-        missing = self.table.may_run_in(service)
+            return AdmissionRefusal("not_ready", "this computer still looks what runs on it", SHORT_RETRY_S)
+        missing = self.table.unconfirmed_environment(service)
         if missing in self._owner().contribution.environments:
             text = f"one may run here already: the environment {missing} has not told yet"
-            return Unwilling("not_ready", text, SOON_S)
-        pause_s = self.backoff.left_s(service, specification.version, now)
+            return AdmissionRefusal("not_ready", text, SHORT_RETRY_S)
+        pause_s = self.backoff.remaining_s(service, specification.version, now)
         if pause_s > 0:
-            return Unwilling("backing_off", f"it failed here lately; next try in {pause_s:.0f} s", pause_s)
-        if specification.keeps is not None and (why := self._pens().refuses(service, now)):
-            return Unwilling("no_seat", why, SOON_S)
+            return AdmissionRefusal(
+                "backing_off", f"it failed here lately; next try in {pause_s:.0f} s", pause_s
+            )
+        if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
+            return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)
         name, holds = self._member_name(specification), self.holds(specification.object)
-        unwilling = refuses_one_more(self._owner(), specification, name, self.capacity(), holds)
-        return unwilling or self._refuses_share(specification)
+        refusal = check_capacity(self._owner(), specification, name, self.capacity(), holds)
+        return refusal or self._check_member_share(specification)
 
-    def _refuses_share(self, wanted: SignedSpecification) -> Unwilling | None:
-        running = [own.specification for own in self.table.all()]
+    def _check_member_share(self, wanted: SignedSpecification) -> AdmissionRefusal | None:
+        running = [local.specification for local in self.table.all()]
         if len(running) in self._over_share([*running, wanted]):
             what = (
                 "memory or replicas" if wanted.limits.memory_bytes else "memory, for which it names no limit"
@@ -416,7 +429,7 @@ class Running:
         else:
             return None
         percent = self._owner().contribution.share_percent
-        return Unwilling(
+        return AdmissionRefusal(
             "share_taken", f"it is beyond one member's share ({percent} %) of this computer's {what}"
         )
 
@@ -430,12 +443,12 @@ class Running:
             return []
         places: dict[MemberId, list[int]] = {}
         for place, specification in enumerate(running):
-            if (sharer := self._setting.sharer(specification.owner)) is not None:
-                places.setdefault(sharer, []).append(place)
-        less = msgspec.structs.replace(self._owner(), contribution=share)
+            if (quota_member := self._context.quota_member(specification.owner)) is not None:
+                places.setdefault(quota_member, []).append(place)
+        share_policy = msgspec.structs.replace(self._owner(), contribution=share)
         over = []
         for taken in places.values():
-            over += [taken[nth] for nth in over_limit(less, [running[place] for place in taken])]
+            over += [taken[nth] for nth in over_limit(share_policy, [running[place] for place in taken])]
             over += [place for place in taken if not running[place].limits.memory_bytes]
         return over
 
@@ -443,10 +456,10 @@ class Running:
         self,
         service: ServiceId,
         specification: SignedSpecification,
-        living: int,
+        live_replicas: int,
         holders: tuple[NodeId, ...],
-        also: Sequence[Write],
-        reserved: Callable[[OwnReplica | None, Instant], None],
+        also: Sequence[DiskWrite],
+        reserved: Callable[[LocalReplica | None, Instant], None],
     ) -> None:
         """Create a replica with a new id, persist it together with the writes in `also`, and queue it to
         start.
@@ -454,115 +467,129 @@ class Running:
         `reserved` is called when the writes are durable, with the replica, or with None if it was stopped in
         the meantime.
         """
-        replica = ReplicaId(random_id(self._setting.rng))
-        own = self.table.add(replica, service, specification, Stage.RESERVING)
-        own.living, own.holders, own.pending = living, holders, True
+        replica = ReplicaId(random_id(self._context.rng))
+        local = self.table.add(replica, service, specification, ReplicaStage.RESERVING)
+        local.live_replicas, local.holders, local.pending = live_replicas, holders, True
 
-        def durable(outcome: Outcome, now: Instant) -> None:
-            here = self.table.of(service) is own
+        def durable(outcome: EffectOutcome, now: Instant) -> None:
+            here = self.table.get(service) is local
             if here:
-                own.pending = False
-                own.stage = Stage.ENTRUSTING if self._secrets.lacking(service) else Stage.QUEUED
-                self._changed(service)
+                local.pending = False
+                local.stage = (
+                    ReplicaStage.AWAITING_KEYS
+                    if self._secrets.missing_secrets(service)
+                    else ReplicaStage.QUEUED
+                )
+                self._mark_changed(service)
                 self._fill_slots(now)
-            reserved(own if here else None, now)
+            reserved(local if here else None, now)
 
-        cell = store_cell(replica, service, specification)
-        self._setting.outbox.persist(*also, cell, then=self.after(durable))
+        stored = store_replica_write(replica, service, specification)
+        self._context.outbox.persist(*also, stored, then=self.wrap_callback(durable))
 
-    def stop(self, own: OwnReplica, drain_s: float, why: str, now: Instant) -> None:
+    def stop(self, local: LocalReplica, drain_s: float, why: str, now: Instant) -> None:
         """Stop a replica after `drain_s` seconds, during which it should get no new requests."""
-        if own.going:
+        if local.is_stopping:
             return
-        own.why = why
-        if own.stage in UNLAUNCHED:
-            self._gone(own, now)
+        local.why = why
+        if local.stage in UNLAUNCHED:
+            self._remove(local, now)
             return
-        own.stage = Stage.LEAVING
-        self._changed(own.service)
+        local.stage = ReplicaStage.LEAVING
+        self._mark_changed(local.service)
         # A service with a volume has no other replica to take its requests, so draining is pointless.
-        if drain_s > 0 and own.specification.keeps is None:
-            self._setting.outbox.wake_in(drain_s, DrainDue(own.id), now)
+        if drain_s > 0 and local.specification.volume is None:
+            self._context.outbox.wake_in(drain_s, DrainDue(local.id), now)
         else:
-            self._stop_now(own)
+            self._stop_now(local)
 
-    def preseed(self, message: Preseed, now: Instant) -> None:
+    def prefetch(self, message: PrefetchHint, now: Instant) -> None:
         """Fetch the object of a service that may soon be placed here, if this node would accept its
         replica.
         """
-        service = self._setting.catalogue.service(message.service)
-        if service is None or not service.active or len(self._preseeds) >= PRESEEDS_MAX:
+        service = self._context.catalog.service(message.service)
+        if service is None or not service.active or len(self._prefetches) >= PREFETCHES_MAX:
             return
         specification = service.specification
-        if self.holds(specification.object) or specification.object in self._preseeds:
+        if self.holds(specification.object) or specification.object in self._prefetches:
             return
-        if self.refuses(message.service, specification, now) is None:
+        if self.check_admission(message.service, specification, now) is None:
             self._fetch_ahead(specification.object, message.holders)
 
     def _fetch_ahead(self, wanted: ObjectId, hints: tuple[NodeId, ...]) -> None:
         holders = self._holders(wanted, hints)
         if holders:
-            self._preseeds[wanted] = None
-            request = self._setting.outbox.new_id(self.after(lambda outcome, now: self._preseeds.pop(wanted)))
-            self._setting.outbox.put(FetchObject(request, wanted, holders))
+            self._prefetches[wanted] = None
+            request = self._context.outbox.new_id(
+                self.wrap_callback(lambda outcome, now: self._prefetches.pop(wanted))
+            )
+            self._context.outbox.put(FetchObject(request, wanted, holders))
 
     def holds(self, wanted: ObjectId) -> bool:
         """Return whether the object is on this node's disk."""
         return self._holdings.holds(wanted)
 
-    def shown(self, own: OwnReplica) -> Replica:
+    def to_report(self, local: LocalReplica) -> Replica:
         """Return the replica's current state in the form that is reported to masters."""
         draining = self._owner().contribution.draining
-        return self.table.shown(own, self._setting.me, draining=draining)
+        return self.table.to_report(local, self._context.me, draining=draining)
 
     # Programs with a volume.
 
-    def program(self, service: ServiceId) -> ProgramPhase:
+    def program_phase(self, service: ServiceId) -> ProgramPhase:
         """Return the phase of the service's local replica, or `NONE` if it has no volume."""
-        own = self.table.of(service)
-        if own is None:
-            cells = self.table.remembered.values()
+        local = self.table.get(service)
+        if local is None:
+            stored_replicas = self.table.remembered.values()
             kinds = [
                 one.specification.environment
-                for one in cells
-                if one.service == service and one.specification.keeps
+                for one in stored_replicas
+                if one.service == service and one.specification.volume
             ]
             unknown = any(kind in self._owner().contribution.environments for kind in kinds)
             return ProgramPhase.UNKNOWN if unknown else ProgramPhase.NONE
-        if own.specification.keeps is None:
+        if local.specification.volume is None:
             return ProgramPhase.NONE
-        if own.stage in UNLAUNCHED:
-            return ProgramPhase.WAITS if own.stage is Stage.AWAITING else ProgramPhase.COMES
-        return ProgramPhase.ENDS if own.going else ProgramPhase.RUNS
+        if local.stage in UNLAUNCHED:
+            return (
+                ProgramPhase.WAITING
+                if local.stage is ReplicaStage.AWAITING_PRIMARY
+                else ProgramPhase.PREPARING
+            )
+        return ProgramPhase.STOPPING if local.is_stopping else ProgramPhase.RUNNING
 
-    def await_pen(self, own: OwnReplica, why: str) -> None:
+    def update_primary_wait(self, local: LocalReplica, why: str) -> None:
         """Set the reason why the replica still waits for the primary lease, or launch it if `why` is
         empty.
         """
-        own.detail = why
-        self._changed(own.service)
+        local.detail = why
+        self._mark_changed(local.service)
         if not why:
-            self._launch(own)
+            self._launch(local)
 
-    def renew(self, now: Instant) -> None:
+    def upgrade_stateful(self, now: Instant) -> None:
         """Stop each outdated replica with a volume as soon as its new version's files and secrets are
         available.
 
         Two versions cannot share a volume, so the old version serves until then, and no longer.
         """
-        for own in self.table.all():
-            service = self._setting.catalogue.service(own.service)
-            if service is None or service.specification.keeps is None or own.going:
+        for local in self.table.all():
+            service = self._context.catalog.service(local.service)
+            if service is None or service.specification.volume is None or local.is_stopping:
                 continue
             wanted = service.specification
-            if own.version == wanted.version or service.lacking or self._secrets.lacking(own.service):
+            if (
+                local.version == wanted.version
+                or service.unset_secrets
+                or self._secrets.missing_secrets(local.service)
+            ):
                 continue
-            if self.holds(wanted.object) or own.stage in UNLAUNCHED or own.specification.keeps is None:
-                self.stop(own, 0.0, "replaced", now)
+            if self.holds(wanted.object) or local.stage in UNLAUNCHED or local.specification.volume is None:
+                self.stop(local, 0.0, "replaced", now)
             elif wanted.object_bytes > self.capacity().disk_free_bytes:
-                self.stop(own, 0.0, "its new version has no room here", now)
-            elif now.boot_s >= own.renew_s and wanted.object not in self._preseeds:
-                own.renew_s = now.boot_s + SOON_S
+                self.stop(local, 0.0, "its new version has no room here", now)
+            elif now.boot_s >= local.renew_s and wanted.object not in self._prefetches:
+                local.renew_s = now.boot_s + SHORT_RETRY_S
                 self._fetch_ahead(wanted.object, ())
 
     # Enforcing.
@@ -574,152 +601,158 @@ class Running:
         if not self.surveyed:
             return
         owner, self._enforcing = self._owner(), True
-        for own in self.table.all():
-            if own.going:
+        for local in self.table.all():
+            if local.is_stopping:
                 continue
-            service = self._setting.catalogue.service(own.service)
-            unwilling = refuses_service(owner, own.specification, self._member_name(own.specification))
+            service = self._context.catalog.service(local.service)
+            refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
             if service is None:
-                self.stop(own, 0.0, "the service was eliminated", now)
+                self.stop(local, 0.0, "the service was eliminated", now)
             elif not service.active:
-                self.stop(own, 0.0, "the service is not active", now)
-            elif not self._setting.entrusted(own.service, self._setting.me):
-                self.stop(own, 0.0, NOT_ENTRUSTED, now)
-            elif unwilling is not None:
-                self.stop(own, 0.0, unwilling.reason, now)
-        kept = [own for own in self.table.all() if not own.going]
-        for place in self._over_share([own.specification for own in kept]):
+                self.stop(local, 0.0, "the service is not active", now)
+            elif not self._context.is_allowed_node(local.service, self._context.me):
+                self.stop(local, 0.0, NODE_NOT_ALLOWED, now)
+            elif refusal is not None:
+                self.stop(local, 0.0, refusal.reason, now)
+        kept = [local for local in self.table.all() if not local.is_stopping]
+        for place in self._over_share([local.specification for local in kept]):
             self.stop(kept[place], 0.0, "the owner gives each member a smaller share now", now)
-        kept = [own for own in self.table.all() if not own.going]
-        for place in over_limit(owner, [own.specification for own in kept]):
+        kept = [local for local in self.table.all() if not local.is_stopping]
+        for place in over_limit(owner, [local.specification for local in kept]):
             self.stop(kept[place], 0.0, "the owner gives less now", now)
         self._enforcing = False
         self._fill_slots(now)
 
     def mark_all_changed(self) -> None:
         """Mark all replicas for reporting, as when this node starts or stops draining."""
-        for own in self.table.all():
-            self._changed(own.service)
+        for local in self.table.all():
+            self._mark_changed(local.service)
 
-    def take_changes(self) -> Changes:
+    def take_changes(self) -> ReplicaChanges:
         """Return and reset the changes that were collected since the last call."""
-        changes, self._changes = self._changes, Changes()
+        changes, self._changes = self._changes, ReplicaChanges()
         return changes
 
     # Effect outcomes and replica events.
 
-    def after(self, told: Callable[[Outcome, Instant], object]) -> Then:
+    def wrap_callback(self, callback: Callable[[EffectOutcome, Instant], object]) -> OutcomeCallback:
         """Return an outcome callback that ignores progress events, calls `callback`, and then reports
         changes.
         """
 
-        def ended(outcome: Outcome, now: Instant) -> None:
+        def ended(outcome: EffectOutcome, now: Instant) -> None:
             if not isinstance(outcome, FetchProgressed):
-                told(outcome, now)
+                callback(outcome, now)
                 self._finished(now)
 
         return ended
 
-    def _ask(self, own: OwnReplica, told: Callable[[OwnReplica, Outcome, Instant], None]) -> int:
+    def _new_effect_id(
+        self, local: LocalReplica, callback: Callable[[LocalReplica, EffectOutcome, Instant], None]
+    ) -> int:
         """Return an id for an effect on the replica.
 
         `callback` gets the outcome if the replica still exists.
         """
-        own.pending = True
+        local.pending = True
 
-        def ended(outcome: Outcome, now: Instant) -> None:
-            if self.table.of(own.service) is own:
-                own.pending = False
-                told(own, outcome, now)
+        def ended(outcome: EffectOutcome, now: Instant) -> None:
+            if self.table.get(local.service) is local:
+                local.pending = False
+                callback(local, outcome, now)
 
-        return self._setting.outbox.new_id(self.after(ended))
+        return self._context.outbox.new_id(self.wrap_callback(ended))
 
-    def entrusted(self, own: OwnReplica, now: Instant) -> None:
+    def on_keys_received(self, local: LocalReplica, now: Instant) -> None:
         """Queue a waiting replica to start, now that all keys of its secrets are available."""
-        if own.stage is Stage.ENTRUSTING:
-            own.stage, own.detail = Stage.QUEUED, ""
+        if local.stage is ReplicaStage.AWAITING_KEYS:
+            local.stage, local.detail = ReplicaStage.QUEUED, ""
             self._fill_slots(now)
 
-    def not_entrusted(self, own: OwnReplica, why: str, now: Instant) -> None:
+    def on_keys_unavailable(self, local: LocalReplica, why: str, now: Instant) -> None:
         """Fail a waiting replica, because the keys of its secrets did not arrive in time."""
-        if own.stage is Stage.ENTRUSTING:
-            self._failed(own, why, now)
+        if local.stage is ReplicaStage.AWAITING_KEYS:
+            self._fail(local, why, now)
 
-    def _fetched(self, own: OwnReplica, outcome: Outcome, now: Instant) -> None:
+    def _on_fetched(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         if isinstance(outcome, FetchFailed):
-            self._failed(own, f"its object could not be fetched: {outcome.why}", now)
+            self._fail(local, f"its object could not be fetched: {outcome.why}", now)
         else:
-            self._launch(own)
-            if own.stage is Stage.AWAITING:
+            self._launch(local)
+            if local.stage is ReplicaStage.AWAITING_PRIMARY:
                 self._fill_slots(now)
 
-    def _launched(self, own: OwnReplica, outcome: Outcome, now: Instant) -> None:
+    def _on_launched(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         failed = isinstance(outcome, LaunchFailed)
-        if own.going:
-            if failed or own.stop_due:
-                self._stop_now(own)
+        if local.is_stopping:
+            if failed or local.stop_due:
+                self._stop_now(local)
         elif isinstance(outcome, LaunchFailed):
-            self._failed(own, f"it could not be started: {outcome.why}", now)
-        elif own.stage is Stage.LAUNCHING:
-            own.stage, own.slot_until_s = Stage.STARTING, now.boot_s + self._config.start_slot_s
-            self._setting.outbox.wake_in(self._config.start_slot_s, StartSlotDue(own.id), now)
+            self._fail(local, f"it could not be started: {outcome.why}", now)
+        elif local.stage is ReplicaStage.LAUNCHING:
+            local.stage, local.slot_until_s = ReplicaStage.STARTING, now.boot_s + self._config.start_slot_s
+            self._context.outbox.wake_in(self._config.start_slot_s, StartSlotDue(local.id), now)
 
-    def ready(self, replica: ReplicaId, now: Instant) -> None:
-        own = self.table.by_id(replica)
-        if own is None or own.going or own.stage is Stage.READY:
+    def on_ready(self, replica: ReplicaId, now: Instant) -> None:
+        local = self.table.by_id(replica)
+        if local is None or local.is_stopping or local.stage is ReplicaStage.READY:
             return
-        own.stage, own.detail = Stage.READY, ""
-        if own.ready_since_s is None:
-            own.ready_since_s = now.boot_s
-            self._notify("replica_ready", "a replica is ready", own)
-        self._changed(own.service)
+        local.stage, local.detail = ReplicaStage.READY, ""
+        if local.ready_since_s is None:
+            local.ready_since_s = now.boot_s
+            self._notify("replica_ready", "a replica is ready", local)
+        self._mark_changed(local.service)
         self._fill_slots(now)
 
-    def unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        own = self.table.by_id(replica)
-        if own is not None and not own.going:
-            own.stage, own.detail = Stage.UNHEALTHY, why
-            self._changed(own.service)
+    def on_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
+        local = self.table.by_id(replica)
+        if local is not None and not local.is_stopping:
+            local.stage, local.detail = ReplicaStage.UNHEALTHY, why
+            self._mark_changed(local.service)
             self._fill_slots(now)
 
-    def exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        own = self.table.by_id(replica)
-        if own is None or own.stage is Stage.STOPPING:
+    def on_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
+        local = self.table.by_id(replica)
+        if local is None or local.stage is ReplicaStage.STOPPING:
             return
-        if own.stage is Stage.LEAVING:
-            self._gone(own, now)
+        if local.stage is ReplicaStage.LEAVING:
+            self._remove(local, now)
             return
-        self._notify("replica_exited", f"a replica ended: {why}", own)
-        self._failed(own, why, now)
+        self._notify("replica_exited", f"a replica ended: {why}", local)
+        self._fail(local, why, now)
 
-    def _stopped(self, own: OwnReplica, outcome: Outcome, now: Instant) -> None:
+    def _on_stopped(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         if not isinstance(outcome, StopFailed):
-            self._notify("replica_stopped", f"a replica stopped: {own.why}", own)
-            self._gone(own, now)
+            self._notify("replica_stopped", f"a replica stopped: {local.why}", local)
+            self._remove(local, now)
             return
-        own.detail = outcome.why
-        own.stop_attempts += 1
+        local.detail = outcome.why
+        local.stop_attempts += 1
         # After the last retry, the next survey tries again or finds that the replica is gone.
-        if own.stop_attempts <= self._config.stop_retries_max:
-            retry = StopRetryDue(own.id, own.stop_attempts)
-            self._setting.outbox.wake_in(self._config.stop_retry_s, retry, now)
+        if local.stop_attempts <= self._config.stop_retries_max:
+            retry = StopRetryDue(local.id, local.stop_attempts)
+            self._context.outbox.wake_in(self._config.stop_retry_s, retry, now)
         else:
-            self._notify("stop_failed", f"a replica cannot be stopped: {outcome.why}", own)
+            self._notify("stop_failed", f"a replica cannot be stopped: {outcome.why}", local)
 
     # Timers.
 
-    def drain_due(self, timer: DrainDue) -> None:
-        own = self.table.by_id(timer.replica)
-        if own is not None and own.stage is Stage.LEAVING:
-            own.stop_due = True
-            self._stop_now(own)
+    def on_drain_due(self, timer: DrainDue) -> None:
+        local = self.table.by_id(timer.replica)
+        if local is not None and local.stage is ReplicaStage.LEAVING:
+            local.stop_due = True
+            self._stop_now(local)
 
-    def stop_retry_due(self, timer: StopRetryDue) -> None:
-        own = self.table.by_id(timer.replica)
-        if own is not None and own.stage is Stage.STOPPING and own.stop_attempts == timer.attempt:
-            self._stop_now(own)
+    def on_stop_retry_due(self, timer: StopRetryDue) -> None:
+        local = self.table.by_id(timer.replica)
+        if (
+            local is not None
+            and local.stage is ReplicaStage.STOPPING
+            and local.stop_attempts == timer.attempt
+        ):
+            self._stop_now(local)
 
-    def slot_due(self, now: Instant) -> None:
+    def on_slot_due(self, now: Instant) -> None:
         self._fill_slots(now)
 
     # Survey.
@@ -728,25 +761,27 @@ class Running:
         """Ask the execution environments which replicas they run, unless a query is already in progress."""
         if not self._surveying:
             self._surveying = True
-            expected = [own.id for own in self.table.all() if own.stage in RUNS and not own.pending]
-            then = self.after(partial(self._survey_ended, self._owner().environments, expected))
-            self._setting.outbox.put(SurveyReplicas(self._setting.outbox.new_id(then)))
+            expected = [
+                local.id for local in self.table.all() if local.stage in RUNNING_STAGES and not local.pending
+            ]
+            then = self.wrap_callback(partial(self._on_survey_ended, self._owner().environments, expected))
+            self._context.outbox.put(SurveyReplicas(self._context.outbox.new_id(then)))
 
-    def survey_due(self, timer: SurveyDue) -> None:
-        if self._survey_alarm.rang(timer.epoch):
+    def on_survey_due(self, timer: SurveyDue) -> None:
+        if self._survey_timer.consume(timer.epoch):
             self.survey()
 
-    def _survey_ended(
-        self, asked: tuple[str, ...], expected: Sequence[ReplicaId], outcome: Outcome, now: Instant
+    def _on_survey_ended(
+        self, asked: tuple[str, ...], expected: Sequence[ReplicaId], outcome: EffectOutcome, now: Instant
     ) -> None:
         self._surveying = False
         if isinstance(outcome, ReplicasSurveyed):
-            self._survey_alarm.set(now.boot_s + self._config.survey_interval_s, now)
-            self._take_stock(asked, expected, outcome.replicas, now)
+            self._survey_timer.set(now.boot_s + self._config.survey_interval_s, now)
+            self._reconcile_survey(asked, expected, outcome.replicas, now)
         else:
-            self._survey_alarm.set(now.boot_s + self._config.survey_retry_s, now)
+            self._survey_timer.set(now.boot_s + self._config.survey_retry_s, now)
 
-    def _take_stock(
+    def _reconcile_survey(
         self,
         asked: tuple[str, ...],
         expected: Sequence[ReplicaId],
@@ -760,155 +795,169 @@ class Running:
         listed: dict[ReplicaId, None] = {}
         for item in sorted(found, key=lambda item: item.replica):
             listed[item.replica] = None
-            self._judge(item, now)
+            self._reconcile_replica(item, now)
         if self._owner().environments != asked:
             # An environment was attached or detached in the meantime, so the list may be incomplete.
             self.survey()
         else:
             self._drop_vanished(expected, listed, now)
-        self._secrets.tidy([own.service for own in self.table.all()] + self._pens().seated(), now)
+        self._secrets.expire_keys(
+            [local.service for local in self.table.all()] + self._volumes().stored_volumes(), now
+        )
         self.enforce(now)
         self._fill_slots(now)
 
-    def _judge(self, item: SurveyedReplica, now: Instant) -> None:
+    def _reconcile_replica(self, item: SurveyedReplica, now: Instant) -> None:
         """Reconcile one running replica: keep it if it is known, adopt it if it is stored, and otherwise stop
         it.
         """
-        own = self.table.by_id(item.replica)
-        if own is not None:
-            if own.stage is Stage.STOPPING and not own.pending:
-                self._stop_now(own)
+        local = self.table.by_id(item.replica)
+        if local is not None:
+            if local.stage is ReplicaStage.STOPPING and not local.pending:
+                self._stop_now(local)
             return
-        cell = self.table.remembered.pop(item.replica, None)
+        stored = self.table.remembered.pop(item.replica, None)
         matches = (
-            cell is not None and cell.service == item.service and cell.specification.version == item.version
+            stored is not None
+            and stored.service == item.service
+            and stored.specification.version == item.version
         )
-        if cell is None or not matches or self.table.of(item.service) is not None:
+        if stored is None or not matches or self.table.get(item.service) is not None:
             if item.replica not in self._strays:
                 self._strays[item.replica] = None
-                request = self._setting.outbox.new_id(self.after(partial(self._stray_ended, item.replica)))
-                self._setting.outbox.put(StopReplica(request, item.replica, 0.0))
+                request = self._context.outbox.new_id(
+                    self.wrap_callback(partial(self._on_stray_stopped, item.replica))
+                )
+                self._context.outbox.put(StopReplica(request, item.replica, 0.0))
             return
-        stage = Stage.READY if item.ready else Stage.STARTING
-        adopted = self.table.add(item.replica, item.service, cell.specification, stage)
+        stage = ReplicaStage.READY if item.ready else ReplicaStage.STARTING
+        adopted = self.table.add(item.replica, item.service, stored.specification, stage)
         adopted.ready_since_s = now.boot_s if item.ready else None
-        self._changed(item.service)
+        self._mark_changed(item.service)
 
-    def _stray_ended(self, replica: ReplicaId, outcome: Outcome, now: Instant) -> None:
+    def _on_stray_stopped(self, replica: ReplicaId, outcome: EffectOutcome, now: Instant) -> None:
         del self._strays[replica]
         if not isinstance(outcome, StopFailed):
-            self._setting.outbox.persist(drop_cell(replica))
+            self._context.outbox.persist(drop_replica_write(replica))
 
     def _drop_vanished(
         self, expected: Sequence[ReplicaId], listed: dict[ReplicaId, None], now: Instant
     ) -> None:
         owner = self._owner()
         attached = owner.environments
-        for replica, cell in list(self.table.remembered.items()):
+        for replica, stored in list(self.table.remembered.items()):
             # An environment that is not attached yet could not list its replicas, so keep their entries.
-            if replica not in listed and cell.specification.environment in attached:
+            if replica not in listed and stored.specification.environment in attached:
                 del self.table.remembered[replica]
-                self._setting.outbox.persist(drop_cell(replica))
+                self._context.outbox.persist(drop_replica_write(replica))
         for replica in expected:
-            own = self.table.by_id(replica)
-            if own is None or replica in listed or own.stage not in RUNS:
+            local = self.table.by_id(replica)
+            if local is None or replica in listed or local.stage not in RUNNING_STAGES:
                 continue
-            if own.specification.environment in attached:
-                self.exited(replica, "its environment does not run it any more", now)
-        for own in self.table.all():
-            environment = own.specification.environment
+            if local.specification.environment in attached:
+                self.on_exited(replica, "its environment does not run it any more", now)
+        for local in self.table.all():
+            environment = local.specification.environment
             silent = environment not in attached and environment in owner.contribution.environments
-            if own.stage is Stage.STOPPING and not own.pending and own.id not in listed and not silent:
-                self._gone(own, now)
+            if (
+                local.stage is ReplicaStage.STOPPING
+                and not local.pending
+                and local.id not in listed
+                and not silent
+            ):
+                self._remove(local, now)
 
     # Helpers.
 
     def _fill_slots(self, now: Instant) -> None:
         if self._enforcing:
             return
-        while self.surveyed and self.table.in_slots(now.boot_s) < self._config.starts_at_once:
-            own = self.table.next_queued()
-            if own is None:
+        while self.surveyed and self.table.count_starting(now.boot_s) < self._config.starts_at_once:
+            local = self.table.next_queued()
+            if local is None:
                 return
-            if self.holds(own.specification.object):
-                self._launch(own)
+            if self.holds(local.specification.object):
+                self._launch(local)
                 continue
-            holders = self._holders(own.specification.object, own.holders)
+            holders = self._holders(local.specification.object, local.holders)
             if not holders:
-                self._failed(own, "nobody who is here holds its object", now)
+                self._fail(local, "nobody who is here holds its object", now)
                 continue
-            own.stage = Stage.FETCHING
-            request = self._ask(own, self._fetched)
-            self._setting.outbox.put(FetchObject(request, own.specification.object, holders))
+            local.stage = ReplicaStage.FETCHING
+            request = self._new_effect_id(local, self._on_fetched)
+            self._context.outbox.put(FetchObject(request, local.specification.object, holders))
 
     def _holders(self, wanted: ObjectId, hints: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-        presence = self._setting.presence
-        repositories = nearest(wanted, presence.carrying(AgentKind.REPOSITORY))
+        presence = self._context.presence
+        repositories = rank_nodes_by_hash(wanted, presence.nodes_with_agent(AgentKind.REPOSITORY))
         named = [node for node in hints if presence.is_present(node)]
-        chosen = [node for node in dict.fromkeys(named + repositories) if node != self._setting.me]
+        chosen = [node for node in dict.fromkeys(named + repositories) if node != self._context.me]
         return tuple(chosen[: self._config.holders_max])
 
-    def _launch(self, own: OwnReplica) -> None:
-        self._changed(own.service)
-        if self._secrets.lacking(own.service):
+    def _launch(self, local: LocalReplica) -> None:
+        self._mark_changed(local.service)
+        if self._secrets.missing_secrets(local.service):
             # A secret changed while the replica waited, and it must not start with incomplete secrets.
-            own.stage = Stage.ENTRUSTING
+            local.stage = ReplicaStage.AWAITING_KEYS
             return
-        if own.specification.keeps is not None and own.stage is not Stage.AWAITING:
-            own.stage = Stage.AWAITING
+        if local.specification.volume is not None and local.stage is not ReplicaStage.AWAITING_PRIMARY:
+            local.stage = ReplicaStage.AWAITING_PRIMARY
             return
-        own.stage = Stage.LAUNCHING
-        request, secrets = self._ask(own, self._launched), self._secrets.reveal(own.service)
-        launch = LaunchReplica(request, own.id, own.service, own.specification, secrets)
-        self._setting.outbox.put(launch)
+        local.stage = ReplicaStage.LAUNCHING
+        request, secrets = (
+            self._new_effect_id(local, self._on_launched),
+            self._secrets.decrypt_all(local.service),
+        )
+        launch = LaunchReplica(request, local.id, local.service, local.specification, secrets)
+        self._context.outbox.put(launch)
 
-    def _stop_now(self, own: OwnReplica) -> None:
-        if own.pending and own.stage is Stage.LEAVING:
+    def _stop_now(self, local: LocalReplica) -> None:
+        if local.pending and local.stage is ReplicaStage.LEAVING:
             # Wait for the pending launch, so that the stop cannot overtake it.
-            own.stop_due = True
+            local.stop_due = True
             return
-        own.stage = Stage.STOPPING
-        request = self._ask(own, self._stopped)
-        grace_s = min(own.specification.stop_grace_s, self._config.stop_grace_max_s)
-        if self._setting.own.leaving:
-            grace_s = min(grace_s, self._setting.config.keeping.hand_over_s / 2)
-        self._changed(own.service)
-        self._setting.outbox.put(StopReplica(request, own.id, grace_s))
+        local.stage = ReplicaStage.STOPPING
+        request = self._new_effect_id(local, self._on_stopped)
+        grace_s = min(local.specification.stop_grace_s, self._config.stop_grace_max_s)
+        if self._context.own.leaving:
+            grace_s = min(grace_s, self._context.config.volumes.hand_over_s / 2)
+        self._mark_changed(local.service)
+        self._context.outbox.put(StopReplica(request, local.id, grace_s))
 
-    def _failed(self, own: OwnReplica, why: str, now: Instant) -> None:
-        ran_s = now.boot_s - own.ready_since_s if own.ready_since_s is not None else 0.0
-        pause_s = self.backoff.failed(own.service, own.version, ran_s, now)
-        own.detail = f"{why} (next try here in {pause_s:.0f} s)"
-        shown = self.table.shown(own, self._setting.me, draining=False)
-        self._changes.failed.append(msgspec.structs.replace(shown, phase=ReplicaPhase.FAILED))
-        self._gone(own, now)
+    def _fail(self, local: LocalReplica, why: str, now: Instant) -> None:
+        ran_s = now.boot_s - local.ready_since_s if local.ready_since_s is not None else 0.0
+        pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now)
+        local.detail = f"{why} (next try here in {pause_s:.0f} s)"
+        report = self.table.to_report(local, self._context.me, draining=False)
+        self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED))
+        self._remove(local, now)
 
-    def _gone(self, own: OwnReplica, now: Instant) -> None:
-        self.table.remove(own)
-        self._setting.outbox.persist(drop_cell(own.id))
-        self._changed(own.service)
+    def _remove(self, local: LocalReplica, now: Instant) -> None:
+        self.table.remove(local)
+        self._context.outbox.persist(drop_replica_write(local.id))
+        self._mark_changed(local.service)
         self._fill_slots(now)
 
-    def _changed(self, service: ServiceId) -> None:
+    def _mark_changed(self, service: ServiceId) -> None:
         self._changes.services[service] = None
 
     def _member_name(self, specification: SignedSpecification) -> str:
-        member = self._setting.membership.member(specification.owner)
+        member = self._context.membership.member(specification.owner)
         return member.name if member is not None else ""
 
-    def _notify(self, kind: str, text: str, own: OwnReplica) -> None:
-        text = f"{own.specification.name}: {text}"
-        self._setting.outbox.notify(kind, text, service=own.service, node=self._setting.me)
+    def _notify(self, kind: str, text: str, local: LocalReplica) -> None:
+        text = f"{local.specification.name}: {text}"
+        self._context.outbox.notify(kind, text, service=local.service, node=self._context.me)
 
 
-class Pause(msgspec.Struct):
+class BackoffEntry(msgspec.Struct):
     """The current backoff duration in seconds, and the boot clock time at which it ends."""
 
     pause_s: float
     until_s: float
 
 
-class Backoff:
+class RestartBackoff:
     """Exponential backoff for restarting a failed (service, version) on this node, from 1 s up to 60 s.
 
     Each failure doubles the delay, unless the replica had been ready for at least `backoff_reset_s`. At most
@@ -917,9 +966,9 @@ class Backoff:
 
     def __init__(self, config: SupervisionConfig) -> None:
         self._config = config
-        self._pauses: dict[tuple[ServiceId, int], Pause] = {}
+        self._pauses: dict[tuple[ServiceId, int], BackoffEntry] = {}
 
-    def failed(self, service: ServiceId, version: int, ran_s: float, now: Instant) -> float:
+    def record_failure(self, service: ServiceId, version: int, ran_s: float, now: Instant) -> float:
         """Record that a replica failed after being ready for `ran_s` seconds, and return the delay in
         seconds.
         """
@@ -927,12 +976,12 @@ class Backoff:
         pause_s = self._config.backoff_first_s
         if before is not None and ran_s < self._config.backoff_reset_s:
             pause_s = min(2 * before.pause_s, self._config.backoff_max_s)
-        self._pauses[service, version] = Pause(pause_s, now.boot_s + pause_s)
+        self._pauses[service, version] = BackoffEntry(pause_s, now.boot_s + pause_s)
         if len(self._pauses) > self._config.backoffs_max:
             del self._pauses[next(iter(self._pauses))]
         return pause_s
 
-    def left_s(self, service: ServiceId, version: int, now: Instant) -> float:
+    def remaining_s(self, service: ServiceId, version: int, now: Instant) -> float:
         """Return the seconds until this version of the service may be tried again, or 0 if it may be tried
         now.
         """
@@ -948,15 +997,15 @@ class Backoff:
 # Admission control. The owner's policy overrides every offer, and also applies to running replicas.
 
 
-class Unwilling(msgspec.Struct, frozen=True):
+class AdmissionRefusal(msgspec.Struct, frozen=True):
     """Why an executor refuses a replica: a stable code, a reason for users, and the seconds until a retry."""
 
     code: str
     reason: str
-    retry_s: float = LATER_S
+    retry_s: float = LONG_RETRY_S
 
 
-class Owner(msgspec.Struct, frozen=True):
+class OwnerPolicy(msgspec.Struct, frozen=True):
     """The inputs of admission control: the node's owner, their contribution, and the attached
     environments.
     """
@@ -969,76 +1018,88 @@ class Owner(msgspec.Struct, frozen=True):
     """The kinds of environment that cannot limit a program's memory or number of processes."""
 
 
-def refuses_service(owner: Owner, specification: SignedSpecification, owner_name: str) -> Unwilling | None:
+def check_owner_policy(
+    owner: OwnerPolicy, specification: SignedSpecification, owner_name: str
+) -> AdmissionRefusal | None:
     """Return why the node's owner does not allow this service to run here, or None if it is allowed.
 
     A refusal also applies to running replicas, which stop at once. `owner_name` is the name of the service's
     owner.
     """
-    gives = owner.contribution
-    if gives.paused:
-        return Unwilling("paused", "the owner paused this computer")
-    if not gives.carries(AgentKind.EXECUTOR):
-        return Unwilling("no_executor", "the owner runs no replicas on this computer")
-    if specification.environment not in gives.environments:
-        return Unwilling(
+    contribution = owner.contribution
+    if contribution.paused:
+        return AdmissionRefusal("paused", "the owner paused this computer")
+    if not contribution.has_agent(AgentKind.EXECUTOR):
+        return AdmissionRefusal("no_executor", "the owner runs no replicas on this computer")
+    if specification.environment not in contribution.environments:
+        return AdmissionRefusal(
             "environment_not_given", f"the owner does not give the environment {specification.environment}"
         )
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
     attached = specification.environment in owner.environments
     isolation = dict(owner.isolation).get(specification.environment, "" if attached else None)
-    refused = refuses(gives, owner.member, specification, owner_name, isolation)
+    refused = check_policy(contribution, owner.member, specification, owner_name, isolation)
     if refused is None and specification.environment in owner.unbounded:
-        refused = refuses_unbounded(gives, owner.member, specification.owner)
-    return Unwilling(refused.code, refused.reason) if refused is not None else None
+        refused = check_unbounded_policy(contribution, owner.member, specification.owner)
+    return AdmissionRefusal(refused.code, refused.reason) if refused is not None else None
 
 
-def refuses_one_more(
-    owner: Owner, specification: SignedSpecification, owner_name: str, capacity: Capacity, holds: bool
-) -> Unwilling | None:
+def check_capacity(
+    owner: OwnerPolicy,
+    specification: SignedSpecification,
+    owner_name: str,
+    capacity: ExecutorCapacity,
+    holds: bool,
+) -> AdmissionRefusal | None:
     """Return why this node cannot accept one more replica of the service, or None if it can.
 
     In addition to `check_owner_policy`, this checks draining, attached environments and free capacity.
     `holds` is true if the service's object is already on disk.
     """
-    never = refuses_service(owner, specification, owner_name)
-    if never is not None:
-        return never
+    policy_refusal = check_owner_policy(owner, specification, owner_name)
+    if policy_refusal is not None:
+        return policy_refusal
     limits = specification.limits
     if owner.contribution.draining:
-        return Unwilling("draining", "this computer is draining")
+        return AdmissionRefusal("draining", "this computer is draining")
     if specification.environment not in owner.environments:
-        return Unwilling(
+        return AdmissionRefusal(
             "environment_missing", f"the environment {specification.environment} is not attached"
         )
     if capacity.replicas >= capacity.replicas_max:
-        return Unwilling("replicas_max", f"the owner allows {capacity.replicas_max} replicas, all are taken")
+        return AdmissionRefusal(
+            "replicas_max", f"the owner allows {capacity.replicas_max} replicas, all are taken"
+        )
     if capacity.cpus <= 0:
-        return Unwilling("no_cpu", "the owner gives no CPU")
+        return AdmissionRefusal("no_cpu", "the owner gives no CPU")
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = max(0, capacity.memory_bytes - capacity.memory_reserved_bytes) // MIB
         wanted_mib = limits.memory_bytes // MIB
-        return Unwilling("no_memory", f"{wanted_mib} MiB of memory are wanted, {free_mib} MiB are free")
+        return AdmissionRefusal(
+            "no_memory", f"{wanted_mib} MiB of memory are wanted, {free_mib} MiB are free"
+        )
     if not holds and specification.object_bytes > capacity.disk_free_bytes:
-        return Unwilling("no_disk", "too little of the disk that the owner gives is free for the object")
+        return AdmissionRefusal(
+            "no_disk", "too little of the disk that the owner gives is free for the object"
+        )
     return None
 
 
-def over_limit(owner: Owner, running: Sequence[SignedSpecification]) -> list[int]:
+def over_limit(owner: OwnerPolicy, running: Sequence[SignedSpecification]) -> list[int]:
     """Return the indexes of the replicas that exceed the owner's current contribution.
 
     `running` must be sorted oldest first, because older replicas have priority.
     """
-    gives = owner.contribution
+    contribution = owner.contribution
     memory_bytes, kept = 0, 0
     excess = []
     for place, specification in enumerate(running):
         limits = specification.limits
         fits = (
-            kept < gives.replicas_max
-            and gives.cpus > 0
-            and memory_bytes + limits.memory_bytes <= gives.memory_bytes
+            kept < contribution.replicas_max
+            and contribution.cpus > 0
+            and memory_bytes + limits.memory_bytes <= contribution.memory_bytes
         )
         if fits:
             kept += 1

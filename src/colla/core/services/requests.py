@@ -10,19 +10,26 @@ from typing import assert_never, get_args
 
 import msgspec
 
-from colla.core.contract.events import Change
-from colla.core.contract.hearing import hears
-from colla.core.contract.setting import Setting
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import WriteRequest
 from colla.core.contract.time import Instant
-from colla.core.records.spreading import Writes
-from colla.core.services.catalogue import KIND_ORIGIN, Catalogue, Items
-from colla.core.services.keeping import rules, seating
-from colla.core.services.keeping.requests import TakeOver
-from colla.core.services.secrets import SecretWriting
+from colla.core.records.gossip import RecordWriter
+from colla.core.services.catalog import KIND_ORIGIN, RecordItems, ServiceCatalog
+from colla.core.services.secrets import SecretWriter
+from colla.core.volumes import placement, quorum
+from colla.core.volumes.requests import ForceFailover
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
-from colla.model.record import TOPIC_CATALOGUE, Key, encode_body
-from colla.model.service import EPOCH_MAX, Hidden, Origin, RunsOn, Service, SignedSpecification
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
+from colla.model.service import (
+    EPOCH_MAX,
+    AllowedNodes,
+    SecretText,
+    Service,
+    SignedSpecification,
+    VolumeOrigin,
+)
 
 FIRST_EPOCH_MAX = 2**30
 """A volume's first epoch is a random number up to this, so that two concurrent deploys do not choose the same
@@ -30,7 +37,7 @@ one.
 """
 
 
-class CreateService(Change, frozen=True):
+class CreateService(WriteRequest, frozen=True):
     """A request to add a service to the catalog.
 
     The core sets its owner and version. Response: `ServiceWritten`.
@@ -41,7 +48,7 @@ class CreateService(Change, frozen=True):
     active: bool
 
 
-class ModifyService(Change, frozen=True):
+class ModifyService(WriteRequest, frozen=True):
     """A request to replace a service's specification, which raises its version.
 
     Response: `ServiceWritten`.
@@ -53,88 +60,88 @@ class ModifyService(Change, frozen=True):
     """Whether the version being replaced failed to start, so that it must not become the rollback target."""
 
 
-class SetActive(Change, frozen=True):
+class SetActive(WriteRequest, frozen=True):
     """A request to activate or deactivate a service. Response: `ServiceWritten`."""
 
     service: ServiceId
     active: bool
-    binned_ms: int = 0
+    trashed_ms: int = 0
     """With a deactivation, when the service was moved to the trash (Unix time in milliseconds), or 0. It
     stays there until it is activated or removed.
     """
 
 
-class SetReplicas(Change, frozen=True):
+class SetReplicas(WriteRequest, frozen=True):
     """A request to set a service's desired number of replicas. Response: `ServiceWritten`."""
 
     service: ServiceId
     replicas: int
 
 
-class SetSecrets(Change, frozen=True):
+class SetSecrets(WriteRequest, frozen=True):
     """A request to set secrets of a service, given as (name, value) pairs. Response: `ServiceWritten`."""
 
     service: ServiceId
-    values: tuple[tuple[str, Hidden], ...]
+    values: tuple[tuple[str, SecretText], ...]
 
 
-class RemoveSecrets(Change, frozen=True):
+class RemoveSecrets(WriteRequest, frozen=True):
     """A request to remove the named secrets from a service. Response: `ServiceWritten`."""
 
     service: ServiceId
     names: tuple[str, ...]
 
 
-class EliminateService(Change, frozen=True):
+class RemoveService(WriteRequest, frozen=True):
     """A request to remove a service permanently. Its id is never reused. Response: `ServiceWritten`."""
 
     service: ServiceId
 
 
-class AdoptService(Change, frozen=True):
+class TransferService(WriteRequest, frozen=True):
     """A request to transfer a service to the member `owner`. Response: `ServiceWritten`."""
 
     service: ServiceId
     owner: MemberId
 
 
-class NameDelegates(Change, frozen=True):
+class SetDelegates(WriteRequest, frozen=True):
     """A request to set the members who may change a service like its owner. Response: `ServiceWritten`."""
 
     service: ServiceId
     delegates: tuple[MemberId, ...]
 
 
-class EntrustService(Change, frozen=True):
+class SetAllowedNodes(WriteRequest, frozen=True):
     """A request to set the nodes that may run a service, besides its owner's. Response: `ServiceWritten`."""
 
     service: ServiceId
-    runs_on: RunsOn
+    runs_on: AllowedNodes
 
 
-class Written(msgspec.Struct, frozen=True):
+class ServiceWritten(msgspec.Struct, frozen=True):
     """The response to a service change: its records are durable on `copies` nodes, including this one."""
 
     service: ServiceId
     copies: int
 
 
-Existing = (
+ServiceChangeRequest = (
     ModifyService
     | SetActive
     | SetReplicas
     | SetSecrets
     | RemoveSecrets
-    | EliminateService
-    | AdoptService
-    | NameDelegates
-    | EntrustService
-    | TakeOver
+    | RemoveService
+    | TransferService
+    | SetDelegates
+    | SetAllowedNodes
+    | ForceFailover
 )
 
 
-def _origin_items(service: ServiceId, origin: Origin | None) -> Items:
-    return [] if origin is None else [(Key(KIND_ORIGIN, service), encode_body(origin))]
+def _origin_items(service: ServiceId, origin: VolumeOrigin | None) -> RecordItems:
+    return [] if origin is None else [(RecordKey(KIND_ORIGIN, service), encode_body(origin))]
 
 
 class ServiceRequests:
@@ -143,100 +150,110 @@ class ServiceRequests:
     Each handler raises the `CollaError` of the catalog or secrets operation that it calls.
     """
 
-    def __init__(self, setting: Setting, catalogue: Catalogue, writes: Writes) -> None:
-        self._setting = setting
-        self._catalogue = catalogue
-        self._secrets = SecretWriting(setting, catalogue)
+    def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
+        self._context = context
+        self._catalog = catalog
+        self._secrets = SecretWriter(context, catalog)
         self._writes = writes
 
-    @hears(CreateService)
-    def create(self, request_id: int, request: CreateService, now: Instant) -> None:
+    @handles(CreateService)
+    def on_create(self, request_id: int, request: CreateService, now: Instant) -> None:
         """Write the records for a new service that is owned by this node's member."""
-        me = self._setting.member()
+        me = self._context.require_member()
         specification = msgspec.structs.replace(request.specification, owner=me, version=1)
-        rng = self._setting.rng
+        rng = self._context.rng
         origin = None
-        if specification.keeps is not None:
-            specification, origin = self._with_data(specification, None)
-        service, items = self._catalogue.create(rng, specification, request.active, request.replicas, me)
+        if specification.volume is not None:
+            specification, origin = self._apply_volume_defaults(specification, None)
+        service, items = self._catalog.create(rng, specification, request.active, request.replicas, me)
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
-    @hears(*get_args(Existing))
-    def change(self, request_id: int, request: Existing, now: Instant) -> None:
+    @handles(*get_args(ServiceChangeRequest))
+    def on_change(self, request_id: int, request: ServiceChangeRequest, now: Instant) -> None:
         """Write the records that apply the requested change to an existing service."""
         self._write(request_id, request.service, self._items(request, now), now)
 
-    def _items(self, request: Existing, now: Instant) -> Sequence[tuple[Key, bytes]]:
-        me, service = self._setting.member(), request.service
+    def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:
+        me, service = self._context.require_member(), request.service
         match request:
             case ModifyService(specification=specification, after_failure=failed):
-                specification, origin = self._with_data(
-                    specification, self._catalogue.changeable(service, me)
+                specification, origin = self._apply_volume_defaults(
+                    specification, self._catalog.require_changeable(service, me)
                 )
-                items = self._catalogue.modify(service, specification, me, remember=not failed)
+                items = self._catalog.modify(service, specification, me, remember=not failed)
                 return _origin_items(service, origin) + items
-            case TakeOver(node=node):
-                return self._take_over(self._catalogue.changeable(service, me), node, now)
-            case SetActive(active=active, binned_ms=binned_ms):
+            case ForceFailover(node=node):
+                return self._force_failover(self._catalog.require_changeable(service, me), node, now)
+            case SetActive(active=active, trashed_ms=trashed_ms):
                 if active:
-                    return self._catalogue.activate(service, me)
-                return self._catalogue.deactivate(service, me, binned_ms)
+                    return self._catalog.activate(service, me)
+                return self._catalog.deactivate(service, me, trashed_ms)
             case SetReplicas(replicas=replicas):
-                return self._catalogue.scale(service, replicas, me)
+                return self._catalog.scale(service, replicas, me)
             case SetSecrets(values=values):
                 return self._secrets.set(service, values, me)
             case RemoveSecrets(names=names):
                 return self._secrets.remove(service, names, me)
-            case EliminateService():
-                return self._catalogue.eliminate(service, me)
-            case AdoptService(owner=owner):
-                return self._catalogue.adopt(service, owner, me)
-            case NameDelegates(delegates=delegates):
-                return self._catalogue.delegate(service, delegates, me)
-            case EntrustService(runs_on=runs_on):
-                return self._catalogue.entrust(service, runs_on, me)
+            case RemoveService():
+                return self._catalog.remove(service, me)
+            case TransferService(owner=owner):
+                return self._catalog.transfer(service, owner, me)
+            case SetDelegates(delegates=delegates):
+                return self._catalog.delegate(service, delegates, me)
+            case SetAllowedNodes(runs_on=runs_on):
+                return self._catalog.set_allowed_nodes(service, runs_on, me)
             case _:
                 assert_never(request)
 
-    def _with_data(
+    def _apply_volume_defaults(
         self, specification: SignedSpecification, before: Service | None
-    ) -> tuple[SignedSpecification, Origin | None]:
+    ) -> tuple[SignedSpecification, VolumeOrigin | None]:
         """Fill in a volume's consistency mode if it is unset, and choose a bootstrap node for a new
         volume.
         """
-        keeps, replace = specification.keeps, msgspec.structs.replace
-        if keeps is None:
+        volume, replace = specification.volume, msgspec.structs.replace
+        if volume is None:
             return specification, None
         after = Service(ServiceId(b""), specification, True, 1)
         if before is not None:
-            runs_on = (before.specification if specification.runs_on.anybody else specification).runs_on
+            runs_on = (before.specification if specification.runs_on.allows_any else specification).runs_on
             after = replace(
                 before,
                 specification=replace(specification, owner=before.specification.owner, runs_on=runs_on),
             )
-        here = seating.prospects(self._setting, after)
-        unsaid = before.writes if before and before.seats else seating.fitting_writes(here, keeps.seats)
-        specification = replace(specification, keeps=replace(keeps, writes=keeps.writes or unsaid))
+        candidates = placement.online_candidates(self._context, after)
+        default_consistency = (
+            before.consistency
+            if before and before.volume_replicas
+            else placement.default_consistency(candidates, volume.replicas)
+        )
+        specification = replace(
+            specification, volume=replace(volume, consistency=volume.consistency or default_consistency)
+        )
         if after.origin.epoch:
             return specification, None
-        epoch = self._setting.rng.randint(1, FIRST_EPOCH_MAX)
-        return specification, self._origin(epoch, seating.first_seat(here, self._setting.me))
+        epoch = self._context.rng.randint(1, FIRST_EPOCH_MAX)
+        return specification, self._origin(
+            epoch, placement.choose_bootstrap_node(candidates, self._context.me)
+        )
 
-    def _take_over(self, service: Service, node: NodeId, now: Instant) -> Items:
-        if not service.seats:
+    def _force_failover(self, service: Service, node: NodeId, now: Instant) -> RecordItems:
+        if not service.volume_replicas:
             raise CollaError("not_found", f"{service.name} keeps no data.", "There is nothing to take over.")
-        if not rules.counts(self._setting, service.id, node):
-            message = f"{self._setting.name(node)} may not run {service.name}."
+        if not quorum.is_eligible_voter(self._context, service.id, node):
+            message = f"{self._context.node_name(node)} may not run {service.name}."
             raise CollaError("not_found", message, f"`colla data {service.name}` shows who has its data.")
         # Derive the epoch from the clock, so that the later of two concurrent forced failovers wins.
         epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
         return _origin_items(service.id, self._origin(epoch, node))
 
-    def _origin(self, epoch: int, first: NodeId) -> Origin:
-        entry = self._setting.presence.entry(first)
-        return Origin(epoch, first, entry.announcement.began_ms if entry else 0)
+    def _origin(self, epoch: int, first: NodeId) -> VolumeOrigin:
+        entry = self._context.presence.entry(first)
+        return VolumeOrigin(epoch, first, entry.announcement.began_ms if entry else 0)
 
     def _write(
-        self, request_id: int, service: ServiceId, items: Sequence[tuple[Key, bytes]], now: Instant
+        self, request_id: int, service: ServiceId, items: Sequence[tuple[RecordKey, bytes]], now: Instant
     ) -> None:
-        self._writes.answer(request_id, TOPIC_CATALOGUE, items, lambda copies: Written(service, copies), now)
+        self._writes.submit_for_request(
+            request_id, TOPIC_CATALOG, items, lambda copies: ServiceWritten(service, copies), now
+        )

@@ -18,24 +18,31 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec import Meta
 
-from colla.core.contract.effects import DropCell, StoreCell
-from colla.core.contract.hearing import hears
-from colla.core.contract.setting import Setting
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.time import Instant
-from colla.core.services.catalogue import KEYS_MAX, PAST_MAX, Catalogue, SecretBody, secret_key
-from colla.core.services.messages import KeysAnswer, KeysErrand
-from colla.model.errors import CollaError
-from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
-from colla.model.record import Key, encode_body
-from colla.model.sealing import (
+from colla.core.services.catalog import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, ServiceCatalog, secret_key
+from colla.core.services.messages import KeyDeliveryOrder, KeysResponse
+from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
     ContentCipher,
+    DecryptionError,
     DecryptionKey,
-    UnsealError,
-    wrap,
+    wrap_key,
 )
-from colla.model.service import SECRETS_MAX, Hidden, SealedSecret, Service, WrappedKey, check_secret_name
+from colla.model.errors import CollaError
+from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
+from colla.model.record import RecordKey, encode_body
+from colla.model.service import (
+    SECRETS_MAX,
+    EncryptedSecret,
+    SecretText,
+    Service,
+    WrappedKey,
+    check_secret_name,
+)
 
 ID_BYTES = 16
 
@@ -47,8 +54,8 @@ _keys: msgspec.msgpack.Decoder[dict[bytes, bytes]] = msgspec.msgpack.Decoder(
 )
 
 
-def seal_value(
-    group: GroupId, service: ServiceId, name: str, value: Hidden, nodes: Sequence[NodeId], rng: Random
+def encrypt_value(
+    group: GroupId, service: ServiceId, name: str, value: SecretText, nodes: Sequence[NodeId], rng: Random
 ) -> tuple[tuple[WrappedKey, ...], bytes]:
     """Encrypt a secret with a new content key, and return that key wrapped for each node, and the
     ciphertext.
@@ -56,13 +63,13 @@ def seal_value(
     content_key = rng.randbytes(CONTENT_KEY_BYTES)
     info = _value_info(group, service, name)
     keys = tuple(
-        WrappedKey(node, wrap(node, content_key, info, rng.randbytes(EPHEMERAL_BYTES))) for node in nodes
+        WrappedKey(node, wrap_key(node, content_key, info, rng.randbytes(EPHEMERAL_BYTES))) for node in nodes
     )
-    return keys, ContentCipher(content_key).seal(0, True, value.text.encode())
+    return keys, ContentCipher(content_key).encrypt(0, True, value.text.encode())
 
 
-def unwrap_own(
-    group: GroupId, service: ServiceId, secret: SealedSecret, node: NodeId, key: DecryptionKey
+def unwrap_content_key(
+    group: GroupId, service: ServiceId, secret: EncryptedSecret, node: NodeId, key: DecryptionKey
 ) -> bytes | None:
     """Return the secret's content key if the secret holds a valid wrapped key for `node`, and
     otherwise None.
@@ -72,18 +79,18 @@ def unwrap_own(
             continue
         try:
             return key.unwrap(wrapped.wrapped, _value_info(group, service, secret.name))
-        except UnsealError:
+        except DecryptionError:
             return None
     return None
 
 
-def open_value(secret: SealedSecret, content_key: bytes | None) -> Hidden | None:
+def decrypt_value(secret: EncryptedSecret, content_key: bytes | None) -> SecretText | None:
     """Return the secret's plaintext value, or None if the content key is missing or wrong."""
     if content_key is None:
         return None
     try:
-        return Hidden(ContentCipher(content_key).open(0, True, secret.sealed).decode())
-    except (UnsealError, ValueError):
+        return SecretText(ContentCipher(content_key).decrypt(0, True, secret.ciphertext).decode())
+    except (DecryptionError, ValueError):
         return None
 
 
@@ -92,7 +99,7 @@ def seal_keys(
 ) -> bytes:
     """Encrypt a map from secret ids to content keys with HPKE, so that only `node` can read it."""
     info = _keys_info(group, service, node)
-    return wrap(node, _encoder.encode(keys), info, rng.randbytes(EPHEMERAL_BYTES))
+    return wrap_key(node, _encoder.encode(keys), info, rng.randbytes(EPHEMERAL_BYTES))
 
 
 def open_keys(
@@ -101,7 +108,7 @@ def open_keys(
     """Decrypt the result of `seal_keys`. Returns an empty map if it is for another node or is corrupt."""
     try:
         return _keys.decode(key.unwrap(sealed, _keys_info(group, service, node)))
-    except (UnsealError, msgspec.DecodeError):
+    except (DecryptionError, msgspec.DecodeError):
         return {}
 
 
@@ -113,35 +120,35 @@ def _keys_info(group: GroupId, service: ServiceId, node: NodeId) -> bytes:
     return b"colla secret keys 1" + group + service + node
 
 
-CELL_PREFIX = "secret-keys/"
+ENTRY_PREFIX = "secret-keys/"
 UNWRAPPED_MAX = 4096
 """The most results of key unwrapping, including failures, that are cached in memory.
 
 A full cache is cleared.
 """
-TOLD_MAX = 4096
+AUDITED_MAX = 4096
 """How many (secret, node) key transfers are remembered, so that repeated requests cannot flood the group's
 event history.
 """
 
 
-class SecretsHere(Protocol):
+class LocalSecrets(Protocol):
     """The operations on service secrets that the executor needs."""
 
-    def lacking(self, service: ServiceId) -> tuple[SealedSecret, ...]:
+    def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
         """Return the secrets of the service that this node cannot decrypt."""
 
-    def reveal(self, service: ServiceId) -> tuple[tuple[str, Hidden], ...]:
+    def decrypt_all(self, service: ServiceId) -> tuple[tuple[str, SecretText], ...]:
         """Return (name, value) pairs for all secrets of the service that this node can decrypt."""
 
-    def tidy(self, running: Sequence[ServiceId], now: Instant) -> None:
+    def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
         """Delete received keys that are no longer needed. The keys of the services in `running` are kept."""
 
-    def take(self, service: ServiceId, sealed: bytes) -> bool:
+    def accept_keys(self, service: ServiceId, sealed: bytes) -> bool:
         """Store keys that another node sealed for this node, and return whether any of them was missing."""
 
 
-class Keyring:
+class SecretKeyring:
     """The content keys that this node can use: those wrapped for it in a secret, and those it received later.
 
     Received keys are stored on disk, sealed for this node's own key, so that a replica can restart after a
@@ -152,48 +159,54 @@ class Keyring:
     seen, or at once when the service is removed.
     """
 
-    def __init__(self, setting: Setting) -> None:
-        self._identity = identity = setting.identity
-        self._config = setting.config.secrets
-        self._rng = setting.rng
-        self._outbox = setting.outbox
-        self._catalogue = setting.catalogue
+    def __init__(self, context: Context) -> None:
+        self._identity = identity = context.identity
+        self._config = context.config.secrets
+        self._rng = context.rng
+        self._outbox = context.outbox
+        self._catalog = context.catalog
         self._key = DecryptionKey(identity.secret.seed)
-        self._given: dict[ServiceId, dict[bytes, bytes]] = {}
+        self._received: dict[ServiceId, dict[bytes, bytes]] = {}
         self._idle_s: dict[ServiceId, float] = {}
         self._unwrapped: dict[bytes, bytes | None] = {}
-        cells = setting.durable.cells
-        for name in sorted(cells):
-            if name.startswith(CELL_PREFIX):
-                service = ServiceId(bytes.fromhex(name.removeprefix(CELL_PREFIX)))
+        entries = context.durable.local_entries
+        for name in sorted(entries):
+            if name.startswith(ENTRY_PREFIX):
+                service = ServiceId(bytes.fromhex(name.removeprefix(ENTRY_PREFIX)))
                 # An entry that cannot be decrypted is treated as missing, so the keys are requested again.
-                self._given[service] = self._open(service, cells[name])
+                self._received[service] = self._open(service, entries[name])
 
-    def lacking(self, service: ServiceId) -> tuple[SealedSecret, ...]:
+    def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
         return tuple(secret for secret in self._secrets(service) if self._key_of(service, secret) is None)
 
-    def reveal(self, service: ServiceId) -> tuple[tuple[str, Hidden], ...]:
-        opened = [(one.name, open_value(one, self._key_of(service, one))) for one in self._secrets(service)]
+    def decrypt_all(self, service: ServiceId) -> tuple[tuple[str, SecretText], ...]:
+        opened = [
+            (one.name, decrypt_value(one, self._key_of(service, one))) for one in self._secrets(service)
+        ]
         return tuple((name, value) for name, value in opened if value is not None)
 
-    def take(self, service: ServiceId, sealed: bytes) -> bool:
-        lacked = {secret.id: secret for secret in self.lacking(service)}
+    def accept_keys(self, service: ServiceId, sealed: bytes) -> bool:
+        missing = {secret.id: secret for secret in self.missing_secrets(service)}
         keys = {
-            which: content_key
-            for which, content_key in self._open(service, sealed).items()
-            if which in lacked and open_value(lacked[which], content_key) is not None
+            secret_id: content_key
+            for secret_id, content_key in self._open(service, sealed).items()
+            if secret_id in missing and decrypt_value(missing[secret_id], content_key) is not None
         }
         if keys:
             present = {secret.id for secret in self._secrets(service)}
-            kept = {which: key for which, key in self._given.get(service, {}).items() if which in present}
-            self._given[service] = kept | keys
+            kept = {
+                secret_id: key
+                for secret_id, key in self._received.get(service, {}).items()
+                if secret_id in present
+            }
+            self._received[service] = kept | keys
             own = seal_keys(
-                self._identity.group, service, self._given[service], self._identity.node, self._rng
+                self._identity.group, service, self._received[service], self._identity.node, self._rng
             )
-            self._outbox.persist(StoreCell(_cell(service), own))
+            self._outbox.persist(StoreLocalEntry(_entry_name(service), own))
         return bool(keys)
 
-    def give(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
+    def export_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
         """Return this node's keys for the `wanted` secret ids, sealed for `node`, or None if it has none of
         them.
         """
@@ -204,32 +217,32 @@ class Keyring:
                 keys[secret.id] = content_key
         return seal_keys(self._identity.group, service.id, keys, node, self._rng) if keys else None
 
-    def tidy(self, running: Sequence[ServiceId], now: Instant) -> None:
-        for service in list(self._given):
+    def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
+        for service in list(self._received):
             if service in running:
                 self._idle_s.pop(service, None)
                 continue
             since_s = self._idle_s.setdefault(service, now.boot_s)
-            gone = self._catalogue.eliminated(service)
+            gone = self._catalog.is_removed(service)
             if gone or now.boot_s - since_s >= self._config.kept_s:
-                del self._given[service], self._idle_s[service]
-                self._outbox.persist(DropCell(_cell(service)))
+                del self._received[service], self._idle_s[service]
+                self._outbox.persist(DropLocalEntry(_entry_name(service)))
 
     # Helpers.
 
-    def _secrets(self, service: ServiceId) -> tuple[SealedSecret, ...]:
-        existing = self._catalogue.service(service)
+    def _secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
+        existing = self._catalog.service(service)
         return existing.secrets if existing is not None else ()
 
-    def _key_of(self, service: ServiceId, secret: SealedSecret) -> bytes | None:
-        given = self._given.get(service, {}).get(secret.id)
-        if given is not None:
-            return given
+    def _key_of(self, service: ServiceId, secret: EncryptedSecret) -> bytes | None:
+        received = self._received.get(service, {}).get(secret.id)
+        if received is not None:
+            return received
         if secret.id not in self._unwrapped:
             if len(self._unwrapped) >= UNWRAPPED_MAX:
                 self._unwrapped.clear()
             identity = self._identity
-            found = unwrap_own(identity.group, service, secret, identity.node, self._key)
+            found = unwrap_content_key(identity.group, service, secret, identity.node, self._key)
             self._unwrapped[secret.id] = found
         return self._unwrapped[secret.id]
 
@@ -237,15 +250,15 @@ class Keyring:
         return open_keys(self._identity.group, service, sealed, self._identity.node, self._key)
 
 
-def _cell(service: ServiceId) -> str:
-    return CELL_PREFIX + service.hex()
+def _entry_name(service: ServiceId) -> str:
+    return ENTRY_PREFIX + service.hex()
 
 
-Values = Sequence[tuple[str, Hidden]]
-Items = list[tuple[Key, bytes]]
+Values = Sequence[tuple[str, SecretText]]
+RecordItems = list[tuple[RecordKey, bytes]]
 
 
-class SecretWriting:
+class SecretWriter:
     """Builds the catalog records that set or remove secrets.
 
     Anyone who may change a service may change its secrets. A value's key is wrapped for the current nodes of
@@ -253,50 +266,52 @@ class SecretWriting:
     run the service.
     """
 
-    def __init__(self, setting: Setting, catalogue: Catalogue) -> None:
-        self._identity = setting.identity
-        self._config = setting.config.secrets
-        self._rng = setting.rng
-        self._catalogue = catalogue
-        self._membership = setting.membership
+    def __init__(self, context: Context, catalog: ServiceCatalog) -> None:
+        self._identity = context.identity
+        self._config = context.config.secrets
+        self._rng = context.rng
+        self._catalog = catalog
+        self._membership = context.membership
 
-    def set(self, service: ServiceId, values: Values, author: MemberId) -> Items:
+    def set(self, service: ServiceId, values: Values, author: MemberId) -> RecordItems:
         """Return the records that set the secrets in `values`, which holds (name, value) pairs.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_secret_name`, `bad_secret`, `too_many_secrets`
                 or `secrets_too_large`.
         """
-        existing = self._catalogue.changeable(service, author)
+        existing = self._catalog.require_changeable(service, author)
         self._check(existing, values)
         nodes = self._readers(existing.owner, author)
-        past = self._membership.heads()[:PAST_MAX]
+        membership_heads = self._membership.heads()[:MEMBERSHIP_HEADS_MAX]
         items = []
         for name, value in values:
-            keys, sealed = seal_value(self._identity.group, service, name, value, nodes, self._rng)
-            body = SecretBody(self._catalogue.next_secret_revision(service, name), keys, sealed, past)
+            keys, sealed = encrypt_value(self._identity.group, service, name, value, nodes, self._rng)
+            body = SecretBody(
+                self._catalog.next_secret_revision(service, name), keys, sealed, membership_heads
+            )
             items.append((secret_key(service, name), encode_body(body)))
         return items
 
-    def remove(self, service: ServiceId, names: Sequence[str], author: MemberId) -> Items:
+    def remove(self, service: ServiceId, names: Sequence[str], author: MemberId) -> RecordItems:
         """Return the records that remove the named secrets.
 
         Raises:
             CollaError: `not_found` (for the service or a secret), `not_owner` or `guest`.
         """
-        existing = self._catalogue.changeable(service, author)
+        existing = self._catalog.require_changeable(service, author)
         have = {secret.name for secret in existing.secrets}
         items = []
         for name in dict.fromkeys(names):
             if name not in have:
                 hint = "`colla secret list` shows those that are set."
                 raise CollaError("not_found", f"{existing.name} has no secret {name}.", hint)
-            revision = self._catalogue.next_secret_revision(service, name)
+            revision = self._catalog.next_secret_revision(service, name)
             items.append((secret_key(service, name), encode_body(SecretBody(revision))))
         return items
 
     def _check(self, service: Service, values: Values) -> None:
-        sizes = {secret.name: len(secret.sealed) for secret in service.secrets}
+        sizes = {secret.name: len(secret.ciphertext) for secret in service.secrets}
         for name, value in values:
             check_secret_name(name)
             size = len(value.text.encode())
@@ -324,7 +339,7 @@ MasterOf = Callable[[ServiceId, Instant], NodeId]
 """A function that returns the node that one subsystem believes to be a service's master, or b""."""
 
 
-class Confidant:
+class KeyDistributor:
     """Sends the secret keys that this node holds to executors that the service's master has chosen.
 
     It runs on every node, whatever its agents, because both the owner's nodes and the nodes that run a
@@ -334,63 +349,65 @@ class Confidant:
     """
 
     def __init__(
-        self, setting: Setting, keyring: Keyring, masters: Sequence[MasterOf], look_for: MasterOf
+        self, context: Context, keyring: SecretKeyring, masters: Sequence[MasterOf], look_for: MasterOf
     ) -> None:
         """Create a distributor. `masters` are the local lookups of a master; `look_for` is used if none knows
         one.
         """
-        self._setting = setting
+        self._context = context
         self._keyring = keyring
         self._masters = masters
         self._look_for = look_for
-        self._told: dict[tuple[bytes, NodeId], None] = {}
+        self._audited: dict[tuple[bytes, NodeId], None] = {}
 
-    @hears(KeysErrand)
-    def errand(self, peer: NodeId, errand: KeysErrand, now: Instant) -> None:
+    @handles(KeyDeliveryOrder)
+    def on_delivery_order(self, peer: NodeId, order: KeyDeliveryOrder, now: Instant) -> None:
         """Send keys to an executor as a master ordered, unless the disk is too full to audit the transfer."""
-        if self._setting.outbox.disk_full:
+        if self._context.outbox.disk_full:
             return
-        service = self._setting.catalogue.service(errand.service)
-        if service is None or not service.active or not self._is_master(errand.service, peer, now):
+        service = self._context.catalog.service(order.service)
+        if service is None or not service.active or not self._is_master(order.service, peer, now):
             return
-        self._give(service, errand, peer)
+        self._send_keys(service, order, peer)
 
-    def give_seat(self, service_id: ServiceId, seat: NodeId) -> None:
+    def send_to_standby(self, service_id: ServiceId, standby: NodeId) -> None:
         """Send all keys of the service to a standby, because the primary may be the only online node that has
         them.
         """
-        service = self._setting.catalogue.service(service_id)
+        service = self._context.catalog.service(service_id)
         if service is not None and service.active:
-            self._give(
+            self._send_keys(
                 service,
-                KeysErrand(service_id, tuple(one.id for one in service.secrets), seat),
-                self._setting.me,
+                KeyDeliveryOrder(service_id, tuple(one.id for one in service.secrets), standby),
+                self._context.me,
             )
 
-    def _give(self, service: Service, errand: KeysErrand, chooser: NodeId) -> None:
-        belongs = self._setting.membership.owner_of(errand.node) is not None
-        if not belongs or errand.node not in self._setting.executors_for(errand.service):
+    def _send_keys(self, service: Service, order: KeyDeliveryOrder, chooser: NodeId) -> None:
+        belongs = self._context.membership.owner_of(order.node) is not None
+        if not belongs or order.node not in self._context.executors_for(order.service):
             return
-        sealed = self._keyring.give(service, errand.secrets, errand.node)
+        sealed = self._keyring.export_keys(service, order.secrets, order.node)
         if sealed is not None:
-            self._tell(service, errand, chooser)
-            self._setting.outbox.send(errand.node, KeysAnswer(errand.service, sealed))
+            self._audit(service, order, chooser)
+            self._context.outbox.send(order.node, KeysResponse(order.service, sealed))
 
-    def _tell(self, service: Service, errand: KeysErrand, master: NodeId) -> None:
-        lacking, name = self._keyring.lacking(service.id), self._setting.name
-        given = [one for one in service.secrets if one.id in errand.secrets and one not in lacking]
-        new = [one for one in given if (one.id, errand.node) not in self._told]
+    def _audit(self, service: Service, order: KeyDeliveryOrder, master: NodeId) -> None:
+        lacking, name = self._keyring.missing_secrets(service.id), self._context.node_name
+        given = [one for one in service.secrets if one.id in order.secrets and one not in lacking]
+        new = [one for one in given if (one.id, order.node) not in self._audited]
         if not new:
             return
-        if len(self._told) >= TOLD_MAX:
-            self._told.clear()
-        self._told.update(((one.id, errand.node), None) for one in new)
+        if len(self._audited) >= AUDITED_MAX:
+            self._audited.clear()
+        self._audited.update(((one.id, order.node), None) for one in new)
         names = ", ".join(one.name for one in new)
-        text = f"{name(self._setting.me)} gave {name(errand.node)}, chosen by {name(master)}, the keys of {names}"
-        self._setting.outbox.notify("keys_given", text, service=service.id, node=errand.node)
+        text = (
+            f"{name(self._context.me)} gave {name(order.node)}, chosen by {name(master)}, the keys of {names}"
+        )
+        self._context.outbox.notify("keys_given", text, service=service.id, node=order.node)
 
     def _is_master(self, service: ServiceId, node: NodeId, now: Instant) -> bool:
         known = [master_of(service, now) for master_of in self._masters]
         if not any(known):
             known.append(self._look_for(service, now))
-        return node in known and node in self._setting.dispatchers_for(service)
+        return node in known and node in self._context.dispatchers_for(service)

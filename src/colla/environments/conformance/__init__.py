@@ -8,7 +8,23 @@ program. Each check states the rule that it verifies. Checks for capabilities th
 declare are skipped.
 """
 
-from colla.environments.conformance.checks import CHECKS, Check, NotHere, Outcome, run_check, run_checks
-from colla.environments.conformance.subject import Sample, Subject
+from colla.environments.conformance.checks import (
+    CHECKS,
+    CheckOutcome,
+    CheckSkippedError,
+    ConformanceCheck,
+    run_check,
+    run_checks,
+)
+from colla.environments.conformance.subject import EnvironmentUnderTest, SampleService
 
-__all__ = ["CHECKS", "Check", "NotHere", "Outcome", "Sample", "Subject", "run_check", "run_checks"]
+__all__ = [
+    "CHECKS",
+    "CheckOutcome",
+    "CheckSkippedError",
+    "ConformanceCheck",
+    "EnvironmentUnderTest",
+    "SampleService",
+    "run_check",
+    "run_checks",
+]

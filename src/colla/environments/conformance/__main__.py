@@ -19,74 +19,74 @@ from typing import Any
 
 import msgspec
 
-from colla.environments.conformance.checks import Outcome, run_checks
-from colla.environments.conformance.subject import Sample, Subject
-from colla.environments.protocol import EnvironmentFault
+from colla.environments.conformance.checks import CheckOutcome, run_checks
+from colla.environments.conformance.subject import EnvironmentUnderTest, SampleService
+from colla.environments.protocol import EnvironmentCallError
 from colla.model.public_json import from_public, public_name
 from colla.model.service import Specification
 
 EX_USAGE = 64
-SHOWN = {"passed": "ok", "failed": "FAILED", "not here": "–"}
+VERDICT_LABELS = {"passed": "ok", "failed": "FAILED", "not here": "–"}
 
 
-class BadSample(Exception):
+class InvalidSampleError(Exception):
     """The sample service given with `--artifact` and `--config` is invalid."""
 
 
-def show(outcome: Outcome, as_json: bool) -> None:
+def print_outcome(outcome: CheckOutcome, as_json: bool) -> None:
     """Print a check's result as JSON or as one line of text, with the reason on a second line."""
     if as_json:
         print(msgspec.json.encode(outcome).decode(), flush=True)
         return
-    print(f"{SHOWN[outcome.verdict]:7} {outcome.rule}", flush=True)
+    print(f"{VERDICT_LABELS[outcome.verdict]:7} {outcome.rule}", flush=True)
     if outcome.why:
         print(f"        {outcome.why}", flush=True)
 
 
-async def check(program: Sequence[str], sample: Sample | None, as_json: bool) -> int:
+async def run_suite(program: Sequence[str], sample: SampleService | None, as_json: bool) -> int:
     """Run all checks, print their results, and return 1 if any failed or 0 otherwise."""
-    counts = dict.fromkeys(SHOWN, 0)
+    counts = dict.fromkeys(VERDICT_LABELS, 0)
     began_s = time.monotonic()
-    async for outcome in run_checks(lambda base: Subject(tuple(program), base, sample)):
+    async for outcome in run_checks(lambda base: EnvironmentUnderTest(tuple(program), base, sample)):
         counts[outcome.verdict] += 1
-        show(outcome, as_json)
+        print_outcome(outcome, as_json)
     if not as_json:
         took = time.monotonic() - began_s
-        told = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not here']} skipped"
-        print(f"{told} ({took:.0f} s).")
+        summary = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not here']} skipped"
+        print(f"{summary} ({took:.0f} s).")
     return 1 if counts["failed"] else 0
 
 
-def sample_of(folder: Path | None, config: str) -> Sample | None:
+def load_sample(directory: Path | None, config: str) -> SampleService | None:
     """Build the sample service from `--artifact` and `--config`, or return None if neither is given.
 
     Raises:
         InvalidSampleError: The directory is missing, or `config` is not a valid specification.
     """
-    if folder is None:
+    if directory is None:
         if config:
-            raise BadSample("--config requires --artifact with the service's directory")
+            raise InvalidSampleError("--config requires --artifact with the service's directory")
         return None
-    if not folder.is_dir():
-        raise BadSample(f"--artifact: {folder} is not a directory")
+    if not directory.is_dir():
+        raise InvalidSampleError(f"--artifact: {directory} is not a directory")
     try:
-        wanted: dict[str, Any] = msgspec.json.decode(config or "{}", type=dict[str, Any])
+        fields: dict[str, Any] = msgspec.json.decode(config or "{}", type=dict[str, Any])
         attributes = {
             public_name(Specification, field.encode_name): field.name
             for field in msgspec.structs.fields(Specification)
         }
-        for name in wanted:
+        for name in fields:
             if name not in attributes:
-                raise BadSample(f"--config: {name!r} is not a field of a service specification")
-        specification = from_public({"name": "", "environment": ""} | wanted, Specification)
+                raise InvalidSampleError(f"--config: {name!r} is not a field of a service specification")
+        specification = from_public({"name": "", "environment": ""} | fields, Specification)
     except msgspec.DecodeError as error:
-        raise BadSample(f"--config is invalid: {error}") from None
-    return Sample(
-        folder.resolve(), {attributes[name]: getattr(specification, attributes[name]) for name in wanted}
+        raise InvalidSampleError(f"--config is invalid: {error}") from None
+    return SampleService(
+        directory.resolve(), {attributes[name]: getattr(specification, attributes[name]) for name in fields}
     )
 
 
-def whole_command(words: Sequence[str]) -> tuple[str, ...]:
+def make_command_absolute(words: Sequence[str]) -> tuple[str, ...]:
     """Return the command with absolute paths, because a node starts it in another working directory."""
     program = shutil.which(words[0]) or words[0]
     rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in words[1:])
@@ -97,29 +97,37 @@ def main(arguments: list[str] | None = None) -> int:
     """Parse the command line, run the conformance suite, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m colla.environments.conformance",
-        description="Check that a program implements the environment protocol. The program is started, called, killed and restarted.",
+        description=(
+            "Check that a program implements the environment protocol. The program is started, called, "
+            "killed and restarted."
+        ),
     )
     parser.add_argument(
         "--artifact",
         type=Path,
-        help="directory of a service that the environment can run; it must return 200 for / and 404 for unknown paths",
+        help=(
+            "directory of a service that the environment can run; it must return 200 for / and 404 for "
+            "unknown paths"
+        ),
     )
     parser.add_argument(
-        "--config", default="", help='other fields of the service specification, such as {"command": ["./app"], "env": {}}'
+        "--config",
+        default="",
+        help='other fields of the service specification, such as {"command": ["./app"], "env": {}}',
     )
     parser.add_argument("--json", action="store_true", help="print one line of JSON per rule")
     parser.add_argument("program", help="the environment server to check")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments, without --runtime")
     options = parser.parse_args(arguments)
     try:
-        sample = sample_of(options.artifact, options.config)
-    except BadSample as error:
+        sample = load_sample(options.artifact, options.config)
+    except InvalidSampleError as error:
         print(f"{error}.", file=sys.stderr)
         return EX_USAGE
     try:
-        program = whole_command((options.program, *options.arguments))
-        return asyncio.run(check(program, sample, options.json))
-    except EnvironmentFault as error:
+        program = make_command_absolute((options.program, *options.arguments))
+        return asyncio.run(run_suite(program, sample, options.json))
+    except EnvironmentCallError as error:
         print(f"{error.message}", file=sys.stderr)
         return 2
 

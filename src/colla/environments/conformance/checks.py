@@ -21,38 +21,50 @@ import aiohttp
 import msgspec
 import psutil
 
-from colla.environments.bridge.changes import FILE, FOLDER, READY, Ended, Entry, Pages, ready_name
-from colla.environments.conformance.node_side import NodeSide
-from colla.environments.conformance.subject import ANSWER_S, PATIENCE_S, Subject
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    READY_DIR,
+    FileEntry,
+    PageWrite,
+    WorkloadExited,
+    ready_file_name,
+)
+from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from colla.environments.conformance.subject import (
+    OPERATION_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
+    EnvironmentUnderTest,
+)
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
     CALLS,
     CAPABILITIES,
     PROTOCOL_VERSION,
-    EnvironmentFault,
+    EnvironmentCallError,
     EnvironmentInfo,
-    ExecOutput,
-    ExecRequest,
-    LogLine,
-    Problem,
-    ReplicaExited,
-    ReplicaReady,
+    ProtocolErrorResponse,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaExitedEvent,
+    ReplicaLogLine,
+    ReplicaReadyEvent,
     ReplicaSpec,
-    ReplicaStarted,
-    UnixEndpoint,
+    ReplicaStartedEvent,
+    ReplicaUnixEndpoint,
 )
 from colla.model.ids import ReplicaId
 from colla.model.public_json import to_public
-from colla.model.service import HealthCheck, Keeps, Limits
+from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
 
-Body = Callable[[Subject], Awaitable[None]]
+CheckFunction = Callable[[EnvironmentUnderTest], Awaitable[None]]
 
 
-class NotHere(Exception):
+class CheckSkippedError(Exception):
     """The check does not apply to this environment or cannot run on this node, so it is skipped."""
 
 
-class Check(msgspec.Struct, frozen=True):
+class ConformanceCheck(msgspec.Struct, frozen=True):
     """One rule of the environment protocol and the function that verifies it.
 
     An `isolated` check terminates the environment server and therefore runs against its own.
@@ -60,12 +72,12 @@ class Check(msgspec.Struct, frozen=True):
 
     name: str
     rule: str
-    run: Body
+    run: CheckFunction
     capability: str = ""
-    alone: bool = False
+    isolated: bool = False
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class CheckOutcome(msgspec.Struct, frozen=True):
     """The result of one conformance check. `why` explains a failure or a skip."""
 
     name: str
@@ -74,10 +86,10 @@ class Outcome(msgspec.Struct, frozen=True):
     why: str = ""
 
 
-CHECKS: Final[list[Check]] = []
+CHECKS: Final[list[ConformanceCheck]] = []
 
 
-def rule(capability: str = "", *, alone: bool = False) -> Callable[[Body], Body]:
+def rule(capability: str = "", *, isolated: bool = False) -> Callable[[CheckFunction], CheckFunction]:
     """Return a decorator that registers a check, using the function's docstring as its rule.
 
     Args:
@@ -85,17 +97,21 @@ def rule(capability: str = "", *, alone: bool = False) -> Callable[[Body], Body]
         isolated: Whether the check needs an environment server of its own.
     """
 
-    def add(body: Body) -> Body:
-        CHECKS.append(Check(body.__name__, " ".join((body.__doc__ or "").split()), body, capability, alone))
+    def add(body: CheckFunction) -> CheckFunction:
+        CHECKS.append(
+            ConformanceCheck(
+                body.__name__, " ".join((body.__doc__ or "").split()), body, capability, isolated
+            )
+        )
         return body
 
     return add
 
 
-def expect(found: object, wanted: object, what: str) -> None:
+def expect(found: object, expected: object, what: str) -> None:
     """Raise an `AssertionError` that names `what` unless the two values are equal."""
-    if found != wanted:
-        raise AssertionError(f"{what}: expected {wanted!r}, got {found!r}")
+    if found != expected:
+        raise AssertionError(f"{what}: expected {expected!r}, got {found!r}")
 
 
 def require(true: object, what: str) -> None:
@@ -104,15 +120,15 @@ def require(true: object, what: str) -> None:
         raise AssertionError(what)
 
 
-async def refused(asked: Awaitable[object], code: str) -> EnvironmentFault:
+async def expect_error(request: Awaitable[object], code: str) -> EnvironmentCallError:
     """Await a call that must fail with the error `code`, and return the error.
 
     Raises:
         AssertionError: The call succeeded, or its error has another code or no message.
     """
     try:
-        answer = await asked
-    except EnvironmentFault as error:
+        answer = await request
+    except EnvironmentCallError as error:
         expect(error.code, code, f"the error code ({error.message})")
         require(error.message, f"the error {code} has no message")
         return error
@@ -123,57 +139,64 @@ async def refused(asked: Awaitable[object], code: str) -> EnvironmentFault:
 
 
 @rule()
-async def handshake(subject: Subject) -> None:
+async def handshake(subject: EnvironmentUnderTest) -> None:
     """The server prints one handshake, stores it in program.json while it runs, and serves its socket."""
-    told = subject.handshake
-    require(told.colla_environment >= PROTOCOL_VERSION, f"the server speaks protocol version {told.colla_environment}")
-    expect(told.kind, subject.client.info.kind, "the kind in the handshake")
-    require(Path(told.socket).is_absolute(), f"{told.socket} is not an absolute path")
-    os.kill(told.pid, 0)
+    reported = subject.handshake
+    require(
+        reported.colla_environment >= PROTOCOL_VERSION,
+        f"the server speaks protocol version {reported.colla_environment}",
+    )
+    expect(reported.kind, subject.client.info.kind, "the kind in the handshake")
+    require(Path(reported.socket).is_absolute(), f"{reported.socket} is not an absolute path")
+    os.kill(reported.pid, 0)
 
 
 @rule()
-async def info(subject: Subject) -> None:
+async def info(subject: EnvironmentUnderTest) -> None:
     """The info lists a supported protocol version, known capabilities only, and a configuration schema."""
-    _, _, raw = await subject.ask("GET", "/v1/info")
-    told = msgspec.json.decode(raw, type=EnvironmentInfo)
-    require(PROTOCOL_VERSION in told.protocol_versions, f"no common version in {told.protocol_versions}")
-    require(told.kind and told.version and told.instance, "kind, version or instance is empty")
-    unknown = [name for name in told.capabilities if name not in CAPABILITIES and not name.startswith("x-")]
+    _, _, raw = await subject.send_request("GET", "/v1/info")
+    reported = msgspec.json.decode(raw, type=EnvironmentInfo)
+    require(
+        PROTOCOL_VERSION in reported.protocol_versions, f"no common version in {reported.protocol_versions}"
+    )
+    require(reported.kind and reported.version and reported.instance, "kind, version or instance is empty")
+    unknown = [
+        name for name in reported.capabilities if name not in CAPABILITIES and not name.startswith("x-")
+    ]
     require(not unknown, f"unknown capabilities (prefix custom ones with x-): {', '.join(unknown)}")
-    require(told.artifact_kinds, "the info lists no artifact kinds")
-    expect(told.config_schema.get("type"), "object", "the type of the configuration's schema")
+    require(reported.artifact_kinds, "the info lists no artifact kinds")
+    expect(reported.config_schema.get("type"), "object", "the type of the configuration's schema")
 
 
 @rule()
-async def health(subject: Subject) -> None:
+async def health(subject: EnvironmentUnderTest) -> None:
     """The server reports that it is healthy."""
-    told = await subject.client.health()
-    require(told.healthy, f"the server reports that it is unhealthy: {told.message}")
+    reported = await subject.client.health()
+    require(reported.healthy, f"the server reports that it is unhealthy: {reported.message}")
 
 
 @rule()
-async def private(subject: Subject) -> None:
+async def private(subject: EnvironmentUnderTest) -> None:
     """Only the owner can access the server's socket, the replicas' sockets and the runtime directory."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     paths = [subject.runtime, Path(subject.handshake.socket)]
     for status in await subject.client.list():
         paths += [Path(path)] if (path := getattr(status.endpoint, "path", "")) else []
     for path in paths:
         open_to = stat.S_IMODE(path.stat().st_mode) & 0o077
-        folder = stat.S_IMODE(path.parent.stat().st_mode) & 0o077
-        require(not open_to or not folder, f"{path} is accessible to other users ({oct(open_to)})")
+        directory = stat.S_IMODE(path.parent.stat().st_mode) & 0o077
+        require(not open_to or not directory, f"{path} is accessible to other users ({oct(open_to)})")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def json_everywhere(subject: Subject) -> None:
+async def json_everywhere(subject: EnvironmentUnderTest) -> None:
     """Responses are application/json, streams are application/x-ndjson, and errors have a code and
     message.
     """
     for path in ("/v1/info", "/v3/health", "/v3/replicas"):
-        status, kind, _ = await subject.ask("GET", path)
+        status, kind, _ = await subject.send_request("GET", path)
         expect((status, kind), (200, "application/json"), f"GET {path}")
     wrong = [
         ("GET", "/v3/replicas/" + "0" * 32, None, 404),
@@ -182,52 +205,52 @@ async def json_everywhere(subject: Subject) -> None:
         ("POST", "/v3/replicas", b'{"spec": 7}', 400),
         ("POST", "/v3/replicas", b"[]", 400),
     ]
-    for method, path, body, wanted in wrong:
-        status, kind, raw = await subject.ask(method, path, body)
-        expect((status, kind), (wanted, "application/json"), f"{method} {path} with {body!r}")
-        problem = msgspec.json.decode(raw, type=Problem)
+    for method, path, body, expected in wrong:
+        status, kind, raw = await subject.send_request(method, path, body)
+        expect((status, kind), (expected, "application/json"), f"{method} {path} with {body!r}")
+        problem = msgspec.json.decode(raw, type=ProtocolErrorResponse)
         require(problem.code and problem.message, f"{method} {path}: the error has no code or no message")
 
 
 @rule()
-async def bounded_bodies(subject: Subject) -> None:
+async def bounded_bodies(subject: EnvironmentUnderTest) -> None:
     """A request body larger than 1 MiB is rejected without being buffered."""
     body = b'{"spec": "' + b"x" * (BODY_BYTES_MAX + 1) + b'"}'
     try:
-        status, _, _ = await subject.ask("POST", "/v3/replicas", body)
+        status, _, _ = await subject.send_request("POST", "/v3/replicas", body)
     except OSError:
         return  # Closing the connection during the upload is also a rejection.
     require(status in (400, 413), f"the server responded with status {status}")
 
 
 @rule()
-async def newer_fields(subject: Subject) -> None:
+async def newer_fields(subject: EnvironmentUnderTest) -> None:
     """Unknown fields, such as those from a newer agent, are ignored."""
-    spec = subject.spec()
-    asked = to_public({"spec": spec, "allow_unsandboxed": True})
-    asked["from_the_future"] = asked["spec"]["from_the_future"] = {"a": 1}
-    status, _, raw = await subject.ask("POST", "/v3/replicas", msgspec.json.encode(asked))
+    spec = subject.make_spec()
+    request = to_public({"spec": spec, "allow_unsandboxed": True})
+    request["from_the_future"] = request["spec"]["from_the_future"] = {"a": 1}
+    status, _, raw = await subject.send_request("POST", "/v3/replicas", msgspec.json.encode(request))
     expect(status, 200, f"the status ({raw.decode(errors='replace')})")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def what_is_not_claimed(subject: Subject) -> None:
+async def what_is_not_claimed(subject: EnvironmentUnderTest) -> None:
     """A call that needs an undeclared capability succeeds or is rejected cleanly, and the server survives."""
     claimed = subject.client.info.capabilities
     for call in CALLS.values():
         if call.capability and call.capability not in claimed:
             path = call.path.replace("{replica}", "0" * 32)
-            status, _, raw = await subject.ask(call.method, path, b"{}" if call.body else None)
+            status, _, raw = await subject.send_request(call.method, path, b"{}" if call.body else None)
             if status >= 400:
-                code = msgspec.json.decode(raw, type=Problem).code
+                code = msgspec.json.decode(raw, type=ProtocolErrorResponse).code
                 allowed = ("not_supported", "call_unknown", "replica_unknown", "body_malformed")
                 require(code in allowed, f"{call.name} failed with {code} instead of not_supported")
     require((await subject.client.health()).healthy, "the server is no longer healthy")
 
 
 @rule()
-async def one_program_per_folder(subject: Subject) -> None:
+async def one_program_per_directory(subject: EnvironmentUnderTest) -> None:
     """A second server in the same runtime directory exits with an error, and the first keeps running."""
     instance = subject.client.info.instance
     second = await asyncio.create_subprocess_exec(
@@ -239,52 +262,54 @@ async def one_program_per_folder(subject: Subject) -> None:
         stderr=asyncio.subprocess.DEVNULL,
     )
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(OPERATION_TIMEOUT_S):
             code = await second.wait()
     except TimeoutError:
         second.kill()
         await second.wait()
         raise AssertionError("the second server keeps running beside the first") from None
     require(code != 0, "the second server exited with code 0")
-    other = await subject.another_client()
+    other = await subject.create_client()
     expect(other.info.instance, instance, "the instance that responds")
     await other.detach()
 
 
 @rule()
-async def consent(subject: Subject) -> None:
+async def consent(subject: EnvironmentUnderTest) -> None:
     """An environment without isolation declares that, and starts nothing without the node owner's consent."""
-    told = subject.client.info
-    expect(bool(told.needs_consent), told.isolation == "none", "whether it asks for the owner's consent")
-    if told.needs_consent:
-        client = await subject.another_client()
+    reported = subject.client.info
+    expect(
+        bool(reported.needs_consent), reported.isolation == "none", "whether it asks for the owner's consent"
+    )
+    if reported.needs_consent:
+        client = await subject.create_client()
         client.allow_unsandboxed = False
-        await refused(client.start(subject.spec()), "consent_needed")
+        await expect_error(client.start(subject.make_spec()), "consent_needed")
         await client.detach()
 
 
 # -- replica lifecycle --
 
 
-NOWHERE: Final = "/for/the/check/nothing"
+MISSING_PATH: Final = "/for/the/check/nothing"
 """A path that exists neither as a page nor as a program, so that checks work with any sample."""
-START_TIMES = 3.0
+START_PERIOD_FACTOR = 3.0
 """A start period of this many normal start times is enough for at least one response."""
 
 
 @rule("prepare")
-async def prepare(subject: Subject) -> None:
+async def prepare(subject: EnvironmentUnderTest) -> None:
     """Preparing an artifact reports progress, ends with `done`, and can be repeated."""
     for _ in range(2):
-        last = await subject.client.prepare(subject.sample.folder)
+        last = await subject.client.prepare(subject.sample.directory)
         require(last.done, f"the last line of progress is {last}")
 
 
 @rule()
-async def start_answer_stop(subject: Subject) -> None:
+async def start_answer_stop(subject: EnvironmentUnderTest) -> None:
     """A started replica becomes ready, responds on its endpoint, and leaves nothing behind when stopped."""
-    spec = subject.spec()
-    endpoint = await subject.ready(spec)
+    spec = subject.make_spec()
+    endpoint = await subject.start_until_ready(spec)
     status, _ = await subject.get(endpoint)
     expect(status, 200, "the status of GET /")
     seen = await subject.status(spec)
@@ -295,41 +320,45 @@ async def start_answer_stop(subject: Subject) -> None:
     stopped = await subject.client.stop(spec.replica_id, 5.0)
     require(stopped.exit is not None and stopped.phase == "exited", f"its phase is {stopped.phase}")
     expect(stopped.exit and stopped.exit.reason, "stopped", "its exit reason")
-    expect((await subject.event(spec.replica, ReplicaExited)).exit, stopped.exit, "the event's exit")
-    require(await subject.is_silent(endpoint), "the stopped replica still responds")
-    if isinstance(endpoint, UnixEndpoint):
+    expect(
+        (await subject.wait_for_event(spec.replica, ReplicaExitedEvent)).exit,
+        stopped.exit,
+        "the event's exit",
+    )
+    require(await subject.is_unreachable(endpoint), "the stopped replica still responds")
+    if isinstance(endpoint, ReplicaUnixEndpoint):
         require(not await asyncio.to_thread(Path(endpoint.path).exists), f"{endpoint.path} is still there")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def start_is_idempotent(subject: Subject) -> None:
+async def start_is_idempotent(subject: EnvironmentUnderTest) -> None:
     """Starting the same replica again, concurrently or after its exit, returns the same single replica."""
-    spec = subject.spec()
+    spec = subject.make_spec()
     first, second = await asyncio.gather(subject.client.start(spec), subject.client.start(spec))
     expect(second, first, "the second response")
-    await subject.ready(spec)
+    await subject.start_until_ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
     expect(await subject.client.start(spec), first, "the response after its exit")
     started = [event for event in subject.events if event.replica == spec.replica]
-    expect(sum(isinstance(event, ReplicaStarted) for event in started), 1, "how often it started")
+    expect(sum(isinstance(event, ReplicaStartedEvent) for event in started), 1, "how often it started")
     expect((await subject.status(spec)).phase, "exited", "its phase")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def another_specification(subject: Subject) -> None:
+async def another_specification(subject: EnvironmentUnderTest) -> None:
     """Starting the same replica ID with another specification fails with `replica_differs`."""
-    spec = subject.spec()
-    await subject.ready(spec)
-    other = msgspec.structs.replace(subject.spec(name="another"), replica=spec.replica)
-    error = await refused(subject.client.start(other), "replica_differs")
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
+    other = msgspec.structs.replace(subject.make_spec(name="another"), replica=spec.replica)
+    error = await expect_error(subject.client.start(other), "replica_differs")
     require(not error.retryable, "the error is marked as retryable")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def bad_specifications(subject: Subject) -> None:
+async def bad_specifications(subject: EnvironmentUnderTest) -> None:
     """An invalid specification is rejected with a specific error code, and nothing is started."""
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"replica": "xyz"}, "replica_malformed"),
@@ -337,56 +366,56 @@ async def bad_specifications(subject: Subject) -> None:
         ({"replica": "../" * 10 + "ab"}, "replica_malformed"),
         ({"artifact": "relative/folder"}, "artifact_relative"),
         ({"artifact": "/there/is/no/such/folder"}, "artifact_missing"),
-        ({"health": HealthCheck(path="/ HTTP/1.1\r\nX: y")}, "health_path_malformed"),
-        ({"health": HealthCheck(timeout_s=0)}, "health_check_malformed"),
-        ({"limits": Limits(memory_bytes=0)}, "limits_malformed"),
+        ({"healthcheck": HealthCheck(path="/ HTTP/1.1\r\nX: y")}, "health_path_malformed"),
+        ({"healthcheck": HealthCheck(timeout_s=0)}, "health_check_malformed"),
+        ({"limits": ResourceLimits(memory_bytes=0)}, "limits_malformed"),
     ]
-    before = set(await subject.listed())
+    before = set(await subject.list_replicas())
     for change, code in wrong:
-        await refused(subject.client.start(subject.spec(**change)), code)
-    expect(set(await subject.listed()), before, "the replicas afterwards")
+        await expect_error(subject.client.start(subject.make_spec(**change)), code)
+    expect(set(await subject.list_replicas()), before, "the replicas afterwards")
 
 
 @rule()
-async def unknown_replica(subject: Subject) -> None:
+async def unknown_replica(subject: EnvironmentUnderTest) -> None:
     """Calls about an unknown replica fail with `replica_unknown`."""
-    nobody = ReplicaId(secrets.token_bytes(16))
+    unknown_id = ReplicaId(secrets.token_bytes(16))
     client = subject.client
-    await refused(client.inspect(nobody), "replica_unknown")
-    await refused(client.stop(nobody, 1.0), "replica_unknown")
-    await refused(client.wait(nobody, 0.1), "replica_unknown")
-    await refused(client.recover(nobody, "x"), "replica_unknown")
-    await client.delete(nobody)
+    await expect_error(client.inspect(unknown_id), "replica_unknown")
+    await expect_error(client.stop(unknown_id, 1.0), "replica_unknown")
+    await expect_error(client.wait(unknown_id, 0.1), "replica_unknown")
+    await expect_error(client.recover(unknown_id, "x"), "replica_unknown")
+    await client.delete(unknown_id)
 
 
 @rule()
-async def recover_by_handle(subject: Subject) -> None:
+async def recover_by_handle(subject: EnvironmentUnderTest) -> None:
     """A replica can be recovered with its handle, but not with another handle."""
-    spec = subject.spec()
+    spec = subject.make_spec()
     started = await subject.client.start(spec)
     expect(await subject.client.recover(spec.replica_id, started.handle), started, "what was recovered")
-    await refused(subject.client.recover(spec.replica_id, started.handle + "x"), "replica_unknown")
+    await expect_error(subject.client.recover(spec.replica_id, started.handle + "x"), "replica_unknown")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def delete_forgets(subject: Subject) -> None:
+async def delete_forgets(subject: EnvironmentUnderTest) -> None:
     """Deleting a running replica stops it and removes it from the list. Deletion can be repeated."""
-    spec = subject.spec()
-    endpoint = await subject.ready(spec)
-    require(spec.replica in await subject.listed(), "it is not listed while it runs")
+    spec = subject.make_spec()
+    endpoint = await subject.start_until_ready(spec)
+    require(spec.replica in await subject.list_replicas(), "it is not listed while it runs")
     await subject.client.delete(spec.replica_id)
-    require(spec.replica not in await subject.listed(), "it is listed after its deletion")
-    require(await subject.is_silent(endpoint), "the deleted replica still responds")
-    await refused(subject.client.inspect(spec.replica_id), "replica_unknown")
+    require(spec.replica not in await subject.list_replicas(), "it is listed after its deletion")
+    require(await subject.is_unreachable(endpoint), "the deleted replica still responds")
+    await expect_error(subject.client.inspect(spec.replica_id), "replica_unknown")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
-async def replicas_are_apart(subject: Subject) -> None:
+async def replicas_are_apart(subject: EnvironmentUnderTest) -> None:
     """Two replicas have separate endpoints, and stopping one does not affect the other."""
-    specs = [subject.spec() for _ in range(2)]
-    endpoints = [await subject.ready(spec) for spec in specs]
+    specs = [subject.make_spec() for _ in range(2)]
+    endpoints = [await subject.start_until_ready(spec) for spec in specs]
     require(endpoints[0] != endpoints[1], "both have the same endpoint")
     await subject.client.stop(specs[0].replica_id, 5.0)
     expect((await subject.get(endpoints[1]))[0], 200, "the status from the other replica")
@@ -395,10 +424,10 @@ async def replicas_are_apart(subject: Subject) -> None:
 
 
 @rule()
-async def wait(subject: Subject) -> None:
+async def wait(subject: EnvironmentUnderTest) -> None:
     """Waiting returns when the replica exits or the timeout expires."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     expect((await subject.client.wait(spec.replica_id, 0.01)).phase, "ready", "its phase")
     waiting = asyncio.create_task(subject.client.wait(spec.replica_id, 30.0))
     await subject.client.stop(spec.replica_id, 5.0)
@@ -407,19 +436,19 @@ async def wait(subject: Subject) -> None:
 
 
 @rule()
-async def start_period(subject: Subject) -> None:
+async def start_period(subject: EnvironmentUnderTest) -> None:
     """A replica that is not healthy within its start period exits with `never_listened`."""
-    usual = subject.spec()
+    usual = subject.make_spec()
     await subject.client.start(usual)
-    usual_s = (await subject.event(usual.replica, ReplicaReady)).start_to_ready_s
+    usual_s = (await subject.wait_for_event(usual.replica, ReplicaReadyEvent)).start_to_ready_s
     await subject.client.delete(usual.replica_id)
-    period_s = max(1.5, START_TIMES * usual_s)
+    period_s = max(1.5, START_PERIOD_FACTOR * usual_s)
     for longer in (1, 4, 16):
         # On a busy machine, the program may take longer than before to respond at all.
-        health = HealthCheck(path=NOWHERE, start_period_s=longer * period_s, timeout_s=0.5)
-        spec = subject.spec(health=health)
+        health = HealthCheck(path=MISSING_PATH, start_period_s=longer * period_s, timeout_s=0.5)
+        spec = subject.make_spec(healthcheck=health)
         await subject.client.start(spec)
-        ended = (await subject.event(spec.replica, ReplicaExited)).exit
+        ended = (await subject.wait_for_event(spec.replica, ReplicaExitedEvent)).exit
         expect(ended.reason, "never_listened", f"its exit reason ({ended.message})")
         expect((await subject.status(spec)).ready_at, None, "when it was ready")
         await subject.client.delete(spec.replica_id)
@@ -429,9 +458,9 @@ async def start_period(subject: Subject) -> None:
 
 
 @rule()
-async def limits_that_hold(subject: Subject) -> None:
+async def limits_that_hold(subject: EnvironmentUnderTest) -> None:
     """A replica's status lists only limits that were requested and that this node enforces."""
-    spec = subject.spec(limits=Limits(memory_bytes=512 << 20, processes=200))
+    spec = subject.make_spec(limits=ResourceLimits(memory_bytes=512 << 20, processes=200))
     await subject.client.start(spec)
     claimed = (await subject.status(spec)).limits_enforced
     possible = [name for name in subject.client.info.limits_enforced if name != "cpus"]
@@ -440,61 +469,66 @@ async def limits_that_hold(subject: Subject) -> None:
 
 
 @rule()
-async def labels(subject: Subject) -> None:
+async def labels(subject: EnvironmentUnderTest) -> None:
     """Each replica is listed with the exact labels that it was started with."""
-    spec = subject.spec(labels={"version": "3", "of": 'café "\n'})
+    spec = subject.make_spec(labels={"version": "3", "of": 'café "\n'})
     await subject.client.start(spec)
-    expect((await subject.listed())[spec.replica].labels, spec.labels, "its labels")
+    expect((await subject.list_replicas())[spec.replica].labels, spec.labels, "its labels")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("capture")
-async def follow(subject: Subject) -> None:
+async def follow(subject: EnvironmentUnderTest) -> None:
     """A stateful program starts only after its volume is materialized, also from staged files.
 
     Its capture sidecar acknowledges flush barriers, compares by hash after a reconnect, and reports the
     program's exit. The volume directory outlives the replica unless its deletion is requested.
     """
-    kept, note = subject.base / "kept", b"data/note"
-    (kept / READY.decode()).mkdir(mode=0o700, parents=True)
-    (kept / READY.decode() / ready_name(note)).write_bytes(b"here")
-    for asked in (False, True):
-        node = NodeSide(PATIENCE_S)
-        node.apply([Entry(b"data", FOLDER, 0o755), Entry(note, FILE, size=4), Pages(note, 0, b"here")])
-        spec = subject.spec(kept=str(kept), keeps=Keeps())
+    volume_dir, note = subject.base / "kept", b"data/note"
+    (volume_dir / READY_DIR.decode()).mkdir(mode=0o700, parents=True)
+    (volume_dir / READY_DIR.decode() / ready_file_name(note)).write_bytes(b"here")
+    for delete_data in (False, True):
+        node = InMemoryCaptureReceiver(OPERATION_TIMEOUT_S)
+        node.apply(
+            [FileEntry(b"data", DIRECTORY, 0o755), FileEntry(note, FILE, size=4), PageWrite(note, 0, b"here")]
+        )
+        spec = subject.make_spec(volume_dir=str(volume_dir), volume=VolumeSpec())
         await subject.client.start(spec)
         socket = await subject.client.follow(spec.replica_id)
-        expect((await subject.client.wait(spec.replica_id, STILL_S)).phase, "starting", "its phase before")
+        expect(
+            (await subject.client.wait(spec.replica_id, SHORT_WAIT_S)).phase, "starting", "its phase before"
+        )
         with closing(node):
-            await asyncio.to_thread(node.connect, socket, ready=not asked)
-            await subject.event(spec.replica, ReplicaReady)
-            expect(await asyncio.to_thread(node.mark), "", "the error of a flush barrier")
+            await asyncio.to_thread(node.connect, socket, ready=not delete_data)
+            await subject.wait_for_event(spec.replica, ReplicaReadyEvent)
+            expect(await asyncio.to_thread(node.flush), "", "the error of a flush barrier")
             expect(node.pages_bytes, 4, "the changed bytes, including the initial content")
         node.contents[note][:] = b"lost"
         with closing(node):
             await asyncio.to_thread(node.connect, socket)
             await asyncio.gather(
-                asyncio.to_thread(node.hear_until, Ended), subject.client.stop(spec.replica_id, 5.0)
+                asyncio.to_thread(node.receive_until, WorkloadExited),
+                subject.client.stop(spec.replica_id, 5.0),
             )
         expect(node.contents.get(note), b"here", "the content sent to a node that had different content")
-        await refused(subject.client.follow(spec.replica_id), "not_running")
-        await subject.client.delete(spec.replica_id, data=asked)
-        expect(kept.exists(), not asked, "whether the volume directory still exists")
+        await expect_error(subject.client.follow(spec.replica_id), "not_running")
+        await subject.client.delete(spec.replica_id, data=delete_data)
+        expect(volume_dir.exists(), not delete_data, "whether the volume directory still exists")
 
 
 @rule("freeze")
-async def freeze(subject: Subject) -> None:
+async def freeze(subject: EnvironmentUnderTest) -> None:
     """A frozen program does not respond, and resumes when the caller disconnects or the time is up."""
-    spec = subject.spec()
-    endpoint = await subject.ready(spec)
-    async with aclosing(subject.client.freeze(spec.replica_id, 1.0)) as told:
-        require((await anext(told)).still, "the server does not report the program as frozen")
+    spec = subject.make_spec()
+    endpoint = await subject.start_until_ready(spec)
+    async with aclosing(subject.client.freeze(spec.replica_id, 1.0)) as reported:
+        require((await anext(reported)).frozen, "the server does not report the program as frozen")
         asking = asyncio.create_task(subject.get(endpoint))
-        done, _ = await asyncio.wait([asking], timeout=STILL_S)
+        done, _ = await asyncio.wait([asking], timeout=SHORT_WAIT_S)
         require(not done, "the program responds while it is frozen")
     expect((await asking)[0], 200, "its response after the thaw")
     expect(
-        [line.still async for line in subject.client.freeze(spec.replica_id, STILL_S)],
+        [line.frozen async for line in subject.client.freeze(spec.replica_id, SHORT_WAIT_S)],
         [True, False],
         "the reported freeze states",
     )
@@ -503,92 +537,103 @@ async def freeze(subject: Subject) -> None:
 
 
 @rule("stats")
-async def stats(subject: Subject) -> None:
+async def stats(subject: EnvironmentUnderTest) -> None:
     """The reported resource usage of a running replica is greater than zero."""
-    spec = subject.spec()
-    await subject.ready(spec)
-    told = await subject.client.stats(spec.replica_id)
-    expect(told.replica, spec.replica, "the replica in the statistics")
-    require((told.memory_bytes or 1) > 0 and (told.processes or 1) > 0, f"the reported usage is zero: {told}")
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
+    reported = await subject.client.stats(spec.replica_id)
+    expect(reported.replica, spec.replica, "the replica in the statistics")
+    require(
+        (reported.memory_bytes or 1) > 0 and (reported.processes or 1) > 0,
+        f"the reported usage is zero: {reported}",
+    )
     await subject.client.delete(spec.replica_id)
-    await refused(subject.client.stats(spec.replica_id), "replica_unknown")
+    await expect_error(subject.client.stats(spec.replica_id), "replica_unknown")
 
 
 @rule("signal")
-async def signals(subject: Subject) -> None:
+async def signals(subject: EnvironmentUnderTest) -> None:
     """SIGTERM terminates a replica, and a signal to an unknown replica is rejected."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     await subject.client.signal(spec.replica_id, "SIGTERM")
     ended = await subject.client.wait(spec.replica_id, 10.0)
     if ended.phase != "exited":
-        raise NotHere("the sample service does not exit on SIGTERM")
+        raise CheckSkippedError("the sample service does not exit on SIGTERM")
     await subject.client.delete(spec.replica_id)
-    await refused(subject.client.signal(spec.replica_id, "SIGHUP"), "replica_unknown")
+    await expect_error(subject.client.signal(spec.replica_id, "SIGHUP"), "replica_unknown")
 
 
 # -- exec, health commands and secrets --
 
 
 START_PERIOD_S: Final = 1.5
-STILL_S: Final = 0.2
+SHORT_WAIT_S: Final = 0.2
 
 
 @rule("exec")
-async def commands(subject: Subject) -> None:
+async def commands(subject: EnvironmentUnderTest) -> None:
     """A command that cannot run is rejected or exits with a nonzero code, and the replica keeps running."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     try:
         outputs = await _outputs(subject, spec.replica_id)
-    except EnvironmentFault as error:
+    except EnvironmentCallError as error:
         require(error.message, "the error has no message")
     else:
-        codes = [output.code for output in outputs]
+        codes = [output.exit_code for output in outputs]
         require(codes and codes[-1], f"expected a nonzero exit code, got {outputs[-1:]}")
-        require(not any(code is not None for code in codes[:-1]), f"the command reported more than one exit code: {codes}")
+        require(
+            not any(code is not None for code in codes[:-1]),
+            f"the command reported more than one exit code: {codes}",
+        )
     expect((await subject.status(spec)).phase, "ready", "the phase of the replica after that")
     await subject.client.delete(spec.replica_id)
-    await refused(_outputs(subject, spec.replica_id), "replica_unknown")
+    await expect_error(_outputs(subject, spec.replica_id), "replica_unknown")
 
 
-async def _outputs(subject: Subject, replica: ReplicaId) -> list[ExecOutput]:
-    request = ExecRequest(command=(NOWHERE,), timeout_s=10.0)
+async def _outputs(subject: EnvironmentUnderTest, replica: ReplicaId) -> list[ReplicaExecOutput]:
+    request = ReplicaExecRequest(command=(MISSING_PATH,), timeout_s=10.0)
     return [output async for output in subject.client.exec(replica, request)]
 
 
 @rule("check_command")
-async def command_that_checks(subject: Subject) -> None:
+async def command_that_checks(subject: EnvironmentUnderTest) -> None:
     """A replica whose health check command never succeeds exits with `never_listened`."""
-    spec = subject.spec(health=HealthCheck(command=(NOWHERE,), start_period_s=START_PERIOD_S, timeout_s=0.5))
+    spec = subject.make_spec(
+        healthcheck=HealthCheck(command=(MISSING_PATH,), start_period_s=START_PERIOD_S, timeout_s=0.5)
+    )
     await subject.client.start(spec)
-    ended = (await subject.event(spec.replica, ReplicaExited)).exit
+    ended = (await subject.wait_for_event(spec.replica, ReplicaExitedEvent)).exit
     expect(ended.reason, "never_listened", f"its exit reason ({ended.message})")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("secrets")
-async def secrets_stay_secret(subject: Subject) -> None:
+async def secrets_stay_secret(subject: EnvironmentUnderTest) -> None:
     """Secrets appear in no file and no command line, unless the environment declares `secrets_on_disk`."""
-    if kept := subject.client.info.secrets_kept:
-        raise NotHere(f"the environment declares that {kept}")
+    if explanation := subject.client.info.secrets_on_disk:
+        raise CheckSkippedError(f"the environment declares that {explanation}")
     secret = secrets.token_hex(16)
-    spec = subject.spec(secrets={"COLLA_CHECK_SECRET": secret})
-    await subject.ready(spec)
+    spec = subject.make_spec(secrets={"COLLA_CHECK_SECRET": secret})
+    await subject.start_until_ready(spec)
     expect(list(_files_with(subject.base, secret)), [], "files with the secret")
     shown = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
-    require(not any(secret in word for words in shown for word in words), "the secret appears in a command line")
+    require(
+        not any(secret in word for words in shown for word in words), "the secret appears in a command line"
+    )
     await subject.client.delete(spec.replica_id)
 
 
-def _files_with(folder: Path, secret: str) -> Iterator[str]:
-    for path in sorted(folder.rglob("*")):
+def _files_with(directory: Path, secret: str) -> Iterator[str]:
+    for path in sorted(directory.rglob("*")):
         with suppress(FileNotFoundError):  # The file may have been deleted meanwhile.
             if path.is_file() and not path.is_symlink() and secret.encode() in path.read_bytes():
-                yield str(path.relative_to(folder))
+                yield str(path.relative_to(directory))
 
 
-# -- events and log lines -------------------------------------------------------------------------------------
+# -- events and log lines
+# -------------------------------------------------------------------------------------
 
 
 QUIET_S_MAX: Final = 10.0
@@ -596,18 +641,18 @@ QUIET_S_MAX: Final = 10.0
 
 
 @rule()
-async def events_are_numbered(subject: Subject) -> None:
+async def events_are_numbered(subject: EnvironmentUnderTest) -> None:
     """Events are numbered from 1 within an instance, and are replayed to a client that reconnects."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
-    await subject.event(spec.replica, ReplicaExited)
+    await subject.wait_for_event(spec.replica, ReplicaExitedEvent)
     numbers = [event.number for event in subject.events]
     expect(numbers, list(range(1, len(numbers) + 1)), "the numbers of the events")
     expect({event.instance for event in subject.events}, {subject.client.info.instance}, "their instance")
-    other = await subject.another_client()
+    other = await subject.create_client()
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             again = []
             async for event in other.events():
                 again.append(event)
@@ -620,29 +665,29 @@ async def events_are_numbered(subject: Subject) -> None:
 
 
 @rule("logs")
-async def logs(subject: Subject) -> None:
+async def logs(subject: EnvironmentUnderTest) -> None:
     """Log lines have increasing numbers, can be read from any number, and stream until the replica exits."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     following = asyncio.create_task(_all_lines(subject, spec, follow=True))
-    kept = await _all_lines(subject, spec)
-    numbers = [line.number for line in kept]
+    retained = await _all_lines(subject, spec)
+    numbers = [line.number for line in retained]
     require(numbers == sorted(set(numbers)) and 0 not in numbers, f"the numbers are {numbers}")
-    if kept:
-        after = [line async for line in subject.client.logs(spec.replica_id, after=kept[0].number)]
-        require(kept[0] not in after, "a line was returned whose number is not greater than `after`")
+    if retained:
+        after = [line async for line in subject.client.logs(spec.replica_id, after=retained[0].number)]
+        require(retained[0] not in after, "a line was returned whose number is not greater than `after`")
     await subject.client.stop(spec.replica_id, 1.0)
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(RESPONSE_TIMEOUT_S):
         followed = await following
-    expect(followed[: len(kept)], kept, "the lines from the followed stream")
+    expect(followed[: len(retained)], retained, "the lines from the followed stream")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("logs")
-async def slow_readers(subject: Subject) -> None:
+async def slow_readers(subject: EnvironmentUnderTest) -> None:
     """A client that does not read a stream blocks nobody, and an idle stream sends empty keep-alive lines."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     url = f"http://environment/v3/replicas/{spec.replica}/logs?follow=1"
     async with (
         aiohttp.ClientSession(connector=aiohttp.UnixConnector(subject.handshake.socket)) as session,
@@ -660,7 +705,9 @@ async def slow_readers(subject: Subject) -> None:
     await subject.client.delete(spec.replica_id)
 
 
-async def _all_lines(subject: Subject, spec: ReplicaSpec, *, follow: bool = False) -> list[LogLine]:
+async def _all_lines(
+    subject: EnvironmentUnderTest, spec: ReplicaSpec, *, follow: bool = False
+) -> list[ReplicaLogLine]:
     return [line async for line in subject.client.logs(spec.replica_id, follow=follow)]
 
 
@@ -670,119 +717,124 @@ async def _all_lines(subject: Subject, spec: ReplicaSpec, *, follow: bool = Fals
 POLL_S: Final = 0.02
 
 
-@rule(alone=True)
-async def the_agent_restarts(subject: Subject) -> None:
+@rule(isolated=True)
+async def the_agent_restarts(subject: EnvironmentUnderTest) -> None:
     """Replicas survive an agent restart, and the next agent finds the server, the replicas and all events."""
-    spec = subject.spec()
-    endpoint = await subject.ready(spec)
-    before, told = await subject.status(spec), list(subject.events)
+    spec = subject.make_spec()
+    endpoint = await subject.start_until_ready(spec)
+    before, reported = await subject.status(spec), list(subject.events)
     instance = subject.client.info.instance
-    await subject.let_go()
+    await subject.detach()
     expect((await subject.get(endpoint))[0], 200, "its response while there is no agent")
     subject.events.clear()
     await subject.open()
     expect(subject.client.info.instance, instance, "the instance of the program")
     expect(await subject.status(spec), before, "the replica's status")
-    await subject.event(spec.replica, ReplicaReady)
-    expect(subject.events[: len(told)], told, "the replayed events")
+    await subject.wait_for_event(spec.replica, ReplicaReadyEvent)
+    expect(subject.events[: len(reported)], reported, "the replayed events")
 
 
-@rule(alone=True)
-async def the_program_is_killed(subject: Subject) -> None:
+@rule(isolated=True)
+async def the_program_is_killed(subject: EnvironmentUnderTest) -> None:
     """After the server is killed, the next one knows every replica.
 
     With the `recover` capability the replicas keep running; otherwise they are reported as exited.
     """
-    running, ended = subject.spec(), subject.spec()
-    endpoint = await subject.ready(running)
-    await subject.ready(ended)
+    running, ended = subject.make_spec(), subject.make_spec()
+    endpoint = await subject.start_until_ready(running)
+    await subject.start_until_ready(ended)
     await subject.client.stop(ended.replica_id, 1.0)
     before, instance = await subject.status(running), subject.client.info.instance
     await _end_program(subject, signal.SIGKILL)
-    now = await subject.listed()
+    now = await subject.list_replicas()
     require(subject.client.info.instance != instance, "the new server has the old instance ID")
     expect(set(now), {running.replica, ended.replica}, "the replicas that it knows")
     expect(now[ended.replica].phase, "exited", "the phase of the one that had ended")
     if "recover" in subject.client.info.capabilities:
-        await _expect_going_on(subject, running)
+        await _expect_recovered(subject, running)
         after = await subject.status(running)
         expect((after.handle, after.endpoint), (before.handle, before.endpoint), "handle and endpoint")
         started = [event for event in subject.events if event.replica == running.replica]
-        recovered = [event for event in started if isinstance(event, ReplicaStarted) and event.recovered]
+        recovered = [event for event in started if isinstance(event, ReplicaStartedEvent) and event.recovered]
         expect(len(recovered), 1, "how often it was reported as recovered")
     else:
-        status = await subject.client.wait(running.replica_id, PATIENCE_S)
+        status = await subject.client.wait(running.replica_id, OPERATION_TIMEOUT_S)
         expect(status.phase, "exited", "the phase of the one that ran")
-        require(await subject.is_silent(endpoint), "the replica is reported as exited but still responds")
+        require(
+            await subject.is_unreachable(endpoint), "the replica is reported as exited but still responds"
+        )
 
 
-@rule(alone=True)
-async def the_program_is_terminated(subject: Subject) -> None:
+@rule(isolated=True)
+async def the_program_is_terminated(subject: EnvironmentUnderTest) -> None:
     """SIGTERM promptly terminates only the server. With `recover`, its replicas keep running."""
-    spec = subject.spec()
-    await subject.ready(spec)
+    spec = subject.make_spec()
+    await subject.start_until_ready(spec)
     await _end_program(subject, signal.SIGTERM)
     if "recover" in subject.client.info.capabilities:
-        await _expect_going_on(subject, spec)
+        await _expect_recovered(subject, spec)
     else:
-        expect((await subject.client.wait(spec.replica_id, PATIENCE_S)).phase, "exited", "its phase")
+        expect((await subject.client.wait(spec.replica_id, OPERATION_TIMEOUT_S)).phase, "exited", "its phase")
 
 
-@rule(alone=True)
-async def shut_down_leaves_nothing(subject: Subject) -> None:
+@rule(isolated=True)
+async def shut_down_leaves_nothing(subject: EnvironmentUnderTest) -> None:
     """Shutting down stops all replicas and the server, and removes the handshake file."""
-    specs = [subject.spec() for _ in range(3)]
-    endpoints = [await subject.ready(spec) for spec in specs]
+    specs = [subject.make_spec() for _ in range(3)]
+    endpoints = [await subject.start_until_ready(spec) for spec in specs]
     pid = subject.handshake.pid
     await subject.client.shut_down(grace_s=5.0)
-    await _until_gone(pid)
+    await _wait_for_exit(pid)
     for endpoint in endpoints:
-        require(await subject.is_silent(endpoint), f"{endpoint} still responds")
+        require(await subject.is_unreachable(endpoint), f"{endpoint} still responds")
     left = await asyncio.to_thread((subject.runtime / "program.json").exists)
     require(not left, "program.json is still there")
 
 
-@rule(alone=True)
-async def a_long_runtime_folder(subject: Subject) -> None:
+@rule(isolated=True)
+async def a_long_runtime_directory(subject: EnvironmentUnderTest) -> None:
     """The runtime directory's path may be longer than the limit for Unix socket paths."""
-    await subject.let_go()
-    await (await subject.another_client()).shut_down()
+    await subject.detach()
+    await (await subject.create_client()).shut_down()
     subject.runtime = subject.base / ("d" * 90) / ("e" * 90) / "runtime"
     await subject.open()
     require(len(os.fsencode(subject.handshake.socket)) <= 107, f"{subject.handshake.socket} is too long")
-    spec = subject.spec()
-    expect((await subject.get(await subject.ready(spec)))[0], 200, "its response")
+    spec = subject.make_spec()
+    expect((await subject.get(await subject.start_until_ready(spec)))[0], 200, "its response")
 
 
-async def _expect_going_on(subject: Subject, spec: ReplicaSpec) -> None:
+async def _expect_recovered(subject: EnvironmentUnderTest, spec: ReplicaSpec) -> None:
     seen = await subject.status(spec)
     expect(seen.phase, "ready", f"its phase ({seen.exit})")
     expect((await subject.get(seen.endpoint))[0], 200, "its response")
-    await subject.until(
+    await subject.wait_until(
         lambda: next(
-            (event for event in subject.events if isinstance(event, ReplicaStarted) and event.recovered), None
+            (event for event in subject.events if isinstance(event, ReplicaStartedEvent) and event.recovered),
+            None,
         ),
         "the replica was not reported as recovered",
     )
 
 
-async def _end_program(subject: Subject, number: signal.Signals) -> None:
+async def _end_program(subject: EnvironmentUnderTest, number: signal.Signals) -> None:
     """Signal the server and wait for its exit. The client's next call starts a new one."""
     pid = subject.handshake.pid
     os.kill(pid, number)
-    await _until_gone(pid)
+    await _wait_for_exit(pid)
 
 
-async def _until_gone(pid: int) -> None:
+async def _wait_for_exit(pid: int) -> None:
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while _lives(pid):  # noqa: ASYNC110 - no child of ours: nothing tells its end
+        async with asyncio.timeout(OPERATION_TIMEOUT_S):
+            while _is_alive(pid):  # noqa: ASYNC110 - no child of ours: nothing tells its end
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise AssertionError(f"the server (pid {pid}) did not exit within {PATIENCE_S:g} s") from None
+        raise AssertionError(
+            f"the server (pid {pid}) did not exit within {OPERATION_TIMEOUT_S:g} s"
+        ) from None
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     with suppress(OSError):
         return ") Z" not in Path(f"/proc/{pid}/stat").read_text()
@@ -795,27 +847,32 @@ def _lives(pid: int) -> bool:
 # -- running the checks --
 
 
-CHECK_S_MAX: Final = 3 * PATIENCE_S
+CHECK_S_MAX: Final = 3 * OPERATION_TIMEOUT_S
 
 
-async def run_check(check: Check, subject: Subject) -> Outcome:
+async def run_check(check: ConformanceCheck, subject: EnvironmentUnderTest) -> CheckOutcome:
     """Run one check against an environment that is already open, and return its outcome."""
     claimed = subject.client.info.capabilities
     if check.capability and check.capability not in claimed:
-        return Outcome(check.name, check.rule, "not here", f"the environment does not declare the {check.capability} capability")
+        return CheckOutcome(
+            check.name,
+            check.rule,
+            "not here",
+            f"the environment does not declare the {check.capability} capability",
+        )
     try:
         async with asyncio.timeout(CHECK_S_MAX):
             await check.run(subject)
-    except NotHere as why:
-        return Outcome(check.name, check.rule, "not here", str(why))
+    except CheckSkippedError as why:
+        return CheckOutcome(check.name, check.rule, "not here", str(why))
     except TimeoutError:
-        return Outcome(check.name, check.rule, "failed", f"it took longer than {CHECK_S_MAX:g} s")
-    except (AssertionError, EnvironmentFault, OSError, aiohttp.ClientError) as error:
-        return Outcome(check.name, check.rule, "failed", str(error) or repr(error))
-    return Outcome(check.name, check.rule, "passed")
+        return CheckOutcome(check.name, check.rule, "failed", f"it took longer than {CHECK_S_MAX:g} s")
+    except (AssertionError, EnvironmentCallError, OSError, aiohttp.ClientError) as error:
+        return CheckOutcome(check.name, check.rule, "failed", str(error) or repr(error))
+    return CheckOutcome(check.name, check.rule, "passed")
 
 
-async def run_checks(make: Callable[[Path], Subject]) -> AsyncIterator[Outcome]:
+async def run_checks(make: Callable[[Path], EnvironmentUnderTest]) -> AsyncIterator[CheckOutcome]:
     """Run all conformance checks and yield their outcomes.
 
     Args:
@@ -829,18 +886,18 @@ async def run_checks(make: Callable[[Path], Subject]) -> AsyncIterator[Outcome]:
         await shared.open()
         try:
             for check in CHECKS:
-                if not check.alone:
+                if not check.isolated:
                     yield await run_check(check, shared)
         finally:
             await shared.close()
-        alone = [check for check in CHECKS if check.alone]
-        subjects = [make(Path(name) / check.name) for check in alone]
+        isolated_checks = [check for check in CHECKS if check.isolated]
+        subjects = [make(Path(name) / check.name) for check in isolated_checks]
         # These run concurrently, because they spend most of their time waiting.
-        for outcome in await asyncio.gather(*map(run_alone, alone, subjects)):
+        for outcome in await asyncio.gather(*map(run_isolated, isolated_checks, subjects)):
             yield outcome
 
 
-async def run_alone(check: Check, subject: Subject) -> Outcome:
+async def run_isolated(check: ConformanceCheck, subject: EnvironmentUnderTest) -> CheckOutcome:
     """Start an environment server, run one check against it, and shut it down."""
     subject.base.mkdir()
     await subject.open()

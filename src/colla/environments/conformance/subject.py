@@ -17,25 +17,25 @@ from typing import Any, Final, TypeVar, assert_never
 import aiohttp
 import msgspec
 
-from colla.environments.executor_side import EnvironmentClient
+from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import (
     Endpoint,
+    EnvironmentCallError,
     EnvironmentEvent,
-    EnvironmentFault,
-    Handshake,
-    Occurrence,
-    ReplicaExited,
-    ReplicaReady,
+    EnvironmentHandshake,
+    ReplicaEventBase,
+    ReplicaExitedEvent,
+    ReplicaReadyEvent,
     ReplicaSpec,
     ReplicaStatus,
-    TcpEndpoint,
-    UnixEndpoint,
+    ReplicaTcpEndpoint,
+    ReplicaUnixEndpoint,
 )
 from colla.model.service import Specification
 
-PATIENCE_S: Final = 30.0
+OPERATION_TIMEOUT_S: Final = 30.0
 """The longest time that any operation of the environment may take."""
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 PAGE: Final = "<h1>here</h1>"
 APP: Final = """\
 import http.server, os
@@ -55,46 +55,46 @@ http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), H
 """
 """The sample program for environments that run commands. It serves `/` and returns 404 for all else."""
 
-EventType = TypeVar("EventType", bound=Occurrence)
+EventType = TypeVar("EventType", bound=ReplicaEventBase)
 
 
-class Sample(msgspec.Struct, frozen=True):
+class SampleService(msgspec.Struct, frozen=True):
     """A service to test with. It must return 200 for `GET /` and 404 for paths that end in `/nothing`.
 
     `config` holds the other fields of its specification, such as `{"command": [...], "env": {...}}`.
     """
 
-    folder: Path
+    directory: Path
     config: dict[str, Any] = {}
 
 
-def replica_spec(folder: Path, **more: Any) -> ReplicaSpec:
+def make_replica_spec(directory: Path, **fields: Any) -> ReplicaSpec:
     """Build a `ReplicaSpec` with a random ID for the service in a directory.
 
     Keyword arguments set fields of `ReplicaSpec` or of its `Specification`. An unknown one raises
     `TypeError`.
     """
-    outer = {name: more.pop(name) for name in ReplicaSpec.__struct_fields__ if name in more}
-    if unknown := more.keys() - set(Specification.__struct_fields__):
+    outer = {name: fields.pop(name) for name in ReplicaSpec.__struct_fields__ if name in fields}
+    if unknown := fields.keys() - set(Specification.__struct_fields__):
         raise TypeError(f"unknown fields of ReplicaSpec or Specification: {sorted(unknown)}")
     # msgspec matches the keys of a dict with stored field names, and attributes with attribute names.
-    specification = SimpleNamespace(**{"name": "sample", "environment": "any"} | more)
-    known = {"replica": secrets.token_hex(16), "artifact": str(folder), "specification": specification}
+    specification = SimpleNamespace(**{"name": "sample", "environment": "any"} | fields)
+    known = {"replica": secrets.token_hex(16), "artifact": str(directory), "specification": specification}
     return msgspec.convert(SimpleNamespace(**known | outer), ReplicaSpec, from_attributes=True)
 
 
-def plain_sample(folder: Path, needs_command: bool) -> Sample:
+def create_default_sample(directory: Path, needs_command: bool) -> SampleService:
     """Write a sample service that works both as a static site and as a Python program, and return it."""
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "index.html").write_text(PAGE)
-    (folder / "app.py").write_text(APP)
-    return Sample(folder, {"command": ("python3", "app.py")} if needs_command else {})
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "index.html").write_text(PAGE)
+    (directory / "app.py").write_text(APP)
+    return SampleService(directory, {"command": ("python3", "app.py")} if needs_command else {})
 
 
-class Subject:
+class EnvironmentUnderTest:
     """An environment server that runs in its own directory for the conformance checks."""
 
-    def __init__(self, program: tuple[str, ...], base: Path, sample: Sample | None = None) -> None:
+    def __init__(self, program: tuple[str, ...], base: Path, sample: SampleService | None = None) -> None:
         """Prepare the harness without starting the server.
 
         Args:
@@ -107,8 +107,8 @@ class Subject:
         self._sample = sample
         self.client: EnvironmentClient
         self.events: list[EnvironmentEvent] = []
-        self._news = asyncio.Event()
-        self._problem: EnvironmentFault | None = None
+        self._event_arrived = asyncio.Event()
+        self._error: EnvironmentCallError | None = None
         self._collecting: asyncio.Task[None] | None = None
 
     # --- the server ---
@@ -118,17 +118,17 @@ class Subject:
 
         Raises `EnvironmentCallError`.
         """
-        self._problem = None
-        self.client = await self.another_client()
+        self._error = None
+        self.client = await self.create_client()
         self._collecting = asyncio.create_task(self._collect(self.client))
 
-    async def another_client(self) -> EnvironmentClient:
+    async def create_client(self) -> EnvironmentClient:
         """Return an additional client for the server, starting the server if it is not running."""
         return await EnvironmentClient.launch(
             "under test", self.runtime, allow_unsandboxed=True, program=self.program
         )
 
-    async def let_go(self) -> None:
+    async def detach(self) -> None:
         """Disconnect as an exiting agent would. The server keeps running."""
         if self._collecting is not None:
             self._collecting.cancel()
@@ -138,58 +138,58 @@ class Subject:
 
     async def close(self) -> None:
         """Shut down the server and its replicas, and delete the test directory."""
-        await self.let_go()
-        last = await self.another_client()
+        await self.detach()
+        last = await self.create_client()
         await last.shut_down(grace_s=0.2)
         shutil.rmtree(self.base, ignore_errors=True)
 
     @property
-    def handshake(self) -> Handshake:
+    def handshake(self) -> EnvironmentHandshake:
         """The handshake that the running server wrote to `program.json`."""
-        return msgspec.json.decode((self.runtime / "program.json").read_bytes(), type=Handshake)
+        return msgspec.json.decode((self.runtime / "program.json").read_bytes(), type=EnvironmentHandshake)
 
     async def _collect(self, client: EnvironmentClient) -> None:
         try:
             async for event in client.events():
                 self.events.append(event)
-                self._tell()
-        except EnvironmentFault as problem:
-            self._problem = problem
-            self._tell()
+                self._notify_waiters()
+        except EnvironmentCallError as error:
+            self._error = error
+            self._notify_waiters()
 
-    def _tell(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+    def _notify_waiters(self) -> None:
+        self._event_arrived.set()
+        self._event_arrived = asyncio.Event()
 
     # --- replicas ----------------------------------------------------------------------------------------
 
     @property
-    def sample(self) -> Sample:
+    def sample(self) -> SampleService:
         """The sample service. A default one is created on first use if none was given."""
         if self._sample is None:
             required = self.client.info.config_schema.get("required", ())
-            self._sample = plain_sample(self.base / "sample", "command" in required)
+            self._sample = create_default_sample(self.base / "sample", "command" in required)
         return self._sample
 
-    def spec(self, **more: Any) -> ReplicaSpec:
+    def make_spec(self, **fields: Any) -> ReplicaSpec:
         """Build a `ReplicaSpec` for the sample with a random ID. Keyword arguments override its fields."""
-        return replica_spec(self.sample.folder, **(self.sample.config | more))
+        return make_replica_spec(self.sample.directory, **(self.sample.config | fields))
 
-    async def ready(self, spec: ReplicaSpec) -> Endpoint:
+    async def start_until_ready(self, spec: ReplicaSpec) -> Endpoint:
         """Start a replica, wait until it is ready, and return its endpoint."""
         started = await self.client.start(spec)
-        await self.event(spec.replica, ReplicaReady)
+        await self.wait_for_event(spec.replica, ReplicaReadyEvent)
         return started.endpoint
 
     async def status(self, spec: ReplicaSpec) -> ReplicaStatus:
         """Return the replica's status as the environment reports it."""
         return await self.client.inspect(spec.replica_id)
 
-    async def listed(self) -> dict[str, ReplicaStatus]:
+    async def list_replicas(self) -> dict[str, ReplicaStatus]:
         """Return the status of all replicas, keyed by replica ID."""
         return {status.replica: status for status in await self.client.list()}
 
-    async def event(self, replica: str, wanted: type[EventType]) -> EventType:
+    async def wait_for_event(self, replica: str, event_type: type[EventType]) -> EventType:
         """Wait for and return the replica's first event of the given type.
 
         Raises:
@@ -198,49 +198,53 @@ class Subject:
 
         def found() -> EventType | None:
             for event in self.events:
-                if event.replica == replica and isinstance(event, wanted):
+                if event.replica == replica and isinstance(event, event_type):
                     return event
-                if event.replica == replica and isinstance(event, ReplicaExited):
-                    raise AssertionError(f"the replica exited while waiting for {wanted.__name__}: {event.exit}")
+                if event.replica == replica and isinstance(event, ReplicaExitedEvent):
+                    raise AssertionError(
+                        f"the replica exited while waiting for {event_type.__name__}: {event.exit}"
+                    )
             return None
 
-        return await self.until(found, f"no {wanted.__name__} of replica {replica}")
+        return await self.wait_until(found, f"no {event_type.__name__} of replica {replica}")
 
-    async def until(self, found: Callable[[], EventType | None], otherwise: str) -> EventType:
+    async def wait_until(self, found: Callable[[], EventType | None], failure_message: str) -> EventType:
         """Call `found` after each event until it returns a value, and return that value.
 
         Raises:
             AssertionError: The event stream failed, or the wait timed out.
         """
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(OPERATION_TIMEOUT_S):
                 while True:
-                    news = self._news
+                    event_arrived = self._event_arrived
                     if (result := found()) is not None:
                         return result
-                    if self._problem is not None:
-                        raise AssertionError(f"the event stream failed: {self._problem}")
-                    await news.wait()
+                    if self._error is not None:
+                        raise AssertionError(f"the event stream failed: {self._error}")
+                    await event_arrived.wait()
         except TimeoutError:
-            raise AssertionError(f"{otherwise} within {PATIENCE_S:g} s") from None
+            raise AssertionError(f"{failure_message} within {OPERATION_TIMEOUT_S:g} s") from None
 
     # --- bare HTTP ---------------------------------------------------------------------------------------
 
-    async def ask(
+    async def send_request(
         self, method: str, path: str, body: bytes | None = None, **headers: str
     ) -> tuple[int, str, bytes]:
         """Send a raw HTTP request to the environment server, and return the status, media type and body."""
-        return await ask(UnixEndpoint(path=self.handshake.socket), method, path, body, headers)
+        return await send_request(
+            ReplicaUnixEndpoint(path=self.handshake.socket), method, path, body, headers
+        )
 
     async def get(self, endpoint: Endpoint, path: str = "/") -> tuple[int, bytes]:
         """Send a GET request to a replica, and return the status and body.
 
         Raises `OSError` if unreachable.
         """
-        status, _, body = await ask(endpoint, "GET", path, None, {})
+        status, _, body = await send_request(endpoint, "GET", path, None, {})
         return status, body
 
-    async def is_silent(self, endpoint: Endpoint) -> bool:
+    async def is_unreachable(self, endpoint: Endpoint) -> bool:
         """Return whether an HTTP request to the endpoint fails to get a response."""
         try:
             await self.get(endpoint)
@@ -249,20 +253,22 @@ class Subject:
         return False
 
 
-async def ask(
+async def send_request(
     endpoint: Endpoint, method: str, path: str, body: bytes | None, headers: dict[str, str]
 ) -> tuple[int, str, bytes]:
     """Send one HTTP request on a new connection, and return the status, media type and body."""
     connector: aiohttp.BaseConnector
     match endpoint:
-        case UnixEndpoint():
+        case ReplicaUnixEndpoint():
             connector, address = aiohttp.UnixConnector(endpoint.path), "replica"
-        case TcpEndpoint():
+        case ReplicaTcpEndpoint():
             connector, address = aiohttp.TCPConnector(), f"{endpoint.host}:{endpoint.port}"
         case _:
             assert_never(endpoint)
     async with (
-        aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=ANSWER_S)) as session,
+        aiohttp.ClientSession(
+            connector=connector, timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S)
+        ) as session,
         session.request(method, f"http://{address}{path}", data=body, headers=headers) as response,
     ):
         return response.status, response.content_type, await response.read()

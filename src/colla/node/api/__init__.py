@@ -7,27 +7,27 @@ from typing import Any, Final
 
 from colla.node.api import (
     audit,
-    communication,
-    computer,
-    data,
-    meeting,
+    dashboard,
+    local_node,
     members,
+    messaging,
+    nat_traversal,
     objects,
-    page,
-    passes,
     services,
+    tokens,
+    volumes,
 )
-from colla.node.api.routes import Route
+from colla.node.api.routes import ApiRoute
 
-ROUTES: Final[tuple[Route[Any, Any], ...]] = (
-    *computer.routes,
+ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
+    *local_node.routes,
     *members.routes,
-    *meeting.routes,
-    *passes.routes,
+    *nat_traversal.routes,
+    *tokens.routes,
     *audit.routes,
     *services.routes,
-    *data.routes,
+    *volumes.routes,
     *objects.routes,
-    *communication.routes,
-    *page.routes,
+    *messaging.routes,
+    *dashboard.routes,
 )

@@ -10,81 +10,87 @@ from typing import Any
 
 import msgspec
 
-from colla.client import types
-from colla.core.contract.events import Request
+from colla.api import types
+from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
-from colla.core.members.facts import Ticket
+from colla.core.members.facts import JoinTokenBody
+from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.members.requests import (
-    GiveRole,
+    CreateJoinToken,
     GroupChanged,
-    InvitePerson,
+    JoinTokenIssued,
     RemoveMember,
-    RenameComputer,
+    RemoveNode,
     RenameMember,
-    RetireComputer,
-    RevokeTicket,
-    TicketIssued,
+    RenameNode,
+    RevokeJoinToken,
+    SetMemberRole,
 )
-from colla.core.members.resolution import TicketStanding
-from colla.core.members.tickets import fate, read_ticket
-from colla.core.services.requests import AdoptService, ModifyService, NameDelegates, Written
+from colla.core.members.resolution import JoinTokenStatus
+from colla.core.services.requests import ModifyService, ServiceWritten, SetDelegates, TransferService
 from colla.model import legacy_names
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.node.api.audit import renewals
-from colla.node.api.computer import node_report
-from colla.node.api.meeting import before_inviting, outlook, with_ways
-from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
-from colla.node.api.services import service_reports
-from colla.node.findings import findings
-from colla.node.runner import now, wall_s
+from colla.node.api.audit import secret_rotation_warnings
+from colla.node.api.local_node import get_local_node
+from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
+from colla.node.api.services import list_services
+from colla.node.diagnostics import diagnose_core
+from colla.node.runner import boot_to_unix_s, now
 
-TICKET_ID_HEX = 16
-TICKET_ID_HEX_MIN = 4
+JOIN_TOKEN_ID_HEX = 16
+JOIN_TOKEN_ID_HEX_MIN = 4
 REMOVAL_ROUNDS_MAX = 8
 """How often a removal checks again for members who were invited while it was in progress."""
 
-routes = Routes()
-_CHANGING = ("not_found", "not_allowed", *WRITE_ERRORS)
-_ENDING = (*_CHANGING, "last_administrator")
-_NAMING = (*_CHANGING, "bad_name", "name_taken", "no_change")
+routes = RouteTable()
+_CHANGE_ERRORS = ("not_found", "not_allowed", *WRITE_ERRORS)
+_REMOVAL_ERRORS = (*_CHANGE_ERRORS, "last_administrator")
+_RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 
 
 @routes.get("status")
-async def _status(call: Call[None]) -> types.StatusReport:
+async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
-    services = await service_reports(call)
+    services = await list_services(call)
     node, core = call.node, call.core
     warnings = []
-    if node.joining.problem and not core.joined:
-        again = " It keeps retrying." if node.joining.again else ""
-        warnings.append(f"This node could not join the group: {node.joining.problem}{again}")
-    elif out := core.admission.why_out():
+    if node.joiner.error_message and not core.joined:
+        retry_note = " It keeps retrying." if node.joiner.retrying else ""
+        warnings.append(f"This node could not join the group: {node.joiner.error_message}{retry_note}")
+    elif exclusion_reason := core.admission.exclusion_reason():
         warnings.append(
-            f"This node no longer belongs to the group. {out} Run `colla group leave` to archive its directory. With a new invite, it can join again as a new node."
+            f"This node no longer belongs to the group. {exclusion_reason} Run `colla group leave` to "
+            "archive its directory. With a new invite, it can join again as a new node."
         )
-    elif not core.joined and not node.settings.now.ticket:
+    elif not core.joined and not node.settings.current.join_token:
         warnings.append(
-            "The group does not know this node: its key has changed or its files are missing. Restore its directory from a backup, or join again with an invite (run `colla invite --my-node` on another node of yours)."
+            "The group does not know this node: its key has changed or its files are missing. Restore its "
+            "directory from a backup, or join again with an invite (run `colla invite --my-node` on another "
+            "node of yours)."
         )
-    warnings += node.notices.alarms()
-    warnings += [f"{line.text} {line.hint}" for line in findings(core)]
-    if node.runner.trouble is not None and not core.own.disk_full:
-        warnings.append(str(node.runner.trouble))
-    for existing in core.catalogue.services():
-        former = core.membership.former_member(existing.owner)
-        if former is not None:
-            name = core.shown_name(existing)
+    warnings += node.node_events.list_warnings()
+    warnings += [f"{line.text} {line.hint}" for line in diagnose_core(core)]
+    if node.runner.recent_error is not None and not core.own.disk_full:
+        warnings.append(str(node.runner.recent_error))
+    for existing in core.catalog.services():
+        former_owner = core.membership.former_member(existing.owner)
+        if former_owner is not None:
+            name = core.display_name(existing)
             warnings.append(
-                f"{name} has stopped: {former.text} Run `colla service transfer {name}` to keep it running."
+                f"{name} has stopped: {former_owner.text} Run `colla service transfer {name}` to "
+                "keep it running."
             )
         elif existing.owner == core.membership.owner_of(core.identity.node):
             # Only the node that runs a replica can detect writes outside its volume.
-            told = core.happenings.unkept().get(existing.id, {})
-            warnings += [told[at.node] for at in core.user.locations(existing.id) if at.node in told][:1]
-    warnings += renewals(core)
+            unpersisted = core.group_events.unpersisted_write_warnings().get(existing.id, {})
+            warnings += [
+                unpersisted[at.node] for at in core.user.locations(existing.id) if at.node in unpersisted
+            ][:1]
+    warnings += secret_rotation_warnings(core)
     alone = len(core.membership.nodes()) == 1
     for service in services:
         running = len(service.locations)
@@ -93,41 +99,42 @@ async def _status(call: Call[None]) -> types.StatusReport:
             warnings.append(
                 f"{service.name} is waiting for secrets. Run `colla secret set {service.name} {missing}`."
             )
-        elif service.active and running < (1 if alone else service.replicas_wanted):
-            copies = "replica is ready" if service.replicas_wanted == 1 else "replicas are ready"
+        elif service.active and running < (1 if alone else service.desired_replicas):
+            noun = "replica is ready" if service.desired_replicas == 1 else "replicas are ready"
             warnings.append(
-                f"{service.name}: {running} of {service.replicas_wanted} {copies} (run `colla why {service.name}` for details)."
+                f"{service.name}: {running} of {service.desired_replicas} {noun} (run `colla why "
+                f"{service.name}` for details)."
             )
         if service.conflicts:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
-    return types.StatusReport(
-        await node_report(call), await computer_reports(call), services, tuple(warnings)
+    return types.GroupStatusResponse(
+        await get_local_node(call), await list_nodes(call), services, tuple(warnings)
     )
 
 
 @routes.get("members")
-async def _members(call: Call[None]) -> tuple[types.MemberReport, ...]:
+async def _list_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
     """List all members."""
     core = call.core
     reports = []
     for member in core.membership.members():
         nodes = [info for info in core.membership.nodes() if info.member == member.id]
-        present = any(core.presence.is_present(info.id) for info in nodes)
+        online = any(core.presence.is_present(info.id) for info in nodes)
         names = tuple(sorted(info.name for info in nodes))
         me = any(info.id == core.identity.node for info in nodes)
-        reports.append(types.MemberReport(member.id.hex(), member.name, member.role, names, present, me))
+        reports.append(types.MemberSummary(member.id.hex(), member.name, member.role, names, online, me))
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
 @routes.get("nodes")
-async def computer_reports(call: Call[None]) -> tuple[types.ComputerReport, ...]:
+async def list_nodes(call: ApiCall[None]) -> tuple[types.NodeSummary, ...]:
     """List all nodes of the group."""
-    reports = [_computer(call.node, info) for info in call.core.membership.nodes()]
+    reports = [_describe_node(call.node, info) for info in call.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
-def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
+def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
     core = node.core
     entry = core.presence.entry(info.id)
     owner = core.membership.member(info.member)
@@ -135,12 +142,12 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
     path = node.links.path(info.id)
     me = info.id == core.identity.node
     phase = entry.phase if entry is not None else PresencePhase.ABSENT
-    since_s = wall_s(entry.since_s) if entry is not None else 0.0
-    return types.ComputerReport(
+    since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
+    return types.NodeSummary(
         node=info.id.hex(),
         name=info.name,
         member=owner.name if owner is not None else "",
-        phase=legacy_names.NODE_STATUSES[(PresencePhase.PRESENT if me else phase).value],
+        status=legacy_names.NODE_STATUSES[(PresencePhase.PRESENT if me else phase).value],
         me=me,
         since_s=since_s,
         agents=tuple(agent.value for agent in contribution.agents),
@@ -168,34 +175,36 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
     "bad_external_relay",
     *WRITE_ERRORS,
 )
-async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
+async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResponse:
     """Create an invite for new members, or for additional nodes of an existing member."""
     body = call.body
-    member = call.member(body.member) if body.member else MemberId(b"")
-    await before_inviting(call.node, body.introducer)
-    issued: TicketIssued = await call.ask(
-        InvitePerson(body.my_computer, body.expiry_s, body.role, body.uses, member)
+    member = call.resolve_member(body.member) if body.member else MemberId(b"")
+    await prepare_invite(call.node, body.external_relay)
+    issued: JoinTokenIssued = await call.submit(
+        CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
     )
-    issued = msgspec.structs.replace(issued, text=with_ways(call.node, issued.text))
-    ticket = read_ticket(issued.text)
-    install = await call.node.bundle_door.offer(issued.text)
-    return types.InviteAnswer(
+    issued = msgspec.structs.replace(issued, text=add_reachability(call.node, issued.text))
+    join_token = decode_join_token(issued.text)
+    install = await call.node.installer_server.build_install_command(issued.text)
+    return types.InviteResponse(
         issued.text,
-        ticket.group_name,
-        ticket.expires_s,
+        join_token.group_name,
+        join_token.expires_s,
         issued.copies,
         install=install,
-        outlook=outlook(call.node),
+        connectivity_warning=connectivity_warning(call.node),
     )
 
 
-async def _change(call: Call[Any], request: Request) -> types.ChangedAnswer:
-    changed: GroupChanged = await call.ask(request)
-    ended = isinstance(request, RemoveMember | RetireComputer)
-    return types.ChangedAnswer(changed.copies, renewals(call.core) if ended else ())
+async def _submit_group_change(call: ApiCall[Any], request: CoreRequest) -> types.GroupChangeResponse:
+    changed: GroupChanged = await call.submit(request)
+    is_removal = isinstance(request, RemoveMember | RemoveNode)
+    return types.GroupChangeResponse(
+        changed.copies, secret_rotation_warnings(call.core) if is_removal else ()
+    )
 
 
-def _role(text: str) -> Role:
+def _parse_role(text: str) -> Role:
     try:
         return Role(text)
     except ValueError:
@@ -203,35 +212,39 @@ def _role(text: str) -> Role:
         raise CollaError("bad_role", f"{text!r} is not a valid role.", f"Valid roles: {roles}.") from None
 
 
-@routes.post("members/{name}/role", *_ENDING, "bad_role", "no_change")
-async def _give_role(call: Call[types.RoleRequest]) -> types.ChangedAnswer:
+@routes.post("members/{name}/role", *_REMOVAL_ERRORS, "bad_role", "no_change")
+async def _set_role(call: ApiCall[types.RoleRequest]) -> types.GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
-    return await _change(call, GiveRole(call.member(call.path["name"]), _role(call.body.role)))
+    return await _submit_group_change(
+        call, SetMemberRole(call.resolve_member(call.path["name"]), _parse_role(call.body.role))
+    )
 
 
-@routes.post("members/{name}/name", *_NAMING)
-async def _rename_member(call: Call[types.NameRequest]) -> types.ChangedAnswer:
+@routes.post("members/{name}/name", *_RENAME_ERRORS)
+async def _rename_member(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
     """Rename a member."""
-    return await _change(call, RenameMember(call.member(call.path["name"]), call.body.name))
+    return await _submit_group_change(
+        call, RenameMember(call.resolve_member(call.path["name"]), call.body.name)
+    )
 
 
-@routes.delete("members/{name}", *_ENDING, "too_long")
-async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswer:
+@routes.delete("members/{name}", *_REMOVAL_ERRORS, "too_long")
+async def _remove_member(call: ApiCall[types.RemoveMemberRequest]) -> types.GroupChangeResponse:
     """Remove a member and all of the member's nodes permanently."""
-    member, me = call.member(call.path["name"]), call.core.setting.member()
+    member, me = call.resolve_member(call.path["name"]), call.core.context.require_member()
 
     async def remove_invited() -> bool:
-        invited = call.core.membership.invited_by(member, me) if call.body.with_invited else []
-        for one in invited:
+        invitees = call.core.membership.invited_by(member, me) if call.body.with_invited else []
+        for one in invitees:
             if call.core.membership.member(one) is not None:
-                await call.ask(RemoveMember(one, call.body.reason))
-        return bool(invited)
+                await call.submit(RemoveMember(one, call.body.reason))
+        return bool(invitees)
 
     # Check first that the member can be removed. Remove it last, so that an interrupted request can be
     # repeated with the same name.
-    call.core.administering.remove(member, call.body.reason, now())
+    call.core.administering.remove_member(member, call.body.reason, now())
     await remove_invited()
-    answer = await _change(call, RemoveMember(member, call.body.reason))
+    answer = await _submit_group_change(call, RemoveMember(member, call.body.reason))
     for _ in range(REMOVAL_ROUNDS_MAX):
         if not await remove_invited():
             return answer
@@ -240,79 +253,87 @@ async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswe
 
 
 @routes.get("members/{name}/invited", "not_found")
-async def _invited(call: Call[None]) -> tuple[types.MemberReport, ...]:
+async def _list_invited_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
     """List the members whom a member invited, directly or indirectly.
 
     The caller and those who joined through the caller are excluded.
     """
-    invited = call.core.membership.invited_by(call.member(call.path["name"]), call.core.setting.member())
-    return tuple(one for one in await _members(call) if bytes.fromhex(one.id) in invited)
+    invitees = call.core.membership.invited_by(
+        call.resolve_member(call.path["name"]), call.core.context.require_member()
+    )
+    return tuple(one for one in await _list_members(call) if bytes.fromhex(one.id) in invitees)
 
 
 @routes.get("members/former")
-async def _former(call: Call[None]) -> tuple[types.FormerMemberReport, ...]:
+async def _list_former_members(call: ApiCall[None]) -> tuple[types.FormerMemberInfo, ...]:
     """List the members who left or were removed."""
     return tuple(
-        types.FormerMemberReport(member.hex(), former.name, former.code, former.text, former.at_s)
-        for member, former in call.core.membership.former_members()
+        types.FormerMemberInfo(
+            member.hex(), former_member.name, former_member.code, former_member.text, former_member.at_s
+        )
+        for member, former_member in call.core.membership.former_members()
     )
 
 
-@routes.post("nodes/{name}/name", *_NAMING)
-async def _rename_computer(call: Call[types.NameRequest]) -> types.ChangedAnswer:
+@routes.post("nodes/{name}/name", *_RENAME_ERRORS)
+async def _rename_node(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
     """Rename a node."""
-    return await _change(call, RenameComputer(call.computer(call.path["name"]), call.body.name))
+    return await _submit_group_change(call, RenameNode(call.resolve_node(call.path["name"]), call.body.name))
 
 
-@routes.delete("nodes/{name}", *_ENDING, "too_long")
-async def _retire_computer(call: Call[types.ReasonRequest]) -> types.ChangedAnswer:
+@routes.delete("nodes/{name}", *_REMOVAL_ERRORS, "too_long")
+async def _remove_node(call: ApiCall[types.ReasonRequest]) -> types.GroupChangeResponse:
     """Remove a node permanently. Its owner remains a member."""
-    return await _change(call, RetireComputer(call.computer(call.path["name"]), call.body.reason))
+    return await _submit_group_change(
+        call, RemoveNode(call.resolve_node(call.path["name"]), call.body.reason)
+    )
 
 
 @routes.get("invites")
-async def _tickets(call: Call[None]) -> tuple[types.TicketReport, ...]:
+async def _list_invites(call: ApiCall[None]) -> tuple[types.InviteInfo, ...]:
     """List all invites."""
-    found = [_report(call, *entry) for entry in call.core.membership.tickets()]
-    return tuple(sorted(found, key=lambda report: (report.expires_s, report.id)))
+    found = [_describe_invite(call, *entry) for entry in call.core.membership.join_tokens()]
+    return tuple(sorted(found, key=lambda report: (report.expires_at_s, report.id)))
 
 
-def _report(call: Call[Any], author: NodeId, ticket: bytes, standing: TicketStanding) -> types.TicketReport:
+def _describe_invite(
+    call: ApiCall[Any], author: NodeId, join_token: bytes, token_state: JoinTokenStatus
+) -> types.InviteInfo:
     core = call.core
-    (offer, *_) = [fact.body for fact in standing.offers if isinstance(fact.body, Ticket)]
+    (offer, *_) = [fact.body for fact in token_state.token_facts if isinstance(fact.body, JoinTokenBody)]
     inviter = core.membership.member(offer.inviter)
-    whose = core.membership.member(offer.member or offer.inviter) if offer.own_computer else None
-    made_on = core.membership.node(author)
-    names = [core.node_name(node) for node in standing.admitted]
-    return types.TicketReport(
-        id=ticket.hex()[:TICKET_ID_HEX],
+    node_owner = core.membership.member(offer.member or offer.inviter) if offer.own_node else None
+    issuing_node = core.membership.node(author)
+    names = [core.node_name(node) for node in token_state.admitted]
+    return types.InviteInfo(
+        id=join_token.hex()[:JOIN_TOKEN_ID_HEX],
         inviter=inviter.name if inviter is not None else "",
-        computer=made_on.name if made_on is not None else "",
-        role="" if offer.own_computer else offer.role.value,
-        member=whose.name if whose is not None else "",
-        uses=standing.uses,
+        node=issuing_node.name if issuing_node is not None else "",
+        role="" if offer.own_node else offer.role.value,
+        member=node_owner.name if node_owner is not None else "",
+        uses=token_state.uses,
         used_by=tuple(names),
-        expires_s=offer.expires_s,
-        fate=fate(core.membership, author, standing, time.time()),
+        expires_at_s=offer.expires_s,
+        status=join_token_state(core.membership, author, token_state, time.time()),
         mine=core.membership.owner_of(core.identity.node) == offer.inviter,
     )
 
 
-@routes.delete("invites/{id}", *_CHANGING, "no_change")
-async def _revoke(call: Call[None]) -> types.ChangedAnswer:
+@routes.delete("invites/{id}", *_CHANGE_ERRORS, "no_change")
+async def _revoke_invite(call: ApiCall[None]) -> types.GroupChangeResponse:
     """Revoke the invite whose id starts with the given prefix."""
-    start = call.path["id"].lower()
+    prefix = call.path["id"].lower()
     found = [
-        (author, ticket)
-        for author, ticket, _ in call.core.membership.tickets()
-        if ticket.hex().startswith(start)
+        (author, join_token)
+        for author, join_token, _ in call.core.membership.join_tokens()
+        if join_token.hex().startswith(prefix)
     ]
-    if len(start) < TICKET_ID_HEX_MIN or len(found) != 1:
+    if len(prefix) < JOIN_TOKEN_ID_HEX_MIN or len(found) != 1:
         text = "No invite has" if not found else "Several invites have"
         raise CollaError(
-            "not_found", f"{text} an id that starts with {start!r}.", "Run `colla invite ls` to list them."
+            "not_found", f"{text} an id that starts with {prefix!r}.", "Run `colla invite ls` to list them."
         )
-    return await _change(call, RevokeTicket(*found[0]))
+    return await _submit_group_change(call, RevokeJoinToken(*found[0]))
 
 
 @routes.post(
@@ -325,29 +346,29 @@ async def _revoke(call: Call[None]) -> types.ChangedAnswer:
     "no_change",
     *WRITE_ERRORS,
 )
-async def _rename_service(call: Call[types.NameRequest]) -> types.ChangedAnswer:
+async def _rename_service(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
     """Rename a service. Its id stays the same."""
-    service, name = call.service(), call.body.name
+    service, name = call.resolve_service(), call.body.name
     if service.name == name:
         raise CollaError("no_change", f"The service is already named {name}.")
     specification = msgspec.structs.replace(service.specification, name=name)
-    written: Written = await call.ask(ModifyService(service.id, specification))
-    return types.ChangedAnswer(written.copies)
+    written: ServiceWritten = await call.submit(ModifyService(service.id, specification))
+    return types.GroupChangeResponse(written.copies)
 
 
 @routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS)
-async def _adopt(call: Call[types.OwnerRequest]) -> types.ChangedAnswer:
+async def _transfer_service(call: ApiCall[types.TransferServiceRequest]) -> types.GroupChangeResponse:
     """Transfer the ownership of a service to the caller or to another member."""
     name = call.body.member
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
-    owner = call.member(name) if name else mine
-    return await _change(call, AdoptService(call.service().id, owner))
+    owner = call.resolve_member(name) if name else mine
+    return await _submit_group_change(call, TransferService(call.resolve_service().id, owner))
 
 
 @routes.post(
     "services/{name}/delegates", "not_found", "not_owner", "guest", "too_many_delegates", *WRITE_ERRORS
 )
-async def _delegate(call: Call[types.DelegatesRequest]) -> types.ChangedAnswer:
+async def _set_delegates(call: ApiCall[types.DelegatesRequest]) -> types.GroupChangeResponse:
     """Set the members who may modify a service in addition to its owner."""
-    members = tuple(call.member(name) for name in call.body.members)
-    return await _change(call, NameDelegates(call.service().id, members))
+    members = tuple(call.resolve_member(name) for name in call.body.members)
+    return await _submit_group_change(call, SetDelegates(call.resolve_service().id, members))

@@ -30,32 +30,32 @@ import msgspec
 from aiohttp import web
 
 import colla
-from colla.access.forwards import Forwards
-from colla.client import types
-from colla.core.contract.events import Request
-from colla.core.node import Contributed, Core
+from colla.api import types
+from colla.core.contract.events import CoreRequest
+from colla.core.node import ContributionApplied, Core
+from colla.gateway.port_forward import PortForwardManager
 from colla.model.contribution import Contribution
-from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.public_json import decode_public, encode_public, public_schemas
 from colla.model.service import Service
-from colla.node.attached_programs import AttachedPrograms
-from colla.node.bundle_door import BundleDoor
+from colla.node.custom_environments import CustomEnvironments
+from colla.node.diagnostics import CorruptionMonitor
 from colla.node.durable_files import replace_file
-from colla.node.files import Files
-from colla.node.findings import Damages
-from colla.node.group_folder import Joining
-from colla.node.history.historian import Historian
+from colla.node.group_directory import GroupJoiner
+from colla.node.installer_server import InstallerServer
 from colla.node.links import Links
-from colla.node.links.relays import Relaying
-from colla.node.links.router_port import RouterPort
-from colla.node.logs import Notices
+from colla.node.links.port_mapping import PortMapper
+from colla.node.links.relays import RelayManager
+from colla.node.logs import NodeEventLog
+from colla.node.object_service import ObjectService
 from colla.node.object_store import ObjectStore
-from colla.node.replica_questions import ReplicaQuestions
-from colla.node.replicas import Replicas
-from colla.node.runner import Asking, Runner
-from colla.node.service_access import GatewayDoors
-from colla.node.settings import KeptSettings
+from colla.node.replica_rpc import ReplicaRpc
+from colla.node.replicas import ReplicaManager
+from colla.node.runner import CoreClient, CoreRunner
+from colla.node.service_access import GatewayListeners
+from colla.node.settings import SettingsStore
+from colla.node.volumes.snapshots.service import SnapshotService
 
 log = logging.getLogger(__name__)
 
@@ -76,68 +76,68 @@ STATUS_OF_CODE: Final[Mapping[str, int]] = {
     "quota_reached": 507,
 }
 """The HTTP status for each error code. All other codes map to 400."""
-ALWAYS: Final = ("bad_request", "not_allowed", "internal")
+COMMON_ERRORS: Final = ("bad_request", "not_allowed", "internal")
 """Errors that any route can return: a malformed request, a wrong token, an internal error."""
 WRITE_ERRORS: Final = ("quota_reached", "not_ready", "busy", "timeout", "disk_full")
 """Errors of routes that write a record. Records have a quota per node, and writes wait for the first sync."""
 QUERY_METHODS: Final = ("GET", "DELETE")
-DESCRIPTION_PATH: Final = "openapi.json"
+OPENAPI_PATH: Final = "openapi.json"
 PATH_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
     "port": {"type": "integer", "minimum": 1, "maximum": 65535},
 }
 """JSON schemas of the path parameters that are not plain strings."""
 BODY_BYTES_MAX: Final = 1024 * 1024
-LISTENER_CHECK_S: Final = 2.0
+DISCONNECT_CHECK_S: Final = 2.0
 """How often an idle stream checks whether its client has disconnected."""
-ERROR_AT_ONCE_S: Final = 0.05
+EARLY_ERROR_WAIT_S: Final = 0.05
 """How long a stream delays its headers, so that an immediate failure becomes a normal error response."""
-HOSTS: Final = ("colla", "localhost", "127.0.0.1")
+ALLOWED_HOSTS: Final = ("colla", "localhost", "127.0.0.1")
 
 
-class NodeParts(Protocol):
+class NodeComponents(Protocol):
     """The components of the running node that API handlers may use."""
 
-    folder: Path
+    directory: Path
     """The group directory on this node."""
     started_s: float
     """When the node started, in Unix seconds."""
     core: Core
     """The node's core. Handlers read its views directly and make changes through `ApiCall.submit`."""
-    asking: Asking
-    runner: Runner
-    settings: KeptSettings
-    notices: Notices
+    core_client: CoreClient
+    runner: CoreRunner
+    settings: SettingsStore
+    node_events: NodeEventLog
     objects: ObjectStore
-    damages: Damages
-    files: Files
-    historian: Historian
-    forwards: Forwards
-    gateway: GatewayDoors
-    relaying: Relaying
-    bundle_door: BundleDoor
-    router: RouterPort
-    replicas: Replicas
-    questions: ReplicaQuestions
-    programs: AttachedPrograms
-    joining: Joining
-    stop_wanted: asyncio.Event
+    corruption: CorruptionMonitor
+    files: ObjectService
+    snapshot_service: SnapshotService
+    forwards: PortForwardManager
+    gateway: GatewayListeners
+    relaying: RelayManager
+    installer_server: InstallerServer
+    port_mapper: PortMapper
+    replicas: ReplicaManager
+    replica_rpc: ReplicaRpc
+    custom_environments: CustomEnvironments
+    joiner: GroupJoiner
+    stop_requested: asyncio.Event
     """Set to stop the node. Open streams end when it is set."""
     keep_replicas: bool
     """Whether replicas keep running after the node stops."""
-    put_aside: bool
+    archive_on_exit: bool
     """Whether the group directory is archived after the node stops, because it has left the group."""
 
     @property
     def links(self) -> Links: ...
-    async def contribute(self, contribution: Contribution) -> Contributed: ...
-    async def leave(self, *, at_once: bool, anyway: bool) -> None: ...
+    async def contribute(self, contribution: Contribution) -> ContributionApplied: ...
+    async def leave(self, *, skip_drain: bool, force: bool) -> None: ...
 
 
 @dataclass(frozen=True)
-class Call(Generic[B]):
+class ApiCall(Generic[B]):
     """One API request: the node that serves it, the decoded body or query, and the path parameters."""
 
-    node: NodeParts
+    node: NodeComponents
     body: B
     path: Mapping[str, str]
 
@@ -146,27 +146,29 @@ class Call(Generic[B]):
         """The node's current core."""
         return self.node.core
 
-    async def ask(self, request: Request) -> Any:
+    async def submit(self, request: CoreRequest) -> Any:
         """Submit a request to the core and return its result.
 
         Raises:
             CollaError: The core's error code if it rejects the request, `busy`, or `timeout`.
         """
-        return await self.node.asking.ask(request)
+        return await self.node.core_client.submit(request)
 
-    def service(self) -> Service:
+    def resolve_service(self) -> Service:
         """Return the service named by the path parameter `{name}`.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
         name = self.path["name"]
-        service = self.core.catalogue.by_name(name)
+        service = self.core.catalog.by_name(name)
         if service is None:
-            raise CollaError("not_found", f"There is no service named {name!r}.", "Run `colla ls` to list the services.")
+            raise CollaError(
+                "not_found", f"There is no service named {name!r}.", "Run `colla ls` to list the services."
+            )
         return service
 
-    def member(self, name: str) -> MemberId:
+    def resolve_member(self, name: str) -> MemberId:
         """Return the id of the member with this name or hex id.
 
         Raises:
@@ -175,9 +177,11 @@ class Call(Generic[B]):
         for info in self.core.membership.members():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no member named {name!r}.", "Run `colla member ls` to list the members.")
+        raise CollaError(
+            "not_found", f"There is no member named {name!r}.", "Run `colla member ls` to list the members."
+        )
 
-    def computer(self, name: str) -> NodeId:
+    def resolve_node(self, name: str) -> NodeId:
         """Return the id of the node with this name or hex id.
 
         Raises:
@@ -186,10 +190,12 @@ class Call(Generic[B]):
         for info in self.core.membership.nodes():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no node named {name!r}.", "Run `colla node ls` to list the nodes.")
+        raise CollaError(
+            "not_found", f"There is no node named {name!r}.", "Run `colla node ls` to list the nodes."
+        )
 
 
-def object_id(text: str) -> ObjectId:
+def parse_object_id(text: str) -> ObjectId:
     """Parse a hex object id from a request.
 
     Raises:
@@ -202,7 +208,7 @@ def object_id(text: str) -> ObjectId:
 
 
 @dataclass(frozen=True)
-class Route(Generic[B, A]):
+class ApiRoute(Generic[B, A]):
     """One API endpoint.
 
     `path` is relative to the version prefix. `errors` lists the error codes documented for this route.
@@ -211,23 +217,23 @@ class Route(Generic[B, A]):
     method: str
     path: str
     summary: str
-    handler: Callable[[Call[B]], Awaitable[A] | AsyncIterator[A]]
-    answer: type[A]
-    request: type[B] | None = None
+    handler: Callable[[ApiCall[B]], Awaitable[A] | AsyncIterator[A]]
+    response_type: type[A]
+    request_type: type[B] | None = None
     errors: tuple[str, ...] = ()
 
     @property
-    def streams(self) -> bool:
+    def is_streaming(self) -> bool:
         """Whether the response is an NDJSON stream."""
         return inspect.isasyncgenfunction(self.handler)
 
     @property
-    def in_query(self) -> bool:
+    def reads_query(self) -> bool:
         """Whether the request is decoded from the query string instead of the body."""
         return self.method in QUERY_METHODS
 
 
-class Routes(list[Route[Any, Any]]):
+class RouteTable(list[ApiRoute[Any, Any]]):
     """The routes of one API area, registered with decorators such as `@routes.get(path, *errors)`.
 
     The first line of a handler's docstring becomes the route's summary, and its annotations give the request
@@ -236,101 +242,103 @@ class Routes(list[Route[Any, Any]]):
 
     def get(self, path: str, *errors: str) -> Callable[[H], H]:
         """Return a decorator that registers a GET handler, which may fail with the codes `errors`."""
-        return self._adds("GET", path, errors)
+        return self._make_decorator("GET", path, errors)
 
     def post(self, path: str, *errors: str) -> Callable[[H], H]:
         """Return a decorator that registers a POST handler, which may fail with the codes `errors`."""
-        return self._adds("POST", path, errors)
+        return self._make_decorator("POST", path, errors)
 
     def delete(self, path: str, *errors: str) -> Callable[[H], H]:
         """Return a decorator that registers a DELETE handler, which may fail with the codes `errors`."""
-        return self._adds("DELETE", path, errors)
+        return self._make_decorator("DELETE", path, errors)
 
-    def _adds(self, method: str, path: str, errors: tuple[str, ...]) -> Callable[[H], H]:
+    def _make_decorator(self, method: str, path: str, errors: tuple[str, ...]) -> Callable[[H], H]:
         def add(handler: H) -> H:
             hints = get_type_hints(handler)
-            (request,), answer = get_args(hints["call"]), hints["return"]
-            if get_origin(answer) is AsyncIterator:
-                (answer,) = get_args(answer)
+            (request,), response_type = get_args(hints["call"]), hints["return"]
+            if get_origin(response_type) is AsyncIterator:
+                (response_type,) = get_args(response_type)
             summary = (handler.__doc__ or "").partition("\n")[0]
             kind = None if request is type(None) else request
-            self.append(Route(method, path, summary, handler, answer, kind, errors))
+            self.append(ApiRoute(method, path, summary, handler, response_type, kind, errors))
             return handler
 
         return add
 
 
-class Api:
+class LocalApiServer:
     """The HTTP server for the local API, on a Unix socket in the group directory."""
 
-    def __init__(self, folder: Path, routes: Sequence[Route[Any, Any]], node: NodeParts) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, routes: Sequence[ApiRoute[Any, Any]], node: NodeComponents) -> None:
+        self._directory = directory
         self._routes = routes
         self._node = node
         self._token = secrets.token_urlsafe(24)
-        self._serving: web.AppRunner | None = None
+        self._app_runner: web.AppRunner | None = None
 
     async def start(self) -> None:
         """Write the API token and listen on the socket.
 
         A stale socket is replaced. That is safe because the database lock excludes a second node process.
         """
-        application = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
+        application = web.Application(middlewares=[self._auth_middleware], client_max_size=BODY_BYTES_MAX)
         base = f"/{types.API_VERSION}"
         for route in self._routes:
-            application.router.add_route(route.method, f"{base}/{route.path}", self._handler(route))
-        application.router.add_get(f"{base}/{DESCRIPTION_PATH}", self._describe)
-        self._serving = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
-        await self._serving.setup()
-        token = self._folder / types.TOKEN_NAME
+            application.router.add_route(route.method, f"{base}/{route.path}", self._make_handler(route))
+        application.router.add_get(f"{base}/{OPENAPI_PATH}", self._serve_openapi)
+        self._app_runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+        await self._app_runner.setup()
+        token = self._directory / types.TOKEN_FILE_NAME
         try:
             replace_file(token, self._token.encode())
         except CollaError as error:
             # If the disk is full, reuse the token from the previous start.
-            kept = token.read_text() if error.code == "disk_full" and token.exists() else ""
-            if len(kept) != len(self._token):
+            previous_token = token.read_text() if error.code == "disk_full" and token.exists() else ""
+            if len(previous_token) != len(self._token):
                 raise
-            self._token = kept
-        path = self._folder / types.SOCKET_NAME
+            self._token = previous_token
+        path = self._directory / types.SOCKET_NAME
         path.unlink(missing_ok=True)
         with _short_path(path) as short_path:
-            await web.UnixSite(self._serving, short_path).start()
+            await web.UnixSite(self._app_runner, short_path).start()
         path.chmod(0o600)
 
     async def close(self) -> None:
         """Stop listening and remove the socket."""
-        serving, self._serving = self._serving, None
+        serving, self._app_runner = self._app_runner, None
         if serving is not None:
             await serving.cleanup()
-            (self._folder / types.SOCKET_NAME).unlink(missing_ok=True)
+            (self._directory / types.SOCKET_NAME).unlink(missing_ok=True)
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        async def admitted() -> web.StreamResponse:
-            self._admit(request)
+    async def _auth_middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def authorize_and_handle() -> web.StreamResponse:
+            self._authorize(request)
             return await handler(request)
 
-        return await answered(request, admitted())
+        return await respond_or_report_error(request, authorize_and_handle())
 
-    def _admit(self, request: web.Request) -> None:
-        told = request.headers.get(types.TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
-        if not hmac.compare_digest(told, self._token.encode()):
+    def _authorize(self, request: web.Request) -> None:
+        presented = request.headers.get(types.TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
+        if not hmac.compare_digest(presented, self._token.encode()):
             raise CollaError("not_allowed", "The API token is missing or wrong.")
-        if request.host.partition(":")[0] not in HOSTS or "Origin" in request.headers:
-            raise CollaError("not_allowed", "The API accepts requests only from local programs, not from web pages.")
+        if request.host.partition(":")[0] not in ALLOWED_HOSTS or "Origin" in request.headers:
+            raise CollaError(
+                "not_allowed", "The API accepts requests only from local programs, not from web pages."
+            )
 
-    def _handler(self, route: Route[Any, Any]) -> Handler:
+    def _make_handler(self, route: ApiRoute[Any, Any]) -> Handler:
         async def handle(request: web.Request) -> web.StreamResponse:
-            return await serve(self._node, route, request, request.match_info)
+            return await serve_route(self._node, route, request, request.match_info)
 
         return handle
 
-    async def _describe(self, request: web.Request) -> web.StreamResponse:
-        return _json(document(self._routes))
+    async def _serve_openapi(self, request: web.Request) -> web.StreamResponse:
+        return _json_response(build_openapi_document(self._routes))
 
 
-async def serve(
-    node: NodeParts, route: Route[Any, Any], request: web.BaseRequest, path: Mapping[str, str]
+async def serve_route(
+    node: NodeComponents, route: ApiRoute[Any, Any], request: web.BaseRequest, path: Mapping[str, str]
 ) -> web.StreamResponse:
     """Decode the request, run the route's handler and encode its result.
 
@@ -339,75 +347,79 @@ async def serve(
     Raises:
         CollaError: Whatever the handler raises.
     """
-    result = route.handler(Call(node, await _asked(route, request), path))
+    result = route.handler(ApiCall(node, await _parse_request(route, request), path))
     if isinstance(result, AsyncIterator):
-        return await _stream(request, result)
-    return _json(await result)
+        return await _stream_response(request, result)
+    return _json_response(await result)
 
 
-async def answered(request: web.BaseRequest, work: Awaitable[web.StreamResponse]) -> web.StreamResponse:
+async def respond_or_report_error(
+    request: web.BaseRequest, work: Awaitable[web.StreamResponse]
+) -> web.StreamResponse:
     """Await `work` and return its response, or convert its exception into an `ApiError` response."""
     try:
         return await work
     except CollaError as error:
         status = STATUS_OF_CODE.get(error.code, 400)
-        return _json(types.ApiError(error.code, error.message, error.hint), status)
-    except UNDECODABLE as error:
-        return _json(types.ApiError("bad_request", f"Invalid request: {error}."), 400)
+        return _json_response(types.ApiError(error.code, error.message, error.hint), status)
+    except DECODE_ERRORS as error:
+        return _json_response(types.ApiError("bad_request", f"Invalid request: {error}."), 400)
     except web.HTTPException as error:
-        return _json(types.ApiError("bad_request", error.reason), error.status, error.headers)
+        return _json_response(types.ApiError("bad_request", error.reason), error.status, error.headers)
     except Exception as error:
         log.exception("%s %s failed", request.method, request.path)
-        return _json(types.ApiError("internal", f"Internal error in colla: {error!r}."), 500)
+        return _json_response(types.ApiError("internal", f"Internal error in colla: {error!r}."), 500)
 
 
-async def _asked(route: Route[Any, Any], request: web.BaseRequest) -> Any:
-    if route.request is None:
+async def _parse_request(route: ApiRoute[Any, Any], request: web.BaseRequest) -> Any:
+    if route.request_type is None:
         return None
-    if route.in_query:
-        known = route.request.__struct_encode_fields__
+    if route.reads_query:
+        known = route.request_type.__struct_encode_fields__
         for name in request.query:
             # Reject unknown parameters, because a misspelled one would otherwise be ignored silently.
             if name not in known:
                 hint = f"Valid parameters: {', '.join(known)}."
                 raise CollaError("bad_request", f"Unknown query parameter {name!r}.", hint)
-        return msgspec.convert(dict(request.query), route.request, strict=False)
-    return decode_public(await request.read() or b"{}", route.request)
+        return msgspec.convert(dict(request.query), route.request_type, strict=False)
+    return decode_public(await request.read() or b"{}", route.request_type)
 
 
-async def _stream(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
+async def _stream_response(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
     """Send `values` as NDJSON until they end or the client disconnects.
 
     An error within `EARLY_ERROR_WAIT_S` is raised, so that it becomes a normal error response.
     """
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
-    begun = asyncio.Event()
-    telling = asyncio.ensure_future(_tell(response, values, begun))
+    headers_sent = asyncio.Event()
+    writer_task = asyncio.ensure_future(_write_stream(response, values, headers_sent))
     try:
-        await asyncio.wait({telling}, timeout=ERROR_AT_ONCE_S)
-        if telling.done():
+        await asyncio.wait({writer_task}, timeout=EARLY_ERROR_WAIT_S)
+        if writer_task.done():
             # Raise an early failure now. After the headers are sent, a failure only ends the stream.
-            telling.result()
+            writer_task.result()
         await response.prepare(request)
-        begun.set()
-        while not telling.done():
-            await asyncio.wait({telling}, timeout=LISTENER_CHECK_S)
+        headers_sent.set()
+        while not writer_task.done():
+            await asyncio.wait({writer_task}, timeout=DISCONNECT_CHECK_S)
             if request.transport is None or request.transport.is_closing():
                 return response
         with contextlib.suppress(CollaError, ConnectionError):
-            telling.result()
+            writer_task.result()
         return response
     finally:
-        telling.cancel()
+        writer_task.cancel()
 
 
-async def _tell(response: web.StreamResponse, values: AsyncIterator[Any], begun: asyncio.Event) -> None:
+async def _write_stream(
+    response: web.StreamResponse, values: AsyncIterator[Any], headers_sent: asyncio.Event
+) -> None:
     async for value in values:
-        await begun.wait()
+        await headers_sent.wait()
         await response.write(encode_public(value) + b"\n")
 
 
-def _json(value: Any, status: int = 200, headers: Any = None) -> web.Response:
+def _json_response(value: Any, status: int = 200, headers: Any = None) -> web.Response:
     allow = {"Allow": headers["Allow"]} if headers and "Allow" in headers else None
     body = encode_public(value)
     return web.Response(body=body, status=status, content_type="application/json", headers=allow)
@@ -425,23 +437,28 @@ def _short_path(path: Path) -> Iterator[str]:
         yield str(link / path.name)
 
 
-def document(routes: Sequence[Route[Any, Any]]) -> dict[str, Any]:
+def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for `routes` as a JSON-compatible dict."""
     kinds: list[Any] = [types.ApiError]
     for route in routes:
-        kinds += [route.answer] if route.request is None else [route.answer, route.request]
+        kinds += (
+            [route.response_type] if route.request_type is None else [route.response_type, route.request_type]
+        )
     schemas, components = public_schemas(kinds, "#/components/schemas/{name}")
     schema_of = {str(kind): schema for kind, schema in zip(kinds, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         path = f"/{types.API_VERSION}/{route.path}"
-        paths.setdefault(path, {})[route.method.lower()] = _operation(route, schema_of, components)
+        paths.setdefault(path, {})[route.method.lower()] = _describe_operation(route, schema_of, components)
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "colla local API",
             "version": colla.__version__,
-            "description": "HTTP/1.1 on the Unix socket `api.sock` in the group directory. The token is in the file `api.token` next to it. Streams are NDJSON: one value per line.",
+            "description": (
+                "HTTP/1.1 on the Unix socket `api.sock` in the group directory. The token is in the file "
+                "`api.token` next to it. Streams are NDJSON: one value per line."
+            ),
         },
         "servers": [{"url": "http://colla"}],
         "security": [{"token": []}],
@@ -453,37 +470,40 @@ def document(routes: Sequence[Route[Any, Any]]) -> dict[str, Any]:
     }
 
 
-def _operation(
-    route: Route[Any, Any], schema_of: dict[str, Any], components: dict[str, Any]
+def _describe_operation(
+    route: ApiRoute[Any, Any], schema_of: dict[str, Any], components: dict[str, Any]
 ) -> dict[str, Any]:
-    media = "application/x-ndjson" if route.streams else "application/json"
+    media = "application/x-ndjson" if route.is_streaming else "application/json"
     operation: dict[str, Any] = {
         "operationId": re.sub(r"\W+", "_", f"{route.method.lower()}_{route.path}").strip("_"),
         "summary": route.summary,
         "responses": {
-            "200": {"description": "Done", "content": {media: {"schema": schema_of[str(route.answer)]}}},
-            **_errors(route, schema_of[str(types.ApiError)]),
+            "200": {
+                "description": "Done",
+                "content": {media: {"schema": schema_of[str(route.response_type)]}},
+            },
+            **_describe_errors(route, schema_of[str(types.ApiError)]),
         },
     }
     parameters: list[dict[str, Any]] = [
         {"name": name, "in": "path", "required": True, "schema": PATH_SCHEMAS.get(name, {"type": "string"})}
         for name in re.findall(r"{(\w+)}", route.path)
     ]
-    if route.request is not None and route.in_query:
-        parameters += _query(components[route.request.__name__])
-    elif route.request is not None:
-        needed = any(field.required for field in msgspec.structs.fields(route.request))
-        content = {"application/json": {"schema": schema_of[str(route.request)]}}
+    if route.request_type is not None and route.reads_query:
+        parameters += _describe_query(components[route.request_type.__name__])
+    elif route.request_type is not None:
+        needed = any(field.required for field in msgspec.structs.fields(route.request_type))
+        content = {"application/json": {"schema": schema_of[str(route.request_type)]}}
         operation["requestBody"] = {"required": needed, "content": content}
     if parameters:
         operation["parameters"] = parameters
     return operation
 
 
-def _errors(route: Route[Any, Any], schema: dict[str, Any]) -> dict[str, Any]:
+def _describe_errors(route: ApiRoute[Any, Any], schema: dict[str, Any]) -> dict[str, Any]:
     """Return the route's OpenAPI error responses, with the error codes grouped by HTTP status."""
     codes: dict[str, list[str]] = {}
-    for code in (*ALWAYS, *route.errors):
+    for code in (*COMMON_ERRORS, *route.errors):
         status = "500" if code == "internal" else str(STATUS_OF_CODE.get(code, 400))
         if code not in codes.setdefault(status, []):
             codes[status].append(code)
@@ -494,7 +514,7 @@ def _errors(route: Route[Any, Any], schema: dict[str, Any]) -> dict[str, Any]:
     return {**named, "default": {"description": "Any other error", "content": content}}
 
 
-def _query(schema: dict[str, Any]) -> list[dict[str, Any]]:
+def _describe_query(schema: dict[str, Any]) -> list[dict[str, Any]]:
     required = schema.get("required", ())
     return [
         {"name": name, "in": "query", "required": name in required, "schema": each}

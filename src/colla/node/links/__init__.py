@@ -66,7 +66,7 @@ class LinkCounters(msgspec.Struct):
     `malformed`.
     """
 
-    def drop(self, reason: str, count: int = 1) -> None:
+    def count_drop(self, reason: str, count: int = 1) -> None:
         """Count frames, links or streams that were rejected or lost for `reason`."""
         if count:
             self.drops[reason] = self.drops.get(reason, 0) + count
@@ -78,7 +78,7 @@ class LinkStream(Protocol):
     Its owner must either `finish` it and read to the end, or `abort` it.
     """
 
-    async def read(self, at_most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         ...
 
@@ -98,33 +98,33 @@ class LinkStream(Protocol):
 class LinkEvents(Protocol):
     """Callbacks for link events. They run on the event loop and must neither block nor raise."""
 
-    def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         """Handle a new link to `peer`.
 
         `addresses` lists the peer's current addresses, the one in use first.
         """
         ...
 
-    def link_closed(self, peer: NodeId, reason: str) -> None:
+    def on_link_closed(self, peer: NodeId, reason: str) -> None:
         """Handle the end of a link. This is called exactly once per `on_link_opened`, before the next one."""
         ...
 
-    def frame_received(self, peer: NodeId, frame: bytes) -> None:
+    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
         """Handle one complete frame from `peer`, which may not be accepted as a member yet."""
         ...
 
-    def dial_slow(self, peer: NodeId) -> None:
+    def on_dial_slow(self, peer: NodeId) -> None:
         """Handle a dial that did not connect quickly.
 
         If the peer dials back, NAT hole punching may succeed.
         """
         ...
 
-    def addresses_changed(self) -> None:
+    def on_addresses_changed(self) -> None:
         """Handle a change in the result of `Links.my_addresses` or `Links.is_reachable`."""
         ...
 
-    def stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
         """Handle a stream that an accepted peer opened. The callee takes ownership of the stream."""
         ...
 
@@ -147,7 +147,7 @@ class Links(Protocol):
         """
         ...
 
-    def note_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+    def add_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         """Remember addresses of `peer`, newest first. Each is `ip:port`, `dns-name:port` or `relay:URL`."""
         ...
 
@@ -177,11 +177,11 @@ class Links(Protocol):
         """Return the addresses at which other nodes may reach this node, most promising first."""
         ...
 
-    def reachable(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
         ...
 
-    def unreached(self) -> tuple[NodeId, ...]:
+    def unreachable_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have no link and whose last dial failed."""
         ...
 

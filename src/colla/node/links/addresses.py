@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil
 
-from colla.access.outgoing import is_outside, own_networks
+from colla.gateway.egress_proxy import is_external_address, list_local_networks
 from colla.node.links import RELAY_PREFIX
 
 ADDRESSES_MAX = 32
@@ -23,7 +23,7 @@ ADDRESSES_MAX = 32
 ADDRESS_CHARS_MAX = 300
 RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving one DNS name. Dialing numeric addresses never waits for DNS."""
-INNER_INTERFACES = (
+VIRTUAL_INTERFACES = (
     "br-",
     "cni",
     "docker",
@@ -39,7 +39,7 @@ INNER_INTERFACES = (
 """Name prefixes of network interfaces that lead only to local containers and virtual machines."""
 
 
-class Targets(msgspec.Struct, frozen=True):
+class DialTargets(msgspec.Struct, frozen=True):
     """A peer's addresses, grouped into numeric addresses, DNS names with ports, and relay URLs."""
 
     numeric: tuple[str, ...] = ()
@@ -47,12 +47,12 @@ class Targets(msgspec.Struct, frozen=True):
     relays: tuple[str, ...] = ()
 
 
-def join(ip: str, port: int) -> str:
+def format_address(ip: str, port: int) -> str:
     """Return `ip:port`, with brackets around an IPv6 address."""
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
 
-def sort_targets(addresses: Iterable[str]) -> Targets:
+def classify_addresses(addresses: Iterable[str]) -> DialTargets:
     """Group addresses into numeric addresses, DNS names and relays, skipping unusable ones."""
     numeric: dict[str, None] = {}
     names: dict[tuple[str, int], None] = {}
@@ -61,7 +61,7 @@ def sort_targets(addresses: Iterable[str]) -> Targets:
         if len(address) > ADDRESS_CHARS_MAX:
             continue
         if address.startswith(RELAY_PREFIX):
-            url = relay_url(address.removeprefix(RELAY_PREFIX))
+            url = normalize_relay_url(address.removeprefix(RELAY_PREFIX))
             if url is not None:
                 relays[url] = None
             continue
@@ -71,17 +71,17 @@ def sort_targets(addresses: Iterable[str]) -> Targets:
         host, port = parts
         ip = _usable_ip(host)
         if ip is not None:
-            numeric[join(ip, port)] = None
+            numeric[format_address(ip, port)] = None
         elif ":" not in host and not host.replace(".", "").isdigit():
             names[(host, port)] = None
-    return Targets(tuple(numeric), tuple(names), tuple(relays))
+    return DialTargets(tuple(numeric), tuple(names), tuple(relays))
 
 
-def with_port(text: str, port: int) -> str:
+def with_default_port(text: str, port: int) -> str:
     """Return a user-supplied address as `host:port`, adding `port` if it has none."""
     name = text.strip()
     bare = name.removeprefix("[").removesuffix("]")
-    return name if _usable_ip(bare) is None and _split(name) is not None else join(bare, port)
+    return name if _usable_ip(bare) is None and _split(name) is not None else format_address(bare, port)
 
 
 def host_names(addresses: Iterable[str]) -> tuple[str, ...]:
@@ -90,7 +90,7 @@ def host_names(addresses: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(part[0] for part in parts if part is not None))
 
 
-def is_public(ip: str) -> bool:
+def is_public_ip(ip: str) -> bool:
     """Return whether `ip` is a valid, globally routable IP address."""
     try:
         return ipaddress.ip_address(ip).is_global
@@ -98,7 +98,7 @@ def is_public(ip: str) -> bool:
         return False
 
 
-def relay_url(text: str) -> str | None:
+def normalize_relay_url(text: str) -> str | None:
     """Return a relay URL in canonical form, such as `http://192.0.2.7:3340/`, or None if it is invalid."""
     try:
         parts = urlsplit(text.strip())
@@ -108,26 +108,26 @@ def relay_url(text: str) -> str | None:
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.username:
         return None
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    usual = 80 if parts.scheme == "http" else 443
-    return f"{parts.scheme}://{host}/" if port in (None, usual) else f"{parts.scheme}://{host}:{port}/"
+    default_port = 80 if parts.scheme == "http" else 443
+    return f"{parts.scheme}://{host}/" if port in (None, default_port) else f"{parts.scheme}://{host}:{port}/"
 
 
-async def relay_outside(text: str) -> str | None:
+async def resolve_public_relay(text: str) -> str | None:
     """Return a safe URL for an untrusted relay, or None unless it is public and outside this node's networks.
 
     For `http`, the host name is replaced by the checked IP address, to prevent DNS rebinding. For `https`,
     the name is preserved because the certificate is issued for it.
     """
-    url = relay_url(text)
+    url = normalize_relay_url(text)
     if url is None:
         return None
     parts = urlsplit(url)
     found = await resolve(parts.hostname or "", parts.port or 80)
-    own = await asyncio.to_thread(own_networks)
-    if not found or not all(is_outside(ip, own) for ip in host_names(found)):
+    own = await asyncio.to_thread(list_local_networks)
+    if not found or not all(is_external_address(ip, own) for ip in host_names(found)):
         return None
     # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
-    return url if parts.scheme == "https" else relay_url(f"http://{min(found)}")
+    return url if parts.scheme == "https" else normalize_relay_url(f"http://{min(found)}")
 
 
 async def resolve(host: str, port: int) -> tuple[str, ...]:
@@ -139,10 +139,10 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
     except (OSError, UnicodeError, TimeoutError):
         return ()
     ips = (_usable_ip(str(entry[4][0])) for entry in found)
-    return tuple(dict.fromkeys(join(ip, port) for ip in ips if ip is not None))[:ADDRESSES_MAX]
+    return tuple(dict.fromkeys(format_address(ip, port) for ip in ips if ip is not None))[:ADDRESSES_MAX]
 
 
-def own_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
+def local_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return this node's IP addresses as (addresses to advertise, addresses of virtual interfaces).
 
     The second group leads only to local containers and virtual machines. Loopback addresses, IPv6 link-local
@@ -150,11 +150,11 @@ def own_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
     """
     up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
     reachable: dict[str, None] = {}
-    inner: dict[str, None] = {}
+    virtual: dict[str, None] = {}
     for name, entries in sorted(psutil.net_if_addrs().items()):
         if name not in up:
             continue
-        target = inner if name.startswith(INNER_INTERFACES) else reachable
+        target = virtual if name.startswith(VIRTUAL_INTERFACES) else reachable
         for entry in entries:
             if entry.family not in (socket.AF_INET, socket.AF_INET6):
                 continue
@@ -162,7 +162,7 @@ def own_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
             if ip is not None and not ipaddress.ip_address(ip).is_loopback:
                 target[ip] = None
     by_family = sorted(reachable, key=lambda ip: ":" in ip)
-    return tuple(by_family), tuple(inner)
+    return tuple(by_family), tuple(virtual)
 
 
 def _split(address: str) -> tuple[str, int] | None:

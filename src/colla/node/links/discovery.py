@@ -21,11 +21,11 @@ from zeroconf import Error as ZeroconfError
 from zeroconf import InterfaceChoice, IPVersion, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from colla.model.errors import UNDECODABLE
-from colla.model.ids import KEY, GroupId, NodeId, digest, short
-from colla.model.sealing import ContentCipher, UnsealError
-from colla.node.chores import Chores
-from colla.node.links.addresses import join, own_ips, sort_targets
+from colla.model.encryption import ContentCipher, DecryptionError
+from colla.model.errors import DECODE_ERRORS
+from colla.model.ids import KEY, GroupId, NodeId, digest, short_id
+from colla.node.background import BackgroundTasks
+from colla.node.links.addresses import classify_addresses, format_address, local_ips
 
 logger = logging.getLogger("colla.discovery")
 
@@ -39,37 +39,39 @@ RESOLVING_MAX = 32
 """How many announcements are resolved concurrently. Further ones are picked up when they are repeated."""
 
 
-class _Whereabouts(msgspec.Struct, frozen=True, array_like=True):
+class _AnnouncedEndpoint(msgspec.Struct, frozen=True, array_like=True):
     node: Annotated[NodeId, KEY]
     port: int
     ips: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=IPS_MAX)]
 
 
-def seal_whereabouts(group: GroupId, node: NodeId, port: int, ips: Sequence[str]) -> bytes:
+def encrypt_announcement(group: GroupId, node: NodeId, port: int, ips: Sequence[str]) -> bytes:
     """Encrypt a node's ID and addresses for mDNS, under the group ID and a fresh random salt."""
     salt = secrets.token_bytes(SALT_BYTES)
     packed = tuple(ipaddress.ip_address(ip).packed for ip in ips[:IPS_MAX])
-    return salt + _cipher(group, salt).seal(0, True, msgspec.msgpack.encode(_Whereabouts(node, port, packed)))
+    return salt + _cipher(group, salt).encrypt(
+        0, True, msgspec.msgpack.encode(_AnnouncedEndpoint(node, port, packed))
+    )
 
 
-def open_whereabouts(group: GroupId, sealed: bytes) -> tuple[NodeId, tuple[str, ...]] | None:
+def decrypt_announcement(group: GroupId, encrypted: bytes) -> tuple[NodeId, tuple[str, ...]] | None:
     """Decrypt an untrusted mDNS announcement into (node ID, addresses), or None if it is not from
     this group.
     """
     try:
-        clear = _cipher(group, sealed[:SALT_BYTES]).open(0, True, sealed[SALT_BYTES:])
-        said = msgspec.msgpack.decode(clear, type=_Whereabouts)
-        addresses = [join(str(ipaddress.ip_address(ip)), said.port) for ip in said.ips]
-    except (UnsealError, ValueError, *UNDECODABLE):
+        plaintext = _cipher(group, encrypted[:SALT_BYTES]).decrypt(0, True, encrypted[SALT_BYTES:])
+        endpoint = msgspec.msgpack.decode(plaintext, type=_AnnouncedEndpoint)
+        addresses = [format_address(str(ipaddress.ip_address(ip)), endpoint.port) for ip in endpoint.ips]
+    except (DecryptionError, ValueError, *DECODE_ERRORS):
         return None
-    return said.node, sort_targets(addresses).numeric
+    return endpoint.node, classify_addresses(addresses).numeric
 
 
 def _cipher(group: GroupId, salt: bytes) -> ContentCipher:
     return ContentCipher(digest(b"colla lan discovery 2" + group + salt))
 
 
-class Discovery:
+class LanDiscovery:
     """Announces this node over mDNS and calls `on_found(node_id, addresses)` for other nodes of the group.
 
     The callback runs on the event loop.
@@ -80,7 +82,7 @@ class Discovery:
         group: GroupId,
         node_id: NodeId,
         port: int,
-        found: Callable[[NodeId, tuple[str, ...]], None],
+        on_found: Callable[[NodeId, tuple[str, ...]], None],
         *,
         only_ip: str | None = None,
     ) -> None:
@@ -88,22 +90,22 @@ class Discovery:
         self._group = group
         self._node_id = node_id
         self._port = port
-        self._found = found
+        self._on_found = on_found
         self._only_ip = only_ip
         self._ips: tuple[str, ...] = ()
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
-        self._resolving = Chores()
+        self._resolving = BackgroundTasks()
 
     async def start(self) -> bool:
         """Start announcing and listening. Return False instead of raising if multicast is unavailable."""
-        self._ips = (self._only_ip,) if self._only_ip else own_ips()[0]
+        self._ips = (self._only_ip,) if self._only_ip else local_ips()[0]
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
                 self._zeroconf = self._open()
                 await self._zeroconf.zeroconf.async_wait_for_start()
                 self._browser = AsyncServiceBrowser(
-                    self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._heard]
+                    self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_service_changed]
                 )
                 announced = await self._zeroconf.async_register_service(
                     self._announcement(), allow_name_change=True
@@ -120,8 +122,8 @@ class Discovery:
 
         Return whether it runs.
         """
-        now = (self._only_ip,) if self._only_ip else own_ips()[0]
-        if self._zeroconf is not None and now == self._ips:
+        current_ips = (self._only_ip,) if self._only_ip else local_ips()[0]
+        if self._zeroconf is not None and current_ips == self._ips:
             return True
         await self.close()
         return await self.start()
@@ -155,11 +157,11 @@ class Discovery:
             f"{instance}.{SERVICE_TYPE}",
             port=self._port,
             addresses=[ipaddress.ip_address(ip).packed for ip in self._ips],
-            properties={"sealed": seal_whereabouts(self._group, self._node_id, self._port, self._ips)},
+            properties={"sealed": encrypt_announcement(self._group, self._node_id, self._port, self._ips)},
             server=f"colla-{instance}.local.",
         )
 
-    def _heard(
+    def _on_service_changed(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
         if state_change is ServiceStateChange.Removed or len(self._resolving) >= RESOLVING_MAX:
@@ -172,10 +174,12 @@ class Discovery:
         except (OSError, ZeroconfError) as error:
             logger.debug("an announcement could not be resolved: %s", error)
             return
-        heard = open_whereabouts(self._group, info.properties.get(b"sealed") or b"") if known else None
-        if heard is None:
+        announced = (
+            decrypt_announcement(self._group, info.properties.get(b"sealed") or b"") if known else None
+        )
+        if announced is None:
             return
-        node_id, addresses = heard
+        node_id, addresses = announced
         if addresses and node_id != self._node_id:
-            logger.debug("found %s at %s", short(node_id), ", ".join(addresses))
-            self._found(node_id, addresses)
+            logger.debug("found %s at %s", short_id(node_id), ", ".join(addresses))
+            self._on_found(node_id, addresses)

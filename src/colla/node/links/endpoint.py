@@ -41,7 +41,7 @@ from colla.model.keys import SecretKey
 
 logger = logging.getLogger("colla.links")
 
-SEARCH_AT, SEARCH_NOWHERE = b"239.255.255.250:1900", b"127.255.255.254:1901"
+SSDP_ADDRESS, SSDP_BLACKHOLE = b"239.255.255.250:1900", b"127.255.255.254:1901"
 """The UPnP discovery address as it appears in iroh's library, and a loopback address of the same length."""
 SLOW_VERSIONS = ("1.2.0",)
 """The versions of `iroh` whose binding copies byte by byte."""
@@ -66,7 +66,7 @@ def _pack_into(self: Any, size: int, format: str, value: Any) -> None:
     _write(self, struct.pack(format, value))
 
 
-def copy_faster() -> bool:
+def patch_slow_copy() -> bool:
     """Patch iroh's byte-by-byte copying if this version needs it, and return whether it does. Idempotent."""
     if version("iroh") not in SLOW_VERSIONS:
         return False
@@ -76,7 +76,7 @@ def copy_faster() -> bool:
 
 
 @cache
-def free_garbage_apart() -> None:
+def install_finalizer_thread() -> None:
     """Run the finalizers of garbage-collected iroh objects on a dedicated thread, to avoid a deadlock.
 
     The garbage collector can run at any allocation, including in iroh's callbacks into Python, where iroh
@@ -85,14 +85,14 @@ def free_garbage_apart() -> None:
     garbage: SimpleQueue[tuple[Callable[[Any], None], Any]] = SimpleQueue()
     collecting = False
 
-    def note(phase: str, _: object) -> None:
+    def on_gc_phase(phase: str, _: object) -> None:
         nonlocal collecting
         collecting = phase == "start"
 
     def guarded(free: Callable[[Any], None]) -> Callable[[Any], None]:
         return lambda one: garbage.put((free, one)) if collecting else free(one)
 
-    def free_for_ever() -> None:
+    def run_finalizers() -> None:
         while True:
             free, one = garbage.get()
             free(one)
@@ -100,12 +100,12 @@ def free_garbage_apart() -> None:
     for kind in list(vars(iroh_ffi).values()):
         if isinstance(kind, type) and "__del__" in vars(kind):
             setattr(kind, "__del__", guarded(vars(kind)["__del__"]))  # noqa: B010 - not known to types
-    gc.callbacks.append(note)
-    threading.Thread(target=free_for_ever, name="iroh-garbage", daemon=True).start()
+    gc.callbacks.append(on_gc_phase)
+    threading.Thread(target=run_finalizers, name="iroh-garbage", daemon=True).start()
 
 
 @cache
-def leave_routers_alone() -> None:
+def disable_iroh_upnp() -> None:
     """Prevent iroh from opening router ports through UPnP. This works only on Linux.
 
     iroh opens a port for every endpoint, even on loopback, and never closes it. Its binding has no option for
@@ -117,22 +117,22 @@ def leave_routers_alone() -> None:
     protect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     changed = False
     for line in Path("/proc/self/maps").read_text(errors="surrogateescape").splitlines():
-        span, rights, offset, *_, path = line.split(maxsplit=5)
-        if not path.endswith("/libiroh_ffi.so") or rights not in ("r--p", "r-xp"):
+        span, permissions, offset, *_, path = line.split(maxsplit=5)
+        if not path.endswith("/libiroh_ffi.so") or permissions not in ("r--p", "r-xp"):
             continue
         begin, end = (int(one, 16) for one in span.split("-"))
-        before = mmap.PROT_READ | (mmap.PROT_EXEC if "x" in rights else 0)
-        for at in _places(Path(path), int(offset, 16), end - begin):
-            pages = (begin + at - at % mmap.PAGESIZE, at % mmap.PAGESIZE + len(SEARCH_AT))
+        before = mmap.PROT_READ | (mmap.PROT_EXEC if "x" in permissions else 0)
+        for at in _find_ssdp_offsets(Path(path), int(offset, 16), end - begin):
+            pages = (begin + at - at % mmap.PAGESIZE, at % mmap.PAGESIZE + len(SSDP_ADDRESS))
             if protect(*pages, before | mmap.PROT_WRITE) == 0:
-                ctypes.memmove(begin + at, SEARCH_NOWHERE, len(SEARCH_AT))
+                ctypes.memmove(begin + at, SSDP_BLACKHOLE, len(SSDP_ADDRESS))
                 protect(*pages, before)
                 changed = True
     if not changed:
         logger.warning("cannot disable iroh's built-in UPnP; it may open a port on the router")
 
 
-def _places(library: Path, offset: int, length: int) -> list[int]:
+def _find_ssdp_offsets(library: Path, offset: int, length: int) -> list[int]:
     """Return the offsets of `SSDP_ADDRESS` within one mapped range of the library.
 
     This searches the file, because searching the loaded mapping would keep all of it in memory.
@@ -140,12 +140,12 @@ def _places(library: Path, offset: int, length: int) -> list[int]:
     found = []
     with library.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         at = offset - 1
-        while (at := content.find(SEARCH_AT, at + 1, offset + length)) >= 0:
+        while (at := content.find(SSDP_ADDRESS, at + 1, offset + length)) >= 0:
             found.append(at - offset)
     return found
 
 
-class _OnePort(iroh.Preset):
+class _FixedPortPreset(iroh.Preset):
     """The minimal preset, listening on the given sockets only."""
 
     def __init__(self, sockets: tuple[str, ...]) -> None:
@@ -171,9 +171,9 @@ async def bind_endpoint(
     Raises:
         CollaError: `port_in_use` or `cannot_bind`.
     """
-    copy_faster()
-    free_garbage_apart()
-    leave_routers_alone()
+    patch_slow_copy()
+    install_finalizer_thread()
+    disable_iroh_upnp()
     for _ in range(PORT_TRIES_MAX if port == 0 else 1):
         chosen = port or _free_port(bind_host)
         try:
@@ -188,17 +188,18 @@ async def bind_endpoint(
     raise CollaError(
         "port_in_use",
         f"UDP port {port or 'any'} on {bind_host} is in use by another program.",
-        "Stop that program, which may be another colla node, or choose another port with --port or `port` in settings.toml.",
+        "Stop that program, which may be another colla node, or choose another port with --port or `port` "
+        "in settings.toml.",
     )
 
 
 async def _bind(secret: SecretKey, port: int, alpn: bytes, bind_host: str) -> iroh.Endpoint:
     # A node that is bound to one IPv4 address must not listen on all IPv6 addresses.
-    inner6 = f"[::]:{port}" if bind_host == "0.0.0.0" else f"[::1]:{port}"
-    families = (f"{bind_host}:{port}", inner6) if _has_ipv6() else (f"{bind_host}:{port}",)
+    ipv6_address = f"[::]:{port}" if bind_host == "0.0.0.0" else f"[::1]:{port}"
+    families = (f"{bind_host}:{port}", ipv6_address) if _has_ipv6() else (f"{bind_host}:{port}",)
     return await iroh.Endpoint.bind(
         iroh.EndpointOptions(
-            preset=_OnePort(families),
+            preset=_FixedPortPreset(families),
             secret_key=secret.seed,
             alpns=[alpn],
             relay_mode=iroh.RelayMode.custom(iroh.RelayMap.empty()),
@@ -230,7 +231,7 @@ def _free_port(bind_host: str) -> int:
         return int(probe.getsockname()[1])
 
 
-def explain(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return a one-line description of `error`, including iroh errors, whose `str()` is not useful."""
     if isinstance(error, iroh.IrohError):
         lines = [line.strip() for line in error.message().splitlines() if line.strip()]
@@ -238,7 +239,7 @@ def explain(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def closing_reason(text: str) -> str:
+def parse_close_reason(text: str) -> str:
     """Extract the peer's reason from iroh's description of a closed connection, or return `text`
     unchanged.
     """

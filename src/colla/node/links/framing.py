@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from colla.model.errors import UNDECODABLE
+from colla.model.errors import DECODE_ERRORS
 from colla.node.links import LinkStream
 
 LENGTH_BYTES: Final = 4
@@ -66,7 +66,7 @@ class FrameReader:
         body = await self.read_exactly(length)
         try:
             return decoder.decode(body)
-        except UNDECODABLE as error:
+        except DECODE_ERRORS as error:
             raise FrameError(f"a frame cannot be decoded: {error}") from None
 
     async def read_exactly(self, count: int) -> bytes:

@@ -25,9 +25,9 @@ from typing import Any
 import iroh
 import msgspec
 
-from colla.model.ids import NodeId, short
+from colla.model.ids import NodeId, short_id
 from colla.model.keys import SecretKey
-from colla.node.chores import Chores
+from colla.node.background import BackgroundTasks
 from colla.node.links import (
     DIAL_TIMEOUT_S,
     FRAME_BYTES_MAX,
@@ -36,19 +36,19 @@ from colla.node.links import (
     LinkEvents,
     PathInfo,
 )
-from colla.node.links.addresses import ADDRESSES_MAX, relay_outside, resolve, sort_targets
-from colla.node.links.endpoint import bind_endpoint, explain
+from colla.node.links.addresses import ADDRESSES_MAX, classify_addresses, resolve, resolve_public_relay
+from colla.node.links.endpoint import bind_endpoint, describe_error
 from colla.node.links.link import (
-    STRANGER_SECONDS_MAX,
-    STRANGERS_MAX,
+    UNTRUSTED_LINKS_MAX,
+    UNTRUSTED_SECONDS_MAX,
     AddressQuotas,
-    Allowance,
     FrameQueue,
+    IrohLink,
     IrohStream,
-    Link,
+    UntrustedAllowance,
 )
+from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
-from colla.node.links.router_port import Opening
 
 logger = logging.getLogger("colla.links")
 
@@ -61,9 +61,9 @@ one.
 """
 SLOW_DIAL_S = 0.3
 """A dial that takes longer than this may be blocked by a NAT."""
-ROUTER_FORGETS_S = 300.0
+NAT_MAPPING_TIMEOUT_S = 300.0
 """How long a NAT may admit packets from an address after a packet was sent there. Most expire sooner."""
-HEARSAY_S = 60.0
+NEW_ADDRESS_WINDOW_S = 60.0
 """At most `ADDRESSES_MAX` unverified new addresses per peer are accepted in this window, so that nobody can
 use this node to scan a network.
 """
@@ -73,7 +73,7 @@ LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
 """How many datagrams are buffered while a link is being opened. Older ones are stale anyway."""
-ABANDONED, NOT_ACCEPTED, TOO_MUCH = 3, 4, 5
+ABANDONED, NOT_ACCEPTED, LIMIT_EXCEEDED = 3, 4, 5
 """Connection close codes, in addition to those in `link.py`. `ABANDONED` means that it was not needed."""
 HANDSHAKES_MAX = 256
 """The limit on incoming connections whose handshake is still in progress."""
@@ -83,12 +83,12 @@ RELAYED = "relay"
 """The placeholder origin of connections that arrive through a relay."""
 INCARNATION_BYTES = 8
 _HELLO = struct.Struct(f"!5s{INCARNATION_BYTES}s{INCARNATION_BYTES}sQ?")
-SEEN_BYTES_MAX = 64
-_REPLY = struct.Struct(f"!B{INCARNATION_BYTES}sQ{SEEN_BYTES_MAX}s")
+OBSERVED_ADDRESS_BYTES_MAX = 64
+_REPLY = struct.Struct(f"!B{INCARNATION_BYTES}sQ{OBSERVED_ADDRESS_BYTES_MAX}s")
 _MAGIC = b"colla"
 HELLO_BYTES = _HELLO.size
 REPLY_BYTES = _REPLY.size
-NOBODY = bytes(INCARNATION_BYTES)
+UNKNOWN_INCARNATION = bytes(INCARNATION_BYTES)
 """The incarnation of a peer that has never been connected."""
 
 
@@ -96,7 +96,7 @@ NOBODY = bytes(INCARNATION_BYTES)
 # -------------------------------------------------------------------------------------------
 
 
-class Verdict(enum.Enum):
+class LinkVerdict(enum.Enum):
     """The dialed node's decision on whether to use an incoming connection as the link."""
 
     GRANTED = 1
@@ -104,7 +104,7 @@ class Verdict(enum.Enum):
     BUSY = 3
 
 
-class Hello(msgspec.Struct, frozen=True):
+class LinkHello(msgspec.Struct, frozen=True):
     """The first message on a new connection, sent by the dialing node.
 
     `serial` is the newly granted link number if the sender is the arbiter, and otherwise the last number that
@@ -121,44 +121,46 @@ class Hello(msgspec.Struct, frozen=True):
         return _HELLO.pack(_MAGIC, self.incarnation, self.known_incarnation, self.serial, self.forced)
 
 
-class Reply(msgspec.Struct, frozen=True):
+class LinkReply(msgspec.Struct, frozen=True):
     """The response to a `LinkHello`.
 
     `observed_address` is the dialer's `ip:port`, or empty if it is relayed.
     """
 
-    verdict: Verdict
+    verdict: LinkVerdict
     incarnation: bytes
     serial: int
-    seen: str = ""
+    observed_address: str = ""
 
     def encode(self) -> bytes:
         """Return the fixed-size wire encoding."""
-        seen = self.seen.encode()
+        observed_address = self.observed_address.encode()
         # An address that does not fit is omitted instead of truncated.
-        fitting = seen if len(seen) <= SEEN_BYTES_MAX else b""
+        fitting = observed_address if len(observed_address) <= OBSERVED_ADDRESS_BYTES_MAX else b""
         return _REPLY.pack(self.verdict.value, self.incarnation, self.serial, fitting)
 
 
-def decode_hello(data: bytes) -> Hello:
+def decode_hello(data: bytes) -> LinkHello:
     """Decode a `LinkHello`. Raises `ValueError` if `data` is not one."""
     if len(data) != HELLO_BYTES:
         raise ValueError("the hello message has the wrong length")
     magic, incarnation, known_incarnation, serial, forced = _HELLO.unpack(data)
     if magic != _MAGIC:
         raise ValueError("the first message is not a colla hello")
-    return Hello(incarnation, known_incarnation, serial, forced)
+    return LinkHello(incarnation, known_incarnation, serial, forced)
 
 
-def decode_reply(data: bytes) -> Reply:
+def decode_reply(data: bytes) -> LinkReply:
     """Decode a `LinkReply`. Raises `ValueError` if `data` is not one."""
     if len(data) != REPLY_BYTES:
         raise ValueError("the reply has the wrong length")
-    verdict, incarnation, serial, seen = _REPLY.unpack(data)
-    return Reply(Verdict(verdict), incarnation, serial, seen.rstrip(b"\0").decode("ascii"))
+    verdict, incarnation, serial, observed_address = _REPLY.unpack(data)
+    return LinkReply(
+        LinkVerdict(verdict), incarnation, serial, observed_address.rstrip(b"\0").decode("ascii")
+    )
 
 
-class Agreement:
+class LinkNegotiation:
     """The state machine with which this node and one peer agree on exactly one link. It performs no I/O.
 
     Duplicate connections arise when both nodes dial at once, when only one side has noticed a lost link, and
@@ -180,33 +182,33 @@ class Agreement:
         self.arbiter = my_id < peer_id
         self._incarnation = incarnation
         self._next_serial = next_serial
-        self.peer_incarnation = NOBODY
+        self.peer_incarnation = UNKNOWN_INCARNATION
         self.serial = 0
         self._offered = 0
         self.up = False
 
-    def hello(self, *, forced: bool) -> Hello:
+    def make_hello(self, *, forced: bool) -> LinkHello:
         """Return the first message for a connection that this node dialed.
 
         `forced` overrides the duplicate check.
         """
         if self.arbiter:
             self.serial = self._offered = self._next_serial()
-        return Hello(self._incarnation, self.peer_incarnation, self.serial, forced)
+        return LinkHello(self._incarnation, self.peer_incarnation, self.serial, forced)
 
     def withdraw(self) -> None:
         """Withdraw the link offered by `make_hello`, because the dial failed."""
         self._offered = 0
 
-    def answer(self, hello: Hello) -> Reply:
+    def on_hello(self, hello: LinkHello) -> LinkReply:
         """Decide on a connection that the peer dialed. If the reply grants it, it becomes the link."""
-        return self._grant(hello) if self.arbiter else self._obey(hello)
+        return self._decide_as_arbiter(hello) if self.arbiter else self._follow_arbiter(hello)
 
-    def concluded(self, reply: Reply) -> bool:
+    def on_reply(self, reply: LinkReply) -> bool:
         """Process the peer's reply to this node's hello, and return whether that connection becomes
         the link.
         """
-        if reply.verdict is not Verdict.GRANTED:
+        if reply.verdict is not LinkVerdict.GRANTED:
             self.withdraw()
             return False
         if self.arbiter:
@@ -220,25 +222,25 @@ class Agreement:
         self._adopt(reply.incarnation, reply.serial)
         return True
 
-    def lost(self) -> None:
+    def on_link_lost(self) -> None:
         """Record that the current link has closed."""
         self.up = False
 
-    def _grant(self, hello: Hello) -> Reply:
+    def _decide_as_arbiter(self, hello: LinkHello) -> LinkReply:
         restarted = hello.incarnation != self.peer_incarnation
-        knew_the_newest = hello.known_incarnation == self._incarnation and hello.serial == self.serial
-        taken = bool(self._offered) or (self.up and not restarted and not knew_the_newest)
-        if taken and not hello.forced:
-            return Reply(Verdict.DUPLICATE, self._incarnation, self.serial)
+        knew_current_link = hello.known_incarnation == self._incarnation and hello.serial == self.serial
+        has_link = bool(self._offered) or (self.up and not restarted and not knew_current_link)
+        if has_link and not hello.forced:
+            return LinkReply(LinkVerdict.DUPLICATE, self._incarnation, self.serial)
         self._adopt(hello.incarnation, self._next_serial())
-        return Reply(Verdict.GRANTED, self._incarnation, self.serial)
+        return LinkReply(LinkVerdict.GRANTED, self._incarnation, self.serial)
 
-    def _obey(self, hello: Hello) -> Reply:
+    def _follow_arbiter(self, hello: LinkHello) -> LinkReply:
         stale = hello.incarnation == self.peer_incarnation and hello.serial <= self.serial
         if stale:
-            return Reply(Verdict.DUPLICATE, self._incarnation, self.serial)
+            return LinkReply(LinkVerdict.DUPLICATE, self._incarnation, self.serial)
         self._adopt(hello.incarnation, hello.serial)
-        return Reply(Verdict.GRANTED, self._incarnation, self.serial)
+        return LinkReply(LinkVerdict.GRANTED, self._incarnation, self.serial)
 
     def _adopt(self, incarnation: bytes, serial: int) -> None:
         self.peer_incarnation = incarnation
@@ -247,98 +249,100 @@ class Agreement:
         self.up = True
 
 
-class Peer:
+class PeerLinkState:
     """The state that `IrohLinks` holds for one peer, whether or not a link is up."""
 
     __slots__ = (
+        "accept_timer",
         "accepted",
+        "address_added",
         "addresses",
-        "agreement",
+        "addresses_added_at",
         "allowance",
         "datagrams",
-        "dialling",
+        "dial_failed",
+        "dial_task",
         "failed_at",
-        "heard_at",
         "ip",
+        "last_sent_at",
         "link",
         "link_up",
-        "news",
+        "negotiation",
         "node_id",
-        "noted",
+        "observed_address",
         "queue",
-        "sees_me_at",
-        "spoken_at",
-        "timer",
-        "unreached",
+        "tracked",
     )
 
     def __init__(
         self, my_id: NodeId, node_id: NodeId, incarnation: bytes, next_serial: Callable[[], int]
     ) -> None:
         self.node_id = node_id
-        self.agreement = Agreement(my_id, node_id, incarnation, next_serial)
+        self.negotiation = LinkNegotiation(my_id, node_id, incarnation, next_serial)
         self.accepted = False
-        self.noted = False
+        self.tracked = False
         """Whether a caller has referred to this peer, so that it is remembered even without a link."""
         self.addresses: tuple[str, ...] = ()
-        self.heard_at: list[float] = []
+        self.addresses_added_at: list[float] = []
         """The event loop times at which recent new addresses were accepted."""
-        self.news = asyncio.Event()
+        self.address_added = asyncio.Event()
         """Set when a new address is learned."""
         self.queue = FrameQueue()
         self.datagrams: deque[bytes] = deque(maxlen=DATAGRAMS_WAITING_MAX)
-        self.link: Link | None = None
+        self.link: IrohLink | None = None
         self.link_up = asyncio.Event()
-        self.dialling: asyncio.Task[bool] | None = None
+        self.dial_task: asyncio.Task[bool] | None = None
         self.failed_at = float("-inf")
-        self.unreached = False
+        self.dial_failed = False
         """Whether the last dial failed and no link has come up since."""
-        self.spoken_at = float("-inf")
+        self.last_sent_at = float("-inf")
         """The event loop time at which a dial or a link to the peer was last active."""
-        self.allowance = Allowance()
+        self.allowance = UntrustedAllowance()
         self.ip = ""
         """The IP address that the link comes from, for the limits on untrusted peers."""
-        self.sees_me_at = ""
+        self.observed_address = ""
         """This node's `ip:port` as the peer observed it when it was last dialed."""
-        self.timer: asyncio.TimerHandle | None = None
+        self.accept_timer: asyncio.TimerHandle | None = None
 
-    def hear(self, addresses: Iterable[str], now: float) -> None:
+    def add_reported_addresses(self, addresses: Iterable[str], now: float) -> None:
         """Remember unverified addresses of the peer, limiting the rate at which new ones are accepted."""
-        said = dict.fromkeys(addresses)
-        self.heard_at = [at for at in self.heard_at if at > now - HEARSAY_S]
-        new = [one for one in said if one not in self.addresses][: ADDRESSES_MAX - len(self.heard_at)]
-        self.heard_at += [now] * len(new)
-        self.note(one for one in said if one in new or one in self.addresses)
+        reported = dict.fromkeys(addresses)
+        self.addresses_added_at = [at for at in self.addresses_added_at if at > now - NEW_ADDRESS_WINDOW_S]
+        new = [one for one in reported if one not in self.addresses][
+            : ADDRESSES_MAX - len(self.addresses_added_at)
+        ]
+        self.addresses_added_at += [now] * len(new)
+        self.remember_addresses(one for one in reported if one in new or one in self.addresses)
 
-    def note(self, addresses: Iterable[str]) -> None:
+    def remember_addresses(self, addresses: Iterable[str]) -> None:
         """Remember addresses ahead of the older ones, and signal any new one to a dial in progress."""
         fresh = tuple(dict.fromkeys(addresses))
         if any(address not in self.addresses for address in fresh):
-            self.news.set()
+            self.address_added.set()
         self.addresses = tuple(dict.fromkeys(fresh + self.addresses))[:ADDRESSES_MAX]
 
-    def spoken_to(self, ip: str, since: float) -> bool:
+    def has_sent_to(self, ip: str, since: float) -> bool:
         """Return whether packets for this peer may have been sent to `ip` after the event loop time
         `since`.
         """
-        spoken = self.link is not None or self.dialling is not None or self.spoken_at > since
-        return spoken and (self.ip == ip or any(a.rpartition(":")[0] == ip for a in self.addresses))
+        recently_sent = self.link is not None or self.dial_task is not None or self.last_sent_at > since
+        return recently_sent and (self.ip == ip or any(a.rpartition(":")[0] == ip for a in self.addresses))
 
-    def waiting(self) -> bool:
+    def has_pending_frames(self) -> bool:
         """Return whether any frames or datagrams are waiting to be sent."""
         return bool(len(self.queue) or self.datagrams)
 
-    def drop_waiting(self) -> int:
+    def drop_pending_frames(self) -> int:
         """Discard all queued frames and datagrams, and return how many there were."""
         count = self.queue.clear() + len(self.datagrams)
         self.datagrams.clear()
         return count
 
-    def stop_timer(self) -> None:
+    def cancel_accept_timer(self) -> None:
         """Cancel the timer that closes the link if the peer is not accepted in time."""
-        if self.timer is not None:
-            self.timer.cancel()
-            self.timer = None
+        if self.accept_timer is not None:
+            self.accept_timer.cancel()
+            self.accept_timer = None
 
 
 # -- dialing -------------------------------------------------------------------------------------------------
@@ -360,7 +364,7 @@ async def connect_any(
     Raises:
         LinkError: Every attempt failed.
     """
-    targets = sort_targets(addresses)
+    targets = classify_addresses(addresses)
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
     used = [relay for relay in targets.relays if relay in relays]
     others = [relay for relay in targets.relays if relay not in relays][:OTHER_RELAYS_MAX]
@@ -372,14 +376,14 @@ async def connect_any(
         attempts.append(_connect_by_name(endpoint, peer, targets.names, alpn))
     if not attempts:
         raise LinkError("no address is known for the peer")
-    return await _first(attempts)
+    return await _first_success(attempts)
 
 
 async def connect_known(
     endpoint: iroh.Endpoint,
     peer: NodeId,
     addresses: Callable[[], Iterable[str]],
-    news: asyncio.Event,
+    address_added: asyncio.Event,
     alpn: bytes,
     relays: Collection[str] = (),
 ) -> iroh.Connection:
@@ -388,9 +392,9 @@ async def connect_known(
     iroh cannot add addresses to an attempt in progress, and a wrong first guess costs seconds.
     """
     while True:
-        news.clear()
+        address_added.clear()
         attempt = asyncio.ensure_future(connect_any(endpoint, peer, addresses(), alpn, relays))
-        more = asyncio.ensure_future(news.wait())
+        more = asyncio.ensure_future(address_added.wait())
         try:
             await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
             if attempt.done():
@@ -407,14 +411,14 @@ async def connect_known(
 async def _connect(
     endpoint: iroh.Endpoint, peer: NodeId, numeric: Iterable[str], relay: str | None, alpn: bytes
 ) -> iroh.Connection:
-    where = iroh.EndpointAddr(iroh.EndpointId.from_bytes(peer), relay, list(numeric))
-    return await endpoint.connect(where, alpn)
+    target = iroh.EndpointAddr(iroh.EndpointId.from_bytes(peer), relay, list(numeric))
+    return await endpoint.connect(target, alpn)
 
 
 async def _connect_by_other_relay(
     endpoint: iroh.Endpoint, peer: NodeId, relay: str, alpn: bytes
 ) -> iroh.Connection:
-    url = await relay_outside(relay)
+    url = await resolve_public_relay(relay)
     if url is None:
         raise LinkError(f"the relay {relay} is not on the public Internet")
     return await _connect(endpoint, peer, (), url, alpn)
@@ -430,17 +434,17 @@ async def _connect_by_name(
     return await _connect(endpoint, peer, numeric, None, alpn)
 
 
-async def _first(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> iroh.Connection:
+async def _first_success(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> iroh.Connection:
     waiting = {asyncio.ensure_future(attempt): None for attempt in attempts}
-    everyone = list(waiting)
+    tasks = list(waiting)
     failures: list[str] = []
     chosen: iroh.Connection | None = None
     try:
         while waiting and chosen is None:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            for task in everyone:
+            for task in tasks:
                 if task in done and waiting.pop(task, 0) is None:
-                    chosen = _judge(task, chosen, failures)
+                    chosen = _collect_attempt(task, chosen, failures)
     finally:
         for task in waiting:
             task.cancel()
@@ -450,12 +454,12 @@ async def _first(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> ir
     return chosen
 
 
-def _judge(
+def _collect_attempt(
     task: asyncio.Future[iroh.Connection], chosen: iroh.Connection | None, failures: list[str]
 ) -> iroh.Connection | None:
     error = task.exception()
     if isinstance(error, (iroh.IrohError, LinkError)):
-        failures.append(explain(error))
+        failures.append(describe_error(error))
         return chosen
     if chosen is None:
         return task.result()
@@ -476,35 +480,35 @@ def ip_of(origin: str) -> str:
     return origin if origin == RELAYED else origin.rpartition(":")[0]
 
 
-Answer = Callable[[iroh.Connection, iroh.BiStream, Hello, str], Awaitable[bool]]
+HelloHandler = Callable[[iroh.Connection, iroh.BiStream, LinkHello, str], Awaitable[bool]]
 
 
-class Door:
+class LinkListener:
     """Accepts incoming connections and reads their hello, with a timeout and concurrency limits.
 
     The limits apply in total and per IP address. The callback `on_hello(connection, control, hello, origin)`
     returns whether the connection is used. `origin` is `ip:port` or `RELAYED`.
     """
 
-    def __init__(self, answer: Answer, chores: Chores, counters: LinkCounters) -> None:
-        self._answer = answer
-        self._chores = chores
+    def __init__(self, answer: HelloHandler, background: BackgroundTasks, counters: LinkCounters) -> None:
+        self._on_hello = answer
+        self._background = background
         self._counters = counters
-        self._inside: Counter[str] = Counter()
+        self._handshakes: Counter[str] = Counter()
 
-    async def keep(self, endpoint: iroh.Endpoint) -> None:
+    async def accept_connections(self, endpoint: iroh.Endpoint) -> None:
         """Accept connections until the endpoint is closed."""
         while (incoming := await endpoint.accept_next()) is not None:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
             ip = ip_of(origin)
-            full = self._inside[ip] >= HANDSHAKES_PER_ADDRESS_MAX
-            if full or self._inside.total() >= HANDSHAKES_MAX:
-                self._counters.drop("handshakes_full")
+            full = self._handshakes[ip] >= HANDSHAKES_PER_ADDRESS_MAX
+            if full or self._handshakes.total() >= HANDSHAKES_MAX:
+                self._counters.count_drop("handshakes_full")
                 await incoming.refuse()
                 continue
-            self._inside[ip] += 1
-            self._chores.spawn(self._receive(incoming, origin))
+            self._handshakes[ip] += 1
+            self._background.spawn(self._receive(incoming, origin))
 
     async def _receive(self, incoming: iroh.Incoming, origin: str) -> None:
         connection: iroh.Connection | None = None
@@ -514,15 +518,15 @@ class Door:
                 connection = await (await incoming.accept()).connect()
                 control = await connection.accept_bi()
                 hello = decode_hello(await control.recv().read_exact(HELLO_BYTES))
-                used = await self._answer(connection, control, hello, origin)
+                used = await self._on_hello(connection, control, hello, origin)
                 if not used:
                     # Let the peer close the connection. Closing it here could lose the reply.
                     await connection.closed()
         except (TimeoutError, ValueError, iroh.IrohError) as error:
-            self._counters.drop("handshake_failed")
-            logger.debug("an incoming connection failed: %s", explain(error))
+            self._counters.count_drop("handshake_failed")
+            logger.debug("an incoming connection failed: %s", describe_error(error))
         finally:
-            self._inside -= Counter((ip_of(origin),))
+            self._handshakes -= Counter((ip_of(origin),))
             if connection is not None and not used:
                 connection.close(ABANDONED, b"not needed")
 
@@ -547,14 +551,14 @@ class IrohLinks:
         self._endpoint: iroh.Endpoint | None = endpoint
         self._alpn = alpn
         self._events = events
-        self._reachability = Reachability(endpoint, host, port, events.addresses_changed)
+        self._reachability = Reachability(endpoint, host, port, events.on_addresses_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
-        self._peers: dict[NodeId, Peer] = {}
+        self._peers: dict[NodeId, PeerLinkState] = {}
         self._quotas = AddressQuotas()
         self._counters = LinkCounters()
-        self._chores = Chores()
-        self._farewells = Chores()
+        self._background = BackgroundTasks()
+        self._closing_links = BackgroundTasks()
         """Tasks that are closing links gracefully. `close` waits for them."""
         self._loop = asyncio.get_running_loop()
 
@@ -572,7 +576,9 @@ class IrohLinks:
         """
         endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
         links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
-        links._chores.spawn(Door(links._answer, links._chores, links._counters).keep(endpoint))
+        links._background.spawn(
+            LinkListener(links._on_hello, links._background, links._counters).accept_connections(endpoint)
+        )
         return links
 
     # -- the `Links` interface --------------------------------------------------------------------------
@@ -580,112 +586,114 @@ class IrohLinks:
     def send(self, peer: NodeId, frame: bytes, *, datagram: bool) -> None:
         """Queue one frame for `peer`, dialing if needed. See `Links.send`."""
         if len(frame) > FRAME_BYTES_MAX:
-            logger.error("a frame of %d bytes for %s is too long and was dropped", len(frame), short(peer))
-            self._counters.drop("too_long")
+            logger.error("a frame of %d bytes for %s is too long and was dropped", len(frame), short_id(peer))
+            self._counters.count_drop("too_long")
             return
-        known = self._peers.get(peer)
-        if known is None or self._endpoint is None:
-            self._counters.drop("unreachable")
+        peer_state = self._peers.get(peer)
+        if peer_state is None or self._endpoint is None:
+            self._counters.count_drop("unreachable")
             return
-        link = known.link if known.link is not None and not known.link.ending else None
+        link = peer_state.link if peer_state.link is not None and not peer_state.link.peer_finished else None
         if datagram and link is not None and link.send_datagram(frame):
             return
         if datagram and link is None:
-            self._counters.drop("datagram_stale", int(len(known.datagrams) == known.datagrams.maxlen))
-            known.datagrams.append(frame)
-        elif not known.queue.put(frame):
-            self._counters.drop("queue_full")
+            self._counters.count_drop(
+                "datagram_stale", int(len(peer_state.datagrams) == peer_state.datagrams.maxlen)
+            )
+            peer_state.datagrams.append(frame)
+        elif not peer_state.queue.put(frame):
+            self._counters.count_drop("queue_full")
             return
         if link is not None:
             link.wake()
-        elif known.link is None:
-            self._dial_for_waiting(known)
+        elif peer_state.link is None:
+            self._dial_for_pending(peer_state)
 
-    def note_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+    def add_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         """Remember addresses at which `peer` may be reached. See `Links.add_addresses`."""
-        known = self._named(peer)
-        if known is not None:
-            known.hear(addresses, self._loop.time())
+        peer_state = self._track_peer(peer)
+        if peer_state is not None:
+            peer_state.add_reported_addresses(addresses, self._loop.time())
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:
         """Connect to `peer` and return whether a link is up in time. See `Links.dial`."""
-        known = self._named(peer)
-        if known is None:
+        peer_state = self._track_peer(peer)
+        if peer_state is None:
             return False
-        known.hear(addresses, self._loop.time())
+        peer_state.add_reported_addresses(addresses, self._loop.time())
         deadline = self._loop.time() + timeout_s
         while self._endpoint is not None and (remaining := deadline - self._loop.time()) > 0:
-            if known.link is not None and not known.link.ending:
+            if peer_state.link is not None and not peer_state.link.peer_finished:
                 return True
-            task = known.dialling or self._start_dial(known)
+            task = peer_state.dial_task or self._start_dial(peer_state)
             done, _ = await asyncio.wait((task,), timeout=remaining)
             if done and not task.cancelled():
                 return task.result()
-            if done and known.dialling is None:
+            if done and peer_state.dial_task is None:
                 # `close_link` ended the dial.
                 return False
-        return known.link is not None
+        return peer_state.link is not None
 
     async def open_stream(self, peer: NodeId, kind: str) -> IrohStream:
         """Open a bulk stream to `peer`, dialing first if needed. Raises `LinkError`."""
         if not await self.dial(peer, ()):
-            raise LinkError(f"node {short(peer)} cannot be reached")
+            raise LinkError(f"node {short_id(peer)} cannot be reached")
         link = self._peers[peer].link
         if link is None:
-            raise LinkError(f"the link to node {short(peer)} closed immediately")
+            raise LinkError(f"the link to node {short_id(peer)} closed immediately")
         return await link.open_stream(kind)
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
         """Set whether `peer` is trusted, which lifts or applies the limits on untrusted peers."""
-        known = self._named(peer) if accepted else self._peers.get(peer)
-        if known is None or known.accepted == accepted:
+        peer_state = self._track_peer(peer) if accepted else self._peers.get(peer)
+        if peer_state is None or peer_state.accepted == accepted:
             return
-        known.accepted = accepted
-        self._learn_address(known)
-        link = known.link
+        peer_state.accepted = accepted
+        self._learn_address(peer_state)
+        link = peer_state.link
         if link is None:
             return
         link.accepted = accepted
         if accepted:
-            known.stop_timer()
+            peer_state.cancel_accept_timer()
         else:
-            self._limit(known, link)
-            self._chores.spawn(link.abort_streams())
+            self._restrict_untrusted(peer_state, link)
+            self._background.spawn(link.abort_streams())
 
     def close_link(self, peer: NodeId, reason: str) -> None:
         """Send the queued frames and close the link to `peer`. See `Links.close_link`."""
-        known = self._peers.get(peer)
-        if known is None:
+        peer_state = self._peers.get(peer)
+        if peer_state is None:
             return
-        if known.dialling is not None:
-            known.dialling.cancel()
-            known.dialling = None
-        link = known.link
+        if peer_state.dial_task is not None:
+            peer_state.dial_task.cancel()
+            peer_state.dial_task = None
+        link = peer_state.link
         if link is None:
-            self._counters.drop("link_closed", known.drop_waiting())
-            self._forget_stranger(known)
+            self._counters.count_drop("link_closed", peer_state.drop_pending_frames())
+            self._forget_if_untracked(peer_state)
             return
-        last_frames, known.queue = known.queue, FrameQueue()
-        link.over = True
-        self._farewells.spawn(link.shut(reason, last_frames))
-        self._gone(known, reason)
+        last_frames, peer_state.queue = peer_state.queue, FrameQueue()
+        link.closed = True
+        self._closing_links.spawn(link.close_gracefully(reason, last_frames))
+        self._on_link_gone(peer_state, reason)
 
     def my_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first."""
         return self._reachability.addresses()
 
-    def reachable(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
-        return self._reachability.reachable()
+        return self._reachability.is_reachable()
 
-    def unreached(self) -> tuple[NodeId, ...]:
+    def unreachable_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have no link and whose last dial failed."""
-        return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.unreached))
+        return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.dial_failed))
 
     def path(self, peer: NodeId) -> PathInfo | None:
         """Return the network path that the link to `peer` currently uses, or None if there is no link."""
-        known = self._peers.get(peer)
-        paths = known.link.paths() if known is not None and known.link is not None else ()
+        peer_state = self._peers.get(peer)
+        paths = peer_state.link.paths() if peer_state is not None and peer_state.link is not None else ()
         return paths[0] if paths else None
 
     def counters(self) -> LinkCounters:
@@ -697,10 +705,15 @@ class IrohLinks:
         `keep`.
         """
         idle_since = self._loop.time() - LINK_IDLE_S
-        for known in list(self._peers.values()):
-            link = known.link
-            if link is not None and link.idle and link.used_at < idle_since and known.node_id not in keep:
-                self.close_link(known.node_id, "idle")
+        for peer_state in list(self._peers.values()):
+            link = peer_state.link
+            if (
+                link is not None
+                and link.idle
+                and link.used_at < idle_since
+                and peer_state.node_id not in keep
+            ):
+                self.close_link(peer_state.node_id, "idle")
 
     def close_all(self, reason: str) -> None:
         """Close every link, but continue to accept new connections."""
@@ -713,13 +726,13 @@ class IrohLinks:
         if endpoint is None:
             return
         self.close_all("the node has stopped")
-        await self._farewells.settle()
+        await self._closing_links.wait()
         # iroh waits for dials to dead addresses to drain. That is unnecessary, because every link is closed
         # by now.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await endpoint.close()
-        await self._chores.end()
+        await self._background.cancel_and_wait()
         self._peers.clear()
         self._reachability.release()
         # iroh keeps the socket open until the last Python object that holds one of its handles is freed.
@@ -744,80 +757,83 @@ class IrohLinks:
         """
         await self._reachability.add_external_address(address)
 
-    def tell_address(self, address: str) -> None:
+    def set_public_address(self, address: str) -> None:
         """Set the owner-configured address of this node, as `name` or `name:port`.
 
         An empty string clears it.
         """
-        self._reachability.tell_address(address)
+        self._reachability.set_public_address(address)
 
-    def tell_opening(self, opening: Opening) -> None:
+    def set_port_mapping(self, mapping: PortMapping) -> None:
         """Update the advertised addresses with the router's current port mapping for this node."""
-        self._reachability.tell_opening(opening)
+        self._reachability.set_port_mapping(mapping)
 
     # -- dialing ----------------------------------------------------------------------------------------
 
-    def _dial_for_waiting(self, known: Peer) -> None:
-        if known.dialling is not None:
+    def _dial_for_pending(self, peer_state: PeerLinkState) -> None:
+        if peer_state.dial_task is not None:
             return
-        pausing = self._loop.time() < known.failed_at + REDIAL_PAUSE_S
-        if self._endpoint is None or not known.addresses or pausing:
-            self._counters.drop("unreachable", known.drop_waiting())
+        pausing = self._loop.time() < peer_state.failed_at + REDIAL_PAUSE_S
+        if self._endpoint is None or not peer_state.addresses or pausing:
+            self._counters.count_drop("unreachable", peer_state.drop_pending_frames())
             return
-        self._start_dial(known)
+        self._start_dial(peer_state)
 
-    def _start_dial(self, known: Peer) -> asyncio.Task[bool]:
-        task = self._chores.spawn(self._dial(known))
-        known.dialling = task
+    def _start_dial(self, peer_state: PeerLinkState) -> asyncio.Task[bool]:
+        task = self._background.spawn(self._dial(peer_state))
+        peer_state.dial_task = task
         return task
 
-    async def _dial(self, known: Peer) -> bool:
+    async def _dial(self, peer_state: PeerLinkState) -> bool:
         """Try to establish a link within the dial timeout. On failure, drop the queued frames."""
-        why = "no response"
-        known.spoken_at = self._loop.time()
-        slow = self._loop.call_later(SLOW_DIAL_S, self._events.dial_slow, known.node_id)
+        reason = "no response"
+        peer_state.last_sent_at = self._loop.time()
+        slow = self._loop.call_later(SLOW_DIAL_S, self._events.on_dial_slow, peer_state.node_id)
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                if known.link is not None and known.link.ending:
-                    await known.link.gone.wait()
+                if peer_state.link is not None and peer_state.link.peer_finished:
+                    await peer_state.link.closed_event.wait()
                 forced = False
-                while known.link is None and await self._introduce(known, forced) is Verdict.DUPLICATE:
-                    forced = not await self._came_up(known)
+                while (
+                    peer_state.link is None
+                    and await self._connect_and_negotiate(peer_state, forced) is LinkVerdict.DUPLICATE
+                ):
+                    forced = not await self._wait_for_link(peer_state)
         except TimeoutError:
             pass
         except (LinkError, iroh.IrohError, ValueError) as error:
-            why = explain(error)
+            reason = describe_error(error)
         finally:
             slow.cancel()
-            known.spoken_at = self._loop.time()
-            known.agreement.withdraw()
-            if known.dialling is asyncio.current_task():
-                known.dialling = None
-        if known.link is None:
-            known.failed_at = self._loop.time()
-            known.unreached = True
+            peer_state.last_sent_at = self._loop.time()
+            peer_state.negotiation.withdraw()
+            if peer_state.dial_task is asyncio.current_task():
+                peer_state.dial_task = None
+        if peer_state.link is None:
+            peer_state.failed_at = self._loop.time()
+            peer_state.dial_failed = True
             self._counters.dials_failed += 1
-            self._counters.drop("unreachable", known.drop_waiting())
-            logger.debug("dialing %s failed: %s", short(known.node_id), why)
-        return known.link is not None
+            self._counters.count_drop("unreachable", peer_state.drop_pending_frames())
+            logger.debug("dialing %s failed: %s", short_id(peer_state.node_id), reason)
+        return peer_state.link is not None
 
-    async def _came_up(self, known: Peer) -> bool:
+    async def _wait_for_link(self, peer_state: PeerLinkState) -> bool:
         try:
             async with asyncio.timeout(DUPLICATE_WAIT_S):
-                return await known.link_up.wait()
+                return await peer_state.link_up.wait()
         except TimeoutError:
             return False
 
-    async def _introduce(self, known: Peer, forced: bool) -> Verdict:
+    async def _connect_and_negotiate(self, peer_state: PeerLinkState, forced: bool) -> LinkVerdict:
         """Connect, send a hello, and adopt the connection as the link if the peer agrees."""
         endpoint = self._endpoint
         if endpoint is None:
             raise LinkError("the links are closed")
         connection = await connect_known(
             endpoint,
-            known.node_id,
-            lambda: known.addresses,
-            known.news,
+            peer_state.node_id,
+            lambda: peer_state.addresses,
+            peer_state.address_added,
             self._alpn,
             self._reachability.relays(),
         )
@@ -827,169 +843,184 @@ class IrohLinks:
             control = await connection.open_bi()
             # The peer's own dial may have been granted meanwhile. A hello would now imply that this node lost
             # that link.
-            if known.agreement.up:
-                return Verdict.DUPLICATE
-            await control.send().write_all(known.agreement.hello(forced=forced).encode())
+            if peer_state.negotiation.up:
+                return LinkVerdict.DUPLICATE
+            await control.send().write_all(peer_state.negotiation.make_hello(forced=forced).encode())
             reply = decode_reply(await control.recv().read_exact(REPLY_BYTES))
-            if reply.verdict is Verdict.BUSY:
+            if reply.verdict is LinkVerdict.BUSY:
                 raise LinkError("the peer is not accepting more connections from unknown nodes right now")
-            used = known.agreement.concluded(reply)
+            used = peer_state.negotiation.on_reply(reply)
             if used:
-                known.sees_me_at = reply.seen
-                self._learn_address(known)
-                self._adopt(known, connection, control)
+                peer_state.observed_address = reply.observed_address
+                self._learn_address(peer_state)
+                self._adopt(peer_state, connection, control)
             return reply.verdict
         finally:
             if not used:
                 connection.close(ABANDONED, b"not needed")
 
-    def _learn_address(self, known: Peer) -> None:
+    def _learn_address(self, peer_state: PeerLinkState) -> None:
         """Advertise the address at which a member observes this node.
 
         Behind a NAT, others may reach it there.
         """
-        if known.accepted and known.sees_me_at and self._reachability.is_news(known.sees_me_at):
-            self._chores.spawn(self._reachability.add_external_address(known.sees_me_at))
+        if (
+            peer_state.accepted
+            and peer_state.observed_address
+            and self._reachability.is_new_external_address(peer_state.observed_address)
+        ):
+            self._background.spawn(self._reachability.add_external_address(peer_state.observed_address))
 
     # -- accepting connections --------------------------------------------------------------------------
 
-    async def _answer(
-        self, connection: iroh.Connection, control: iroh.BiStream, hello: Hello, origin: str
+    async def _on_hello(
+        self, connection: iroh.Connection, control: iroh.BiStream, hello: LinkHello, origin: str
     ) -> bool:
         """Reply to a hello for `LinkListener`, and return whether the connection became the link."""
         if self._endpoint is None:
             return False
         peer = NodeId(connection.remote_id().to_bytes())
-        known = self._peers.get(peer)
+        peer_state = self._peers.get(peer)
         ip = ip_of(origin)
-        if known is None or not known.accepted:
-            refused = self._why_refused(ip)
-            if refused:
-                self._counters.drop(refused)
-                await control.send().write_all(Reply(Verdict.BUSY, self._incarnation, 0).encode())
+        if peer_state is None or not peer_state.accepted:
+            rejection = self._rejection_reason(ip)
+            if rejection:
+                self._counters.count_drop(rejection)
+                await control.send().write_all(LinkReply(LinkVerdict.BUSY, self._incarnation, 0).encode())
                 return False
-        if known is None:
-            known = self._peers[peer] = Peer(self.node_id, peer, self._incarnation, self._next_serial)
-        since = self._loop.time() - ROUTER_FORGETS_S
-        if not any(peer.spoken_to(ip, since) for peer in self._peers.values()):
-            self._reachability.got_through(ip)
-        seen = "" if origin == RELAYED else origin
-        reply = msgspec.structs.replace(known.agreement.answer(hello), seen=seen)
-        if reply.verdict is not Verdict.GRANTED:
+        if peer_state is None:
+            peer_state = self._peers[peer] = PeerLinkState(
+                self.node_id, peer, self._incarnation, self._next_serial
+            )
+        since = self._loop.time() - NAT_MAPPING_TIMEOUT_S
+        if not any(peer.has_sent_to(ip, since) for peer in self._peers.values()):
+            self._reachability.on_unsolicited_connection(ip)
+        observed_address = "" if origin == RELAYED else origin
+        reply = msgspec.structs.replace(
+            peer_state.negotiation.on_hello(hello), observed_address=observed_address
+        )
+        if reply.verdict is not LinkVerdict.GRANTED:
             await control.send().write_all(reply.encode())
             return False
         try:
             await control.send().write_all(reply.encode())
         except BaseException:
-            if known.link is None:
-                known.agreement.lost()
-                self._forget_stranger(known)
+            if peer_state.link is None:
+                peer_state.negotiation.on_link_lost()
+                self._forget_if_untracked(peer_state)
             raise
-        if known.agreement.serial != reply.serial or self._peers.get(peer) is not known:
+        if peer_state.negotiation.serial != reply.serial or self._peers.get(peer) is not peer_state:
             # While the reply was being written, a newer link was agreed on or everything was closed.
             return False
-        known.ip = ip
-        self._adopt(known, connection, control)
+        peer_state.ip = ip
+        self._adopt(peer_state, connection, control)
         return True
 
-    def _why_refused(self, ip: str) -> str:
-        strangers = sum(peer.link is not None and not peer.accepted for peer in self._peers.values())
-        if strangers >= STRANGERS_MAX or len(self._peers) >= PEERS_MAX:
+    def _rejection_reason(self, ip: str) -> str:
+        untrusted_count = sum(peer.link is not None and not peer.accepted for peer in self._peers.values())
+        if untrusted_count >= UNTRUSTED_LINKS_MAX or len(self._peers) >= PEERS_MAX:
             return "too_many_strangers"
-        return "" if self._quotas.link(ip, self._loop.time()) else "address_busy"
+        return "" if self._quotas.allow_link(ip, self._loop.time()) else "address_busy"
 
     # -- link lifecycle ---------------------------------------------------------------------------------
 
-    def _adopt(self, known: Peer, connection: iroh.Connection, control: iroh.BiStream) -> None:
-        old = known.link
-        link = Link(known.node_id, connection, control, known.queue, self, self._counters)
-        link.accepted = known.accepted
-        known.link = link
-        known.unreached = False
-        known.link_up.set()
-        known.stop_timer()
+    def _adopt(self, peer_state: PeerLinkState, connection: iroh.Connection, control: iroh.BiStream) -> None:
+        old = peer_state.link
+        link = IrohLink(peer_state.node_id, connection, control, peer_state.queue, self, self._counters)
+        link.accepted = peer_state.accepted
+        peer_state.link = link
+        peer_state.dial_failed = False
+        peer_state.link_up.set()
+        peer_state.cancel_accept_timer()
         if old is not None:
             replaced = "a newer link took its place"
             old.fail(ABANDONED, replaced)
-            self._chores.spawn(old.ended())
+            self._background.spawn(old.wait_closed())
             self._counters.links_closed += 1
-            self._events.link_closed(known.node_id, replaced)
+            self._events.on_link_closed(peer_state.node_id, replaced)
         link.start()
-        if not known.accepted:
-            self._limit(known, link)
+        if not peer_state.accepted:
+            self._restrict_untrusted(peer_state, link)
         addresses = tuple(path.address for path in link.paths())
-        known.note(addresses)
+        peer_state.remember_addresses(addresses)
         self._counters.links_opened += 1
-        self._events.link_opened(known.node_id, addresses)
-        while known.datagrams and known.link is link:
-            frame = known.datagrams.popleft()
-            if not link.send_datagram(frame) and not known.queue.put(frame):
-                self._counters.drop("queue_full")
+        self._events.on_link_opened(peer_state.node_id, addresses)
+        while peer_state.datagrams and peer_state.link is link:
+            frame = peer_state.datagrams.popleft()
+            if not link.send_datagram(frame) and not peer_state.queue.put(frame):
+                self._counters.count_drop("queue_full")
         link.wake()
 
-    def _limit(self, known: Peer, link: Link) -> None:
+    def _restrict_untrusted(self, peer_state: PeerLinkState, link: IrohLink) -> None:
         """Apply the traffic limits and the acceptance deadline to the link of a peer that is not accepted."""
-        known.allowance = Allowance()
-        known.stop_timer()
-        known.timer = self._loop.call_later(
-            STRANGER_SECONDS_MAX, link.fail, NOT_ACCEPTED, "not accepted in time"
+        peer_state.allowance = UntrustedAllowance()
+        peer_state.cancel_accept_timer()
+        peer_state.accept_timer = self._loop.call_later(
+            UNTRUSTED_SECONDS_MAX, link.fail, NOT_ACCEPTED, "not accepted in time"
         )
 
-    def link_ended(self, link: Link, reason: str) -> None:
+    def on_link_ended(self, link: IrohLink, reason: str) -> None:
         """Handle a link that failed or was closed by the peer. Each `Link` calls this at most once."""
-        known = self._peers.get(link.peer)
-        if known is None or known.link is not link:
+        peer_state = self._peers.get(link.peer)
+        if peer_state is None or peer_state.link is not link:
             return
-        self._chores.spawn(link.ended())
-        self._gone(known, reason)
-        if known.waiting():
-            self._dial_for_waiting(known)
+        self._background.spawn(link.wait_closed())
+        self._on_link_gone(peer_state, reason)
+        if peer_state.has_pending_frames():
+            self._dial_for_pending(peer_state)
 
-    def _gone(self, known: Peer, reason: str) -> None:
-        known.link = None
-        known.spoken_at = self._loop.time()
-        known.link_up.clear()
-        known.agreement.lost()
-        known.stop_timer()
+    def _on_link_gone(self, peer_state: PeerLinkState, reason: str) -> None:
+        peer_state.link = None
+        peer_state.last_sent_at = self._loop.time()
+        peer_state.link_up.clear()
+        peer_state.negotiation.on_link_lost()
+        peer_state.cancel_accept_timer()
         self._counters.links_closed += 1
-        self._forget_stranger(known)
-        self._events.link_closed(known.node_id, reason)
+        self._forget_if_untracked(peer_state)
+        self._events.on_link_closed(peer_state.node_id, reason)
 
-    def frame_arrived(self, link: Link, frame: bytes, *, datagram: bool) -> None:
+    def on_frame(self, link: IrohLink, frame: bytes, *, datagram: bool) -> None:
         """Forward a received frame to the node, enforcing the limits on peers that are not accepted."""
-        known = self._peers.get(link.peer)
-        if known is None or known.link is not link:
+        peer_state = self._peers.get(link.peer)
+        if peer_state is None or peer_state.link is not link:
             return
-        if not known.accepted:
-            within = known.allowance.take(len(frame))
-            if not within or not self._quotas.received(known.ip, len(frame), self._loop.time()):
-                self._counters.drop("stranger_limit")
-                link.fail(TOO_MUCH, "traffic limit exceeded before the peer was accepted")
+        if not peer_state.accepted:
+            within = peer_state.allowance.take(len(frame))
+            if not within or not self._quotas.allow_bytes(peer_state.ip, len(frame), self._loop.time()):
+                self._counters.count_drop("stranger_limit")
+                link.fail(LIMIT_EXCEEDED, "traffic limit exceeded before the peer was accepted")
                 return
-        self._events.frame_received(link.peer, frame)
+        self._events.on_frame_received(link.peer, frame)
 
-    def stream_arrived(self, link: Link, kind: str, stream: IrohStream) -> None:
+    def on_stream(self, link: IrohLink, kind: str, stream: IrohStream) -> None:
         """Forward a stream that an accepted peer opened to the node."""
-        self._events.stream_opened(link.peer, kind, stream)
+        self._events.on_stream_opened(link.peer, kind, stream)
 
     # -- helpers ----------------------------------------------------------------------------------------
 
-    def _named(self, peer: NodeId) -> Peer | None:
+    def _track_peer(self, peer: NodeId) -> PeerLinkState | None:
         """Return the peer's state and remember it from now on.
 
         Return None for this node or at the peer limit.
         """
-        known = self._peers.get(peer)
-        if known is None:
+        peer_state = self._peers.get(peer)
+        if peer_state is None:
             if peer == self.node_id or self._endpoint is None:
                 return None
             if len(self._peers) >= PEERS_MAX:
-                self._counters.drop("too_many_peers")
+                self._counters.count_drop("too_many_peers")
                 return None
-            known = self._peers[peer] = Peer(self.node_id, peer, self._incarnation, self._next_serial)
-        known.noted = True
-        return known
+            peer_state = self._peers[peer] = PeerLinkState(
+                self.node_id, peer, self._incarnation, self._next_serial
+            )
+        peer_state.tracked = True
+        return peer_state
 
-    def _forget_stranger(self, known: Peer) -> None:
-        if not known.noted and not known.accepted and known.link is None and not known.waiting():
-            self._peers.pop(known.node_id, None)
+    def _forget_if_untracked(self, peer_state: PeerLinkState) -> None:
+        if (
+            not peer_state.tracked
+            and not peer_state.accepted
+            and peer_state.link is None
+            and not peer_state.has_pending_frames()
+        ):
+            self._peers.pop(peer_state.node_id, None)

@@ -26,9 +26,9 @@ from typing import Any, Protocol, TypeVar
 import iroh
 
 from colla.model.ids import NodeId
-from colla.node.chores import Chores
+from colla.node.background import BackgroundTasks
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo
-from colla.node.links.endpoint import closing_reason, explain
+from colla.node.links.endpoint import describe_error, parse_close_reason
 
 _Result = TypeVar("_Result")
 
@@ -36,7 +36,7 @@ FRAMES_READ_BYTES = 256 * 1024
 """The size of each read from the frame stream."""
 FLUSH_TIMEOUT_S = 1.0
 """How long a closing link may take to send its queued frames."""
-FAREWELL_TIMEOUT_S = 2.0
+CLOSE_REASON_TIMEOUT_S = 2.0
 """How long to wait for the close reason after the peer has ended its frame stream."""
 STREAMS_OUT_MAX = 100
 """The limit on open outgoing streams per link. Further ones wait."""
@@ -61,12 +61,12 @@ FRAMES_MAX = 4096
 QUEUE_BYTES_MAX = 8 * 1024 * 1024
 """Frames for a stalled peer are dropped beyond this limit. Anti-entropy repairs any important loss."""
 LENGTH = struct.Struct("!I")
-STRANGER_FRAME_BYTES_MAX = 64 * 1024
-STRANGER_BYTES_MAX = 256 * 1024
+UNTRUSTED_FRAME_BYTES_MAX = 64 * 1024
+UNTRUSTED_BYTES_MAX = 256 * 1024
 """The total size of all frames that a peer may send on one link before it is accepted."""
-STRANGER_FRAMES_MAX = 256
-STRANGER_SECONDS_MAX = 10.0
-STRANGERS_MAX = 64
+UNTRUSTED_FRAMES_MAX = 256
+UNTRUSTED_SECONDS_MAX = 10.0
+UNTRUSTED_LINKS_MAX = 64
 """The limit on concurrent links to peers that are not accepted."""
 ADDRESS_LINKS_BURST = 256.0
 ADDRESS_LINKS_PER_S = 8.0
@@ -80,7 +80,7 @@ ADDRESS_QUOTAS_MAX = 1024
 # -- limits on untrusted peers -------------------------------------------------------------------------------
 
 
-class Bucket:
+class LinkTokenBucket:
     """A token bucket that holds up to `burst` tokens and refills at `per_s` tokens per second."""
 
     __slots__ = ("_burst", "_per_s", "_since", "_tokens")
@@ -107,22 +107,22 @@ class AddressQuotas:
     """Per-IP rate limits on the new links and bytes of peers that are not accepted."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[str, tuple[Bucket, Bucket]] = OrderedDict()
+        self._known: OrderedDict[str, tuple[LinkTokenBucket, LinkTokenBucket]] = OrderedDict()
 
-    def link(self, ip: str, now: float) -> bool:
+    def allow_link(self, ip: str, now: float) -> bool:
         """Charge one new link to `ip`, and return whether its rate limit allows it."""
-        return self._of(ip, now)[0].take(1, now)
+        return self._buckets_for(ip, now)[0].take(1, now)
 
-    def received(self, ip: str, size: int, now: float) -> bool:
+    def allow_bytes(self, ip: str, size: int, now: float) -> bool:
         """Charge `size` received bytes to `ip`, and return whether its rate limit allows them."""
-        return self._of(ip, now)[1].take(size, now)
+        return self._buckets_for(ip, now)[1].take(size, now)
 
-    def _of(self, ip: str, now: float) -> tuple[Bucket, Bucket]:
+    def _buckets_for(self, ip: str, now: float) -> tuple[LinkTokenBucket, LinkTokenBucket]:
         found = self._known.get(ip)
         if found is None:
             found = (
-                Bucket(ADDRESS_LINKS_BURST, ADDRESS_LINKS_PER_S, now),
-                Bucket(ADDRESS_BYTES_BURST, ADDRESS_BYTES_PER_S, now),
+                LinkTokenBucket(ADDRESS_LINKS_BURST, ADDRESS_LINKS_PER_S, now),
+                LinkTokenBucket(ADDRESS_BYTES_BURST, ADDRESS_BYTES_PER_S, now),
             )
             self._known[ip] = found
             if len(self._known) > ADDRESS_QUOTAS_MAX:
@@ -131,14 +131,14 @@ class AddressQuotas:
         return found
 
 
-class Allowance:
+class UntrustedAllowance:
     """The remaining bytes and frames that a peer may send on one link before it is accepted."""
 
     __slots__ = ("_bytes_left", "_frames_left")
 
     def __init__(self) -> None:
-        self._bytes_left = STRANGER_BYTES_MAX
-        self._frames_left = STRANGER_FRAMES_MAX
+        self._bytes_left = UNTRUSTED_BYTES_MAX
+        self._frames_left = UNTRUSTED_FRAMES_MAX
 
     def take(self, size: int) -> bool:
         """Charge one frame of `size` bytes, and return whether it is within the allowance."""
@@ -191,7 +191,7 @@ class FrameQueue:
         return count
 
 
-def pack(frames: list[bytes]) -> bytes:
+def encode_frames(frames: list[bytes]) -> bytes:
     """Concatenate the frames, each with a 4-byte length prefix."""
     parts: list[bytes] = []
     for frame in frames:
@@ -200,11 +200,11 @@ def pack(frames: list[bytes]) -> bytes:
     return b"".join(parts)
 
 
-class TooLong(Exception):
+class FrameTooLongError(Exception):
     """A frame's length prefix exceeds the size limit."""
 
 
-class FrameCutter:
+class FrameSplitter:
     """Splits a byte stream into length-prefixed frames, buffering at most one frame plus one read."""
 
     __slots__ = ("_buffer",)
@@ -224,7 +224,7 @@ class FrameCutter:
         while len(buffer) - start >= LENGTH.size:
             (length,) = LENGTH.unpack_from(buffer, start)
             if length > frame_bytes_max:
-                raise TooLong(f"a frame of {length} bytes exceeds the size limit")
+                raise FrameTooLongError(f"a frame of {length} bytes exceeds the size limit")
             end = start + LENGTH.size + length
             if len(buffer) < end:
                 break
@@ -267,7 +267,7 @@ class IrohStream:
         "_read_to_end",
         "_receiving",
         "_sending",
-        "why",
+        "close_reason",
     )
 
     def __init__(
@@ -280,20 +280,20 @@ class IrohStream:
         self._pending: dict[asyncio.Future[Any], None] = {}
         self._finished = False
         self._read_to_end = False
-        self.why = "the stream is closed"
+        self.close_reason = "the stream is closed"
 
-    async def read(self, at_most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         if self._read_to_end:
             return b""
         if self._receiving is None:
-            raise LinkError(self.why)
-        data = await self._run(self._receiving.read(min(at_most, READ_BYTES_MAX)))
+            raise LinkError(self.close_reason)
+        data = await self._run(self._receiving.read(min(max_bytes, READ_BYTES_MAX)))
         self._counters.stream_bytes_in += len(data)
         if not data:
             self._read_to_end = True
             self._receiving = None
-            self._end_if_over()
+            self._notify_if_closed()
         return data
 
     async def write(self, data: bytes) -> None:
@@ -301,7 +301,7 @@ class IrohStream:
         view = memoryview(data)
         for start in range(0, len(view), WRITE_BYTES_MAX):
             if self._sending is None:
-                raise LinkError(self.why)
+                raise LinkError(self.close_reason)
             piece = bytes(view[start : start + WRITE_BYTES_MAX])
             await self._run(self._sending.write_all(piece))
             self._counters.stream_bytes_out += len(piece)
@@ -311,7 +311,7 @@ class IrohStream:
         if self._finished:
             return
         if self._sending is None:
-            raise LinkError(self.why)
+            raise LinkError(self.close_reason)
         await self._run(self._sending.finish())
         # Without this wait, closing the link later would lose unacknowledged data.
         code = await self._run(self._sending.stopped())
@@ -320,15 +320,15 @@ class IrohStream:
             raise LinkError("the peer stopped reading before the end of the stream")
         self._finished = True
         self._sending = None
-        self._end_if_over()
+        self._notify_if_closed()
 
     async def abort(self) -> None:
         """Close both directions immediately. This never raises and is idempotent."""
-        await self.give_up(ABORTED, "the stream was aborted")
+        await self.reset(ABORTED, "the stream was aborted")
 
-    async def give_up(self, code: int, why: str) -> None:
+    async def reset(self, code: int, close_reason: str) -> None:
         """Reset both directions with the QUIC error `code`. Pending operations raise `LinkError(reason)`."""
-        sending, receiving = self.let_go(why)
+        sending, receiving = self.release_handles(close_reason)
         # Resetting a direction that has already ended fails, which is harmless.
         if sending is not None:
             with contextlib.suppress(iroh.IrohError):
@@ -337,20 +337,20 @@ class IrohStream:
             with contextlib.suppress(iroh.IrohError):
                 await receiving.stop(code)
 
-    def let_go(self, why: str) -> tuple[iroh.SendStream | None, iroh.RecvStream | None]:
+    def release_handles(self, close_reason: str) -> tuple[iroh.SendStream | None, iroh.RecvStream | None]:
         """Cancel pending operations, and detach and return iroh's stream handles, without notifying
         the peer.
         """
         sending, receiving = self._sending, self._receiving
         self._sending = self._receiving = None
         if not (self._finished and self._read_to_end):
-            self.why = why
+            self.close_reason = close_reason
         for operation in list(self._pending):
             operation.cancel()
-        self._end_if_over()
+        self._notify_if_closed()
         return sending, receiving
 
-    def _end_if_over(self) -> None:
+    def _notify_if_closed(self) -> None:
         if self._sending is None and self._receiving is None and self._on_end is not None:
             on_end, self._on_end = self._on_end, None
             on_end(self)
@@ -361,13 +361,13 @@ class IrohStream:
         try:
             return await task
         except iroh.IrohError as error:
-            raise LinkError(explain(error)) from None
+            raise LinkError(describe_error(error)) from None
         except asyncio.CancelledError:
             # Propagate a cancellation of the caller. If the stream was reset instead, raise `LinkError`.
             current = asyncio.current_task()
             if current is not None and current.cancelling():
                 raise
-            raise LinkError(self.why) from None
+            raise LinkError(self.close_reason) from None
         finally:
             task.cancel()
             self._pending.pop(task, None)
@@ -379,14 +379,14 @@ class IrohStream:
 class LinkOwner(Protocol):
     """The callbacks through which an `IrohLink` reports received frames, incoming streams and its own end."""
 
-    def frame_arrived(self, link: Link, frame: bytes, *, datagram: bool) -> None: ...
+    def on_frame(self, link: IrohLink, frame: bytes, *, datagram: bool) -> None: ...
 
-    def stream_arrived(self, link: Link, kind: str, stream: IrohStream) -> None: ...
+    def on_stream(self, link: IrohLink, kind: str, stream: IrohStream) -> None: ...
 
-    def link_ended(self, link: Link, reason: str) -> None: ...
+    def on_link_ended(self, link: IrohLink, reason: str) -> None: ...
 
 
-class Link:
+class IrohLink:
     """An established connection to one peer.
 
     `closed` is set as soon as nothing more may be sent or delivered.
@@ -403,8 +403,8 @@ class Link:
     ) -> None:
         self.peer = peer
         self.accepted = False
-        self.over = False
-        self.ending = False
+        self.closed = False
+        self.peer_finished = False
         """Whether the peer has ended its frame stream. Queued frames then wait for the next link."""
         self.used_at = asyncio.get_running_loop().time()
         self._connection = connection
@@ -413,14 +413,14 @@ class Link:
         self._owner = owner
         self._counters = counters
         self._wake = asyncio.Event()
-        self._shutting = False
+        self._closing = False
         self._slots = asyncio.Semaphore(STREAMS_OUT_MAX)
         self._waiters = 0
         self._streams: dict[IrohStream, None] = {}
-        self._chores = Chores()
-        self.gone = asyncio.Event()
+        self._background = BackgroundTasks()
+        self.closed_event = asyncio.Event()
         self._writer: asyncio.Task[None] | None = None
-        self._why = "the link is closed"
+        self._close_reason = "the link is closed"
 
     def start(self) -> None:
         """Start sending and receiving. Call this once, after both nodes have agreed to use the connection."""
@@ -440,8 +440,8 @@ class Link:
 
     def send_datagram(self, frame: bytes) -> bool:
         """Send `frame` as a datagram now. Return False if it is too large or the connection is closing."""
-        room = self._connection.max_datagram_size()
-        if room is None or len(frame) > room:
+        size_max = self._connection.max_datagram_size()
+        if size_max is None or len(frame) > size_max:
             return False
         try:
             self._connection.send_datagram(frame)
@@ -467,11 +467,11 @@ class Link:
         except TimeoutError:
             raise LinkError("timed out waiting for a free stream to this peer") from None
         except iroh.IrohError as error:
-            raise LinkError(explain(error)) from None
+            raise LinkError(describe_error(error)) from None
 
     async def _take_slot(self) -> None:
         if self._waiters >= STREAM_WAITERS_MAX:
-            self._counters.drop("stream_queue_full")
+            self._counters.count_drop("stream_queue_full")
             raise LinkError("too many streams are waiting for this peer")
         self._waiters += 1
         try:
@@ -480,13 +480,13 @@ class Link:
             self._waiters -= 1
 
     async def _open(self, header: bytes) -> IrohStream:
-        if self.over:
-            raise LinkError(self._why)
+        if self.closed:
+            raise LinkError(self._close_reason)
         pair = await self._connection.open_bi()
         await pair.send().write_all(header)
-        if self.over:
-            raise LinkError(self._why)
-        stream = IrohStream(pair, self._counters, self._outgoing_over)
+        if self.closed:
+            raise LinkError(self._close_reason)
+        stream = IrohStream(pair, self._counters, self._on_outgoing_closed)
         self._streams[stream] = None
         return stream
 
@@ -511,70 +511,70 @@ class Link:
 
     # -- closing ----------------------------------------------------------------------------------------
 
-    async def shut(self, reason: str, last_frames: FrameQueue) -> None:
+    async def close_gracefully(self, reason: str, last_frames: FrameQueue) -> None:
         """Send `last_frames`, then close the connection with `reason`. The owner is not notified."""
-        self.over = True
-        self._why = reason
+        self.closed = True
+        self._close_reason = reason
         self._queue = last_frames
-        self._shutting = True
+        self._closing = True
         self._wake.set()
         if self._writer is not None:
             await asyncio.wait((self._writer,), timeout=FLUSH_TIMEOUT_S)
-        self._counters.drop("link_closed", last_frames.clear())
+        self._counters.count_drop("link_closed", last_frames.clear())
         self._close_connection(CLOSED_BY_OWNER, reason)
-        self.gone.set()
-        await self._chores.end()
+        self.closed_event.set()
+        await self._background.cancel_and_wait()
 
     def fail(self, code: int, reason: str) -> None:
         """Close the link immediately, and report `reason` to both the peer and the owner."""
-        if self.over:
+        if self.closed:
             return
         self._close_connection(code, reason)
         self._end(reason)
 
     def _end(self, reason: str) -> None:
-        if self.over:
+        if self.closed:
             return
-        self.over = True
-        self._why = reason
+        self.closed = True
+        self._close_reason = reason
         self._close_connection(CLOSED_BY_OWNER, "")
-        self._chores.cancel()
-        self.gone.set()
-        self._owner.link_ended(self, reason)
+        self._background.cancel()
+        self.closed_event.set()
+        self._owner.on_link_ended(self, reason)
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Cancel the closed link's background tasks and wait for them to end."""
-        await self._chores.end()
+        await self._background.cancel_and_wait()
 
     def _close_connection(self, code: int, reason: str) -> None:
         self._connection.close(code, reason.encode()[:512])
         for stream in list(self._streams):
-            stream.let_go(f"the link was lost: {reason or self._why}")
+            stream.release_handles(f"the link was lost: {reason or self._close_reason}")
 
     # -- background tasks -------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self._chores.spawn(self._guarded(work))
+        return self._background.spawn(self._guarded(work))
 
     async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
         try:
             await work
         except iroh.IrohError as error:
-            ended = self._connection.close_reason()
-            self._end(closing_reason(ended) if ended else explain(error))
+            description = self._connection.close_reason()
+            self._end(parse_close_reason(description) if description else describe_error(error))
 
     async def _write_frames(self, sending: iroh.SendStream) -> None:
         # Frames take priority over bulk data, so that a heartbeat never waits behind an object transfer.
         await sending.set_priority(1)
         while True:
             self._wake.clear()
-            frames = [] if self.ending else self._queue.take(WRITE_BYTES_MAX)
+            frames = [] if self.peer_finished else self._queue.take(WRITE_BYTES_MAX)
             if frames:
-                await sending.write_all(pack(frames))
+                await sending.write_all(encode_frames(frames))
                 self._counters.frames_out += len(frames)
                 self._counters.bytes_out += sum(map(len, frames))
                 self.used_at = asyncio.get_running_loop().time()
-            elif self._shutting:
+            elif self._closing:
                 break
             else:
                 await self._wake.wait()
@@ -583,47 +583,47 @@ class Link:
         await sending.stopped()
 
     async def _read_frames(self, receiving: iroh.RecvStream) -> None:
-        cutter = FrameCutter()
+        splitter = FrameSplitter()
         while data := await receiving.read(FRAMES_READ_BYTES):
-            limit = FRAME_BYTES_MAX if self.accepted else STRANGER_FRAME_BYTES_MAX
+            limit = FRAME_BYTES_MAX if self.accepted else UNTRUSTED_FRAME_BYTES_MAX
             try:
-                for frame in cutter.feed(data, limit):
-                    if self.over:
+                for frame in splitter.feed(data, limit):
+                    if self.closed:
                         return
-                    self._arrived(frame, datagram=False)
-            except TooLong as error:
-                self._counters.drop("malformed")
+                    self._deliver_frame(frame, datagram=False)
+            except FrameTooLongError as error:
+                self._counters.count_drop("malformed")
                 self.fail(MALFORMED, f"malformed: {error}")
                 return
-        self.ending = True
+        self.peer_finished = True
         # The reason arrives when the connection closes, which `_watch` observes.
-        await asyncio.sleep(FAREWELL_TIMEOUT_S)
+        await asyncio.sleep(CLOSE_REASON_TIMEOUT_S)
         self._end("the peer ended the link")
 
     async def _read_datagrams(self) -> None:
         while True:
             frame = await self._connection.read_datagram()
-            if self.over:
+            if self.closed:
                 return
             self._counters.datagrams_in += 1
-            self._arrived(frame, datagram=True)
+            self._deliver_frame(frame, datagram=True)
 
-    def _arrived(self, frame: bytes, *, datagram: bool) -> None:
+    def _deliver_frame(self, frame: bytes, *, datagram: bool) -> None:
         if not datagram:
             self._counters.frames_in += 1
         self._counters.bytes_in += len(frame)
         self.used_at = asyncio.get_running_loop().time()
-        self._owner.frame_arrived(self, frame, datagram=datagram)
+        self._owner.on_frame(self, frame, datagram=datagram)
 
     async def _accept_streams(self) -> None:
         while True:
             pair = await self._connection.accept_bi()
-            if self.over:
+            if self.closed:
                 return
             self._spawn(self._admit(pair))
 
     async def _admit(self, pair: iroh.BiStream) -> None:
-        stream = IrohStream(pair, self._counters, self._incoming_over)
+        stream = IrohStream(pair, self._counters, self._on_incoming_closed)
         self._streams[stream] = None
         try:
             if not self.accepted:
@@ -631,27 +631,27 @@ class Link:
             async with asyncio.timeout(HEADER_TIMEOUT_S):
                 kind = await read_header(pair.recv())
         except (ValueError, TimeoutError, iroh.IrohError):
-            self._counters.drop("stream_refused")
-            await stream.give_up(REFUSED, "the stream was refused")
+            self._counters.count_drop("stream_refused")
+            await stream.reset(REFUSED, "the stream was refused")
             return
-        if self.over or not self.accepted:
-            await stream.give_up(REFUSED, "the stream was refused")
+        if self.closed or not self.accepted:
+            await stream.reset(REFUSED, "the stream was refused")
             return
         self.used_at = asyncio.get_running_loop().time()
-        self._owner.stream_arrived(self, kind, stream)
+        self._owner.on_stream(self, kind, stream)
 
     async def _watch(self) -> None:
-        self._end(closing_reason(await self._connection.closed()))
+        self._end(parse_close_reason(await self._connection.closed()))
 
-    def _incoming_over(self, stream: IrohStream) -> None:
+    def _on_incoming_closed(self, stream: IrohStream) -> None:
         self._streams.pop(stream, None)
         self.used_at = asyncio.get_running_loop().time()
 
-    def _outgoing_over(self, stream: IrohStream) -> None:
-        self._incoming_over(stream)
+    def _on_outgoing_closed(self, stream: IrohStream) -> None:
+        self._on_incoming_closed(stream)
         self._slots.release()
 
     async def abort_streams(self) -> None:
         """Reset all incoming and outgoing bulk streams, because the peer is no longer accepted."""
         for stream in list(self._streams):
-            await stream.give_up(REFUSED, "the peer is no longer accepted")
+            await stream.reset(REFUSED, "the peer is no longer accepted")

@@ -15,12 +15,19 @@ from collections.abc import Callable
 import iroh
 
 from colla.node.links import RELAY_PREFIX
-from colla.node.links.addresses import is_public, join, own_ips, relay_url, sort_targets, with_port
-from colla.node.links.router_port import Opening
+from colla.node.links.addresses import (
+    classify_addresses,
+    format_address,
+    is_public_ip,
+    local_ips,
+    normalize_relay_url,
+    with_default_port,
+)
+from colla.node.links.port_mapping import PortMapping
 
 RELAY_ONLINE_TIMEOUT_S = 5.0
 RELAYS_MAX = 8
-TOLD_MAX = 16
+ADVERTISED_MAX = 16
 """The limit on advertised addresses.
 
 A slot is reserved for the relay, so that many interfaces cannot displace it.
@@ -39,15 +46,15 @@ class Reachability:
     """
 
     def __init__(
-        self, endpoint: iroh.Endpoint, bind_host: str, port: int, changed: Callable[[], None]
+        self, endpoint: iroh.Endpoint, bind_host: str, port: int, on_changed: Callable[[], None]
     ) -> None:
         """`on_changed` is called when `addresses` or `is_reachable` changes, except for local interface
         changes.
         """
-        self._changed = changed
-        self._told = ""
-        self._opening = Opening()
-        self._proven_for: tuple[str, ...] = ()
+        self._on_changed = on_changed
+        self._configured_address = ""
+        self._mapping = PortMapping()
+        self._reachable_ips: tuple[str, ...] = ()
         """The local IP addresses when an unsolicited connection arrived.
 
         The evidence holds only for that network.
@@ -57,15 +64,15 @@ class Reachability:
         self._port = port
         self._external: dict[str, None] = {}
         self._relays: dict[str, None] = {}
-        self._coming_online: asyncio.Task[None] | None = None
+        self._online_task: asyncio.Task[None] | None = None
         self._online = False
         """Whether a relay has admitted this node. iroh reports a home relay before that happens."""
 
     def release(self) -> None:
         """Drop the reference to the endpoint, so that its port can be freed."""
         self._endpoint = None
-        if self._coming_online is not None:
-            self._coming_online.cancel()
+        if self._online_task is not None:
+            self._online_task.cancel()
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses at which others may reach this node, most promising first.
@@ -74,53 +81,65 @@ class Reachability:
         """
         if self._endpoint is None:
             return ()
-        here = self._endpoint.addr()
+        endpoint_address = self._endpoint.addr()
         if self._bind_host == "0.0.0.0":
-            reachable, inner = own_ips()
-            not_told = {join(ip, self._port) for ip in inner}
-            seen = (address for address in here.direct_addresses() if address not in not_told)
-            own = tuple(dict.fromkeys((*seen, *(join(ip, self._port) for ip in reachable))))
+            advertised, virtual = local_ips()
+            hidden = {format_address(ip, self._port) for ip in virtual}
+            seen = (address for address in endpoint_address.direct_addresses() if address not in hidden)
+            own = tuple(dict.fromkeys((*seen, *(format_address(ip, self._port) for ip in advertised))))
         else:
-            own = (join(self._bind_host, self._port),)
-        home = here.relay_url()
-        relayed = (RELAY_PREFIX + home,) if home is not None and self._online and home in self._relays else ()
-        opening = self._opening
-        best = (self._told, opening.address, opening.address6, *self._external, opening.guess)
-        direct = tuple(dict.fromkeys((*filter(None, best), *own)))[: TOLD_MAX - len(relayed)]
+            own = (format_address(self._bind_host, self._port),)
+        home_relay = endpoint_address.relay_url()
+        relayed = (
+            (RELAY_PREFIX + home_relay,)
+            if home_relay is not None and self._online and home_relay in self._relays
+            else ()
+        )
+        mapping = self._mapping
+        best = (
+            self._configured_address,
+            mapping.address,
+            mapping.address6,
+            *self._external,
+            mapping.guessed_address,
+        )
+        direct = tuple(dict.fromkeys((*filter(None, best), *own)))[: ADVERTISED_MAX - len(relayed)]
         found = (*direct, *relayed)
         # Without a network, other nodes on the same host can still connect.
-        return found or (join("127.0.0.1", self._port),)
+        return found or (format_address("127.0.0.1", self._port),)
 
-    def reachable(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
-        if self._told or self._opening.address:
+        if self._configured_address or self._mapping.address:
             return True
-        own, _ = own_ips()
-        return any(is_public(ip) and ":" not in ip for ip in own) or (bool(own) and own == self._proven_for)
+        own, _ = local_ips()
+        return any(is_public_ip(ip) and ":" not in ip for ip in own) or (
+            bool(own) and own == self._reachable_ips
+        )
 
-    def got_through(self, ip: str) -> None:
+    def on_unsolicited_connection(self, ip: str) -> None:
         """Record a connection from `ip`, which this node had not contacted.
 
         A public `ip` proves reachability.
         """
-        if is_public(ip.strip("[]")) and not self.reachable():
-            self._proven_for = own_ips()[0]
-            self._changed()
+        if is_public_ip(ip.strip("[]")) and not self.is_reachable():
+            self._reachable_ips = local_ips()[0]
+            self._on_changed()
 
-    def tell_address(self, address: str) -> None:
+    def set_public_address(self, address: str) -> None:
         """Set the owner-configured address of this node, as `name` or `name:port`.
 
         An empty string clears it.
         """
-        told = with_port(address, self._port) if address else ""
-        if told != self._told:
-            self._told = told
-            self._changed()
+        configured = with_default_port(address, self._port) if address else ""
+        if configured != self._configured_address:
+            self._configured_address = configured
+            self._on_changed()
 
-    def tell_opening(self, opening: Opening) -> None:
+    def set_port_mapping(self, mapping: PortMapping) -> None:
         """Update the advertised addresses with the router's current port mapping for this node."""
-        self._opening = opening
-        self._changed()
+        self._mapping = mapping
+        self._on_changed()
 
     def relays(self) -> tuple[str, ...]:
         """Return the URLs of the relays in use."""
@@ -131,7 +150,7 @@ class Reachability:
 
         Attempts continue until `drop_relay`.
         """
-        wanted = relay_url(url)
+        wanted = normalize_relay_url(url)
         endpoint = self._endpoint
         if (
             wanted is None
@@ -142,32 +161,32 @@ class Reachability:
         self._relays[wanted] = None
         # Without `quic_port`, iroh does not wait for address discovery, which members' relays do not offer.
         await endpoint.insert_relay(iroh.RelayConfig(url=wanted))
-        if self._coming_online is None:
-            self._coming_online = asyncio.create_task(self._come_online(endpoint))
-        await asyncio.wait((self._coming_online,), timeout=RELAY_ONLINE_TIMEOUT_S)
+        if self._online_task is None:
+            self._online_task = asyncio.create_task(self._wait_online(endpoint))
+        await asyncio.wait((self._online_task,), timeout=RELAY_ONLINE_TIMEOUT_S)
         return self._online
 
-    async def _come_online(self, endpoint: iroh.Endpoint) -> None:
+    async def _wait_online(self, endpoint: iroh.Endpoint) -> None:
         try:
             await endpoint.online()
             self._online = True
-            self._changed()
+            self._on_changed()
         finally:
-            self._coming_online = None
+            self._online_task = None
 
     async def drop_relay(self, url: str) -> None:
         """Stop using the relay at `url`."""
-        wanted = relay_url(url)
+        wanted = normalize_relay_url(url)
         if wanted is not None and self._endpoint is not None and wanted in self._relays:
             del self._relays[wanted]
             if not self._relays:
                 self._online = False
-                if self._coming_online is not None:
-                    self._coming_online.cancel()
+                if self._online_task is not None:
+                    self._online_task.cancel()
             await self._endpoint.remove_relay(wanted)
-            self._changed()
+            self._on_changed()
 
-    def is_news(self, address: str) -> bool:
+    def is_new_external_address(self, address: str) -> bool:
         """Return whether `address`, at which a peer observed this node, is neither local nor already
         known.
         """
@@ -176,15 +195,15 @@ class Reachability:
             ip = ipaddress.ip_address(host)
         except ValueError:
             return False
-        reachable, inner = own_ips()
-        own = ip.is_loopback or str(ip) in reachable or str(ip) in inner or str(ip) == self._bind_host
+        advertised, virtual = local_ips()
+        own = ip.is_loopback or str(ip) in advertised or str(ip) in virtual or str(ip) == self._bind_host
         return not own and address not in self._external
 
     async def add_external_address(self, address: str) -> None:
         """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it
         directly.
         """
-        for numeric in sort_targets((address,)).numeric:
+        for numeric in classify_addresses((address,)).numeric:
             if self._endpoint is None or numeric in self._external:
                 continue
             if len(self._external) >= EXTERNAL_MAX:
@@ -193,4 +212,4 @@ class Reachability:
                 await self._endpoint.remove_external_addr(oldest)
             self._external[numeric] = None
             await self._endpoint.add_external_addr(numeric)
-            self._changed()
+            self._on_changed()

@@ -31,21 +31,21 @@ from blake3 import blake3
 
 from colla.core.node import Core
 from colla.model.errors import CollaError
-from colla.model.ids import KEY_BYTES, NodeId, short
+from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
 from colla.node.links import RELAY_PREFIX
-from colla.node.links.addresses import relay_outside
-from colla.node.links.router_port import RouterPort
-from colla.node.settings import KeptSettings
+from colla.node.links.addresses import resolve_public_relay
+from colla.node.links.port_mapping import PortMapper
+from colla.node.settings import SettingsStore
 
 logger = logging.getLogger("colla.relay")
 
-LOOK_S = 2.0
+RECONCILE_INTERVAL_S = 2.0
 RELAYS_MAX = 4
 """How many relays are used at once. iroh keeps a connection to each."""
 OFFERS_MAX = 16
 """How many offered relays are checked per `CHECK_CACHE_S`, no matter how often the offers change."""
-JUDGED_S = 60.0
+CHECK_CACHE_S = 60.0
 CLIENTS_MAX = 256
 HANDSHAKES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -87,10 +87,10 @@ class RelayCounters(msgspec.Struct):
 class _Client:
     """A connected node and its queue of outgoing packets."""
 
-    def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, second_version: bool) -> None:
+    def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, is_v2: bool) -> None:
         self.node_id = node_id
         self.socket = socket
-        self.second_version = second_version
+        self.is_v2 = is_v2
         self.correspondents: dict[NodeId, None] = {}
         self._waiting: asyncio.Queue[bytes] = asyncio.Queue(PACKETS_MAX)
         self._bytes = 0
@@ -103,7 +103,7 @@ class _Client:
         self._bytes += len(message)
         return True
 
-    async def pump(self) -> None:
+    async def send_loop(self) -> None:
         """Send queued messages for as long as the socket is open."""
         while True:
             message = await self._waiting.get()
@@ -111,14 +111,14 @@ class _Client:
             await self.socket.send_bytes(message)
 
 
-class Relay:
+class RelayServer:
     """An iroh-compatible relay server that forwards encrypted packets between nodes, on one TCP port.
 
     `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`.
     """
 
     def __init__(self, admits: Callable[[NodeId], bool]) -> None:
-        self._admits = admits
+        self._is_allowed = admits
         self._clients: dict[NodeId, _Client] = {}
         self._handshakes = 0
         self._counters = RelayCounters()
@@ -129,8 +129,8 @@ class Relay:
         """Listen on TCP `host`:`port`, where port 0 picks a free one. Raises `CollaError` (`port_in_use`)."""
         app = web.Application()
         app.router.add_get("/relay", self._serve)
-        app.router.add_get("/ping", _well)
-        app.router.add_get("/generate_204", _empty)
+        app.router.add_get("/ping", _handle_ping)
+        app.router.add_get("/generate_204", _handle_connectivity_check)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
         await runner.setup()
         try:
@@ -156,11 +156,11 @@ class Relay:
         """Return a copy of the traffic counters, with the current number of clients."""
         return msgspec.structs.replace(self._counters, clients=len(self._clients))
 
-    async def recheck(self) -> None:
+    async def disconnect_disallowed(self) -> None:
         """Disconnect the clients that are no longer allowed, for example after their removal from the
         group.
         """
-        removed = [client for client in self._clients.values() if not self._admits(client.node_id)]
+        removed = [client for client in self._clients.values() if not self._is_allowed(client.node_id)]
         await asyncio.gather(*(client.socket.close() for client in removed))
 
     # -- one client -------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Relay:
             self._counters.refused += 1
             await socket.close()
             return socket
-        await self._carry(_Client(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
+        await self._serve_client(_Client(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
         return socket
 
     async def _authenticate(self, socket: web.WebSocketResponse) -> NodeId | None:
@@ -195,8 +195,8 @@ class Relay:
         """
         challenge = os.urandom(CHALLENGE_BYTES)
         await socket.send_bytes(bytes((SERVER_CHALLENGE,)) + challenge)
-        answer = await socket.receive()
-        data = answer.data if answer.type is WSMsgType.BINARY else b""
+        response = await socket.receive()
+        data = response.data if response.type is WSMsgType.BINARY else b""
         # The message holds the key, followed by the length-prefixed signature.
         if len(data) != 2 + KEY_BYTES + SIGNATURE_BYTES or data[0] != CLIENT_AUTH:
             return None
@@ -205,34 +205,34 @@ class Relay:
         if length != SIGNATURE_BYTES or not verify(key, signed, signature):
             await _deny(socket, "the signature is invalid")
             return None
-        if not self._admits(NodeId(key)):
+        if not self._is_allowed(NodeId(key)):
             await _deny(socket, "this relay serves members only")
             return None
         await socket.send_bytes(bytes((CONFIRMED,)))
         return NodeId(key)
 
-    async def _carry(self, client: _Client) -> None:
+    async def _serve_client(self, client: _Client) -> None:
         older = self._clients.get(client.node_id)
         self._clients[client.node_id] = client
         if older is not None:
-            if older.second_version:
+            if older.is_v2:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
             else:
                 older.put(bytes((HEALTH,)) + b"another endpoint connected with the same id")
-        pumping = asyncio.create_task(client.pump())
-        pinging = asyncio.create_task(self._ping(client))
-        logger.debug("%s is connected", short(client.node_id))
+        sender = asyncio.create_task(client.send_loop())
+        pinger = asyncio.create_task(self._ping(client))
+        logger.debug("%s is connected", short_id(client.node_id))
         try:
             await self._read(client)
         finally:
-            for task in (pumping, pinging):
+            for task in (sender, pinger):
                 task.cancel()
-            await asyncio.wait((pumping, pinging))
-            for task in (pumping, pinging):
+            await asyncio.wait((sender, pinger))
+            for task in (sender, pinger):
                 # A send fails if the client has disconnected, which also ended the read loop.
                 if not task.cancelled() and isinstance(task.exception(), ConnectionError):
-                    logger.debug("%s disconnected: %s", short(client.node_id), task.exception())
-            self._left(client)
+                    logger.debug("%s disconnected: %s", short_id(client.node_id), task.exception())
+            self._on_disconnected(client)
 
     async def _read(self, client: _Client) -> None:
         while True:
@@ -243,19 +243,19 @@ class Relay:
                 return
             if message.type is not WSMsgType.BINARY:
                 return
-            if not self._take(client, message):
+            if not self._handle_message(client, message):
                 self._counters.malformed += 1
                 await client.socket.close()
                 return
 
-    def _take(self, client: _Client, message: WSMessage) -> bool:
+    def _handle_message(self, client: _Client, message: WSMessage) -> bool:
         """Handle one message from a client. Return False if it is malformed."""
         data: bytes = message.data
         kind = data[0] if data else -1
         if kind in (CLIENT_DATAGRAM, CLIENT_BATCH):
             if len(data) <= 1 + KEY_BYTES:
                 return False
-            self._pass_on(client, kind, NodeId(data[1 : 1 + KEY_BYTES]), data[1 + KEY_BYTES :])
+            self._forward(client, kind, NodeId(data[1 : 1 + KEY_BYTES]), data[1 + KEY_BYTES :])
             return True
         if kind == PING and len(data) == 1 + PING_BYTES:
             if not client.put(bytes((PONG,)) + data[1:]):
@@ -263,7 +263,7 @@ class Relay:
             return True
         return kind == PONG and len(data) == 1 + PING_BYTES
 
-    def _pass_on(self, client: _Client, kind: int, to: NodeId, packets: bytes) -> None:
+    def _forward(self, client: _Client, kind: int, to: NodeId, packets: bytes) -> None:
         receiver = self._clients.get(to)
         relayed = RELAYED_DATAGRAM if kind == CLIENT_DATAGRAM else RELAYED_BATCH
         if receiver is None or not receiver.put(bytes((relayed,)) + client.node_id + packets):
@@ -280,14 +280,14 @@ class Relay:
             if not client.put(bytes((PING,)) + os.urandom(PING_BYTES)):
                 self._counters.dropped += 1
 
-    def _left(self, client: _Client) -> None:
+    def _on_disconnected(self, client: _Client) -> None:
         if self._clients.get(client.node_id) is not client:
             return
         del self._clients[client.node_id]
-        logger.debug("%s disconnected", short(client.node_id))
+        logger.debug("%s disconnected", short_id(client.node_id))
         for other in self._clients.values():
-            wrote = other.node_id in client.correspondents or client.node_id in other.correspondents
-            if wrote and not other.put(bytes((ENDPOINT_GONE,)) + client.node_id):
+            corresponded = other.node_id in client.correspondents or client.node_id in other.correspondents
+            if corresponded and not other.put(bytes((ENDPOINT_GONE,)) + client.node_id):
                 self._counters.dropped += 1
 
 
@@ -297,11 +297,11 @@ async def _deny(socket: web.WebSocketResponse, reason: str) -> None:
         await socket.send_bytes(bytes((DENIED, len(encoded))) + encoded)
 
 
-async def _well(_: web.Request) -> web.Response:
+async def _handle_ping(_: web.Request) -> web.Response:
     return web.Response(headers={"Access-Control-Allow-Origin": "*"})
 
 
-async def _empty(_: web.Request) -> web.Response:
+async def _handle_connectivity_check(_: web.Request) -> web.Response:
     return web.Response(status=204)
 
 
@@ -315,32 +315,32 @@ class RelayUser(Protocol):
     async def drop_relay(self, url: str) -> None: ...
 
 
-class Relaying:
+class RelayManager:
     """Runs the relay that this node contributes, and keeps the node connected to relays that members
     offer.
     """
 
-    def __init__(self, core: Callable[[], Core], links: RelayUser, settings: KeptSettings) -> None:
+    def __init__(self, core: Callable[[], Core], links: RelayUser, settings: SettingsStore) -> None:
         self._settings = settings
-        self._at_router: RouterPort | None = None
+        self._port_mapper: PortMapper | None = None
         self._core = core
         self._links = links
-        self._relay: Relay | None = None
+        self._relay: RelayServer | None = None
         self._url = ""
         self._used: dict[str, None] = {}
-        self._looking: asyncio.Task[None] | None = None
-        self._judged: dict[str, str | None] = {}
+        self._reconcile_task: asyncio.Task[None] | None = None
+        self._checked_urls: dict[str, str | None] = {}
         """Maps each offered relay to the URL at which it is contacted, or to None if it is not public."""
-        self._judged_s = time.monotonic()
-        self.refused: list[str] = []
+        self._checked_s = time.monotonic()
+        self.rejected_urls: list[str] = []
         """The offered relays that are not used because they are not on the public Internet."""
         self.problem = ""
         """Why this node's contributed relay is not running, or "" if there is no problem."""
 
     @property
-    def at_introducer(self) -> str:
+    def external_relay_address(self) -> str:
         """The `relay:URL` address of the configured external relay, or "" if none is in use."""
-        url = self._judged.get(self._settings.now.introducer)
+        url = self._checked_urls.get(self._settings.current.external_relay)
         return RELAY_PREFIX + url if url else ""
 
     async def start(self, url: str) -> None:
@@ -350,10 +350,10 @@ class Relaying:
         retried periodically, and `problem` gives the reason.
         """
         self._url = url
-        await self._try_again()
-        self._looking = asyncio.create_task(self._look(), name="relays")
+        await self._ensure_server()
+        self._reconcile_task = asyncio.create_task(self._reconcile_loop(), name="relays")
 
-    async def contribute(self, url: str) -> None:
+    async def set_relay_url(self, url: str) -> None:
         """Change the URL of this node's relay, starting or restarting it as needed. An empty URL stops it.
 
         Raises:
@@ -364,7 +364,7 @@ class Relaying:
         port = relay_port(url) if url else 0
         old = None
         if self._relay is None or self._relay.port != port:
-            new = await self._run(port) if url else None
+            new = await self._start_server(port) if url else None
             old, self._relay = self._relay, new
         # Set this before closing the old relay, which can be slow. Otherwise `_reconcile_loop` would restart
         # it.
@@ -374,33 +374,33 @@ class Relaying:
 
     async def close(self) -> None:
         """Stop looking for relays, remove the router's port mapping, and stop this node's relay."""
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
-        await self._open_at_router(0)
+        if self._reconcile_task is not None:
+            self._reconcile_task.cancel()
+            await asyncio.gather(self._reconcile_task, return_exceptions=True)
+        await self._map_port(0)
         if self._relay is not None:
             await self._relay.close()
 
-    async def _open_at_router(self, port: int) -> None:
+    async def _map_port(self, port: int) -> None:
         """Map this TCP port on the router and remove any other mapping of the relay. Port 0 maps nothing."""
-        if self._at_router is not None and self._at_router.port != port:
-            await self._at_router.close()
-            self._at_router = None
-        if self._at_router is None and port and self._settings.now.router:
-            self._at_router = RouterPort(port, "TCP", self._core().identity.secret.seed)
-            self._at_router.start()
+        if self._port_mapper is not None and self._port_mapper.port != port:
+            await self._port_mapper.close()
+            self._port_mapper = None
+        if self._port_mapper is None and port and self._settings.current.port_mapping:
+            self._port_mapper = PortMapper(port, "TCP", self._core().identity.secret.seed)
+            self._port_mapper.start()
 
-    async def _run(self, port: int) -> Relay:
-        relay = Relay(self._admits)
+    async def _start_server(self, port: int) -> RelayServer:
+        relay = RelayServer(self._is_allowed)
         await relay.start("0.0.0.0", port)
         return relay
 
-    async def _try_again(self) -> None:
+    async def _ensure_server(self) -> None:
         """Start the contributed relay if it is not running."""
         if not self._url or self._relay is not None:
             return
         try:
-            self._relay = await self._run(relay_port(self._url))
+            self._relay = await self._start_server(relay_port(self._url))
         except CollaError as error:
             if str(error) != self.problem:
                 logger.error("cannot start the relay: %s", error)
@@ -408,14 +408,14 @@ class Relaying:
         else:
             self.problem = ""
 
-    def _admits(self, node: NodeId) -> bool:
+    def _is_allowed(self, node: NodeId) -> bool:
         return self._core().membership.node(node) is not None
 
-    async def _look(self) -> None:
+    async def _reconcile_loop(self) -> None:
         while True:
-            await self._try_again()
-            await self._open_at_router(self._relay.port if self._relay is not None else 0)
-            wanted = await self._wanted()
+            await self._ensure_server()
+            await self._map_port(self._relay.port if self._relay is not None else 0)
+            wanted = await self._select_relays()
             for url in [url for url in self._used if url not in wanted]:
                 del self._used[url]
                 await self._links.drop_relay(url)
@@ -425,23 +425,25 @@ class Relaying:
                 online = await self._links.use_relay(url)
                 logger.info("the relay %s %s", url, "is in use" if online else "is not responding yet")
             if self._relay is not None:
-                await self._relay.recheck()
-            await asyncio.sleep(LOOK_S)
+                await self._relay.disconnect_disallowed()
+            await asyncio.sleep(RECONCILE_INTERVAL_S)
 
-    async def _wanted(self) -> Sequence[str]:
-        offered = self._offered()
-        before = self._judged
-        if time.monotonic() - self._judged_s > JUDGED_S:
-            self._judged, self._judged_s = {}, time.monotonic()
+    async def _select_relays(self) -> Sequence[str]:
+        offered = self._offered_relays()
+        before = self._checked_urls
+        if time.monotonic() - self._checked_s > CHECK_CACHE_S:
+            self._checked_urls, self._checked_s = {}, time.monotonic()
         for url in offered:
-            if url not in self._judged and len(self._judged) < OFFERS_MAX:
+            if url not in self._checked_urls and len(self._checked_urls) < OFFERS_MAX:
                 # A single DNS failure must not remove a relay.
-                self._judged[url] = await relay_outside(url) or before.get(url)
-        asked = {url: self._judged.get(url) or (url if own else None) for url, own in offered.items()}
-        self.refused = [url for url in asked if asked[url] is None and url in self._judged]
-        return list(dict.fromkeys(filter(None, asked.values())))[:RELAYS_MAX]
+                self._checked_urls[url] = await resolve_public_relay(url) or before.get(url)
+        resolved = {
+            url: self._checked_urls.get(url) or (url if own else None) for url, own in offered.items()
+        }
+        self.rejected_urls = [url for url in resolved if resolved[url] is None and url in self._checked_urls]
+        return list(dict.fromkeys(filter(None, resolved.values())))[:RELAYS_MAX]
 
-    def _offered(self) -> dict[str, bool]:
+    def _offered_relays(self) -> dict[str, bool]:
         """Map the external relay, then the sorted relays of online nodes, to whether this node's member
         offers each.
         """
@@ -454,13 +456,15 @@ class Relaying:
             # If this node's relay is not running, another program may be listening on its port.
             if url and not (node == me and self.problem):
                 urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
-        introducer = self._settings.now.introducer
-        return ({introducer: False} if introducer else {}) | dict(sorted(urls.items()))
+        external_relay = self._settings.current.external_relay
+        return ({external_relay: False} if external_relay else {}) | dict(sorted(urls.items()))
 
 
 def relay_port(url: str) -> int:
     """Return the TCP port of a relay URL. Raises `CollaError` (`bad_relay`) if it is not an HTTP(S) URL."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise CollaError("bad_relay", f"{url!r} is not a valid relay URL.", "Use a URL such as http://203.0.113.7:3340.")
+        raise CollaError(
+            "bad_relay", f"{url!r} is not a valid relay URL.", "Use a URL such as http://203.0.113.7:3340."
+        )
     return parts.port or (443 if parts.scheme == "https" else 80)

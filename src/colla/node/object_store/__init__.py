@@ -1,31 +1,31 @@
 """Content-addressed object storage: `ObjectStore` manages the local disk, and `transfer` the network."""
 
 from colla.node.object_store.chunk_store import (
-    ChunkNotHeld,
-    CorruptChunk,
-    Damage,
-    FetchFailed,
+    ChunkCorruption,
+    ChunkMissingError,
+    CorruptChunkError,
+    FetchFailedError,
     HolderOutcome,
-    ObjectIncomplete,
-    QuotaExceeded,
+    ObjectIncompleteError,
+    QuotaExceededError,
 )
-from colla.node.object_store.store import ObjectStore, OnProgress, Progress, Stored
-from colla.node.object_store.transfer import Fetched, Served, fetch_object, serve_objects
+from colla.node.object_store.store import ObjectStore, OnProgress, StoredObject, TransferProgress
+from colla.node.object_store.transfer import FetchResult, ServeResult, fetch_object, serve_objects
 
 __all__ = [
-    "ChunkNotHeld",
-    "CorruptChunk",
-    "Damage",
-    "FetchFailed",
-    "Fetched",
+    "ChunkCorruption",
+    "ChunkMissingError",
+    "CorruptChunkError",
+    "FetchFailedError",
+    "FetchResult",
     "HolderOutcome",
-    "ObjectIncomplete",
+    "ObjectIncompleteError",
     "ObjectStore",
     "OnProgress",
-    "Progress",
-    "QuotaExceeded",
-    "Served",
-    "Stored",
+    "QuotaExceededError",
+    "ServeResult",
+    "StoredObject",
+    "TransferProgress",
     "fetch_object",
     "serve_objects",
 ]

@@ -27,57 +27,69 @@ from pathlib import Path
 import msgspec
 
 from colla.model.errors import CollaError
-from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest, short
+from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest, short_id
 from colla.model.manifest import (
-    BadManifest,
-    Built,
+    BadManifestError,
+    BuiltObject,
     Chunk,
     ChunkId,
-    FolderManifest,
+    DirectoryManifest,
     Manifest,
     PartsManifest,
+    check_parts,
     content_size,
     decode_manifest,
     decode_part,
     direct_chunks,
     file_count,
-    join_parts,
 )
-from colla.node.durable_files import disk_errors, read_whole, remove_tree, sync_folder, write_durably
+from colla.node.durable_files import (
+    read_file_bytes,
+    remove_tree,
+    sync_directory,
+    translate_disk_errors,
+    write_durably,
+)
 
 QUARANTINED_MAX = 64
 """How many corrupt chunks are retained for inspection. The oldest are deleted first."""
-DISK_LEFT_BYTES = 512 * 1024 * 1024
+DISK_RESERVE_BYTES = 512 * 1024 * 1024
 """A put is refused if it would leave less free disk space than this for the rest of the system."""
 
 
-class ChunkNotHeld(CollaError):
+class ChunkMissingError(CollaError):
     """The local store does not have the requested chunk (error code `not_held`)."""
 
     def __init__(self, chunk: ChunkId) -> None:
-        super().__init__("not_held", f"The chunk {short(chunk)} is not stored on this node.")
+        super().__init__("not_held", f"The chunk {short_id(chunk)} is not stored on this node.")
         self.chunk = chunk
 
 
-class CorruptChunk(CollaError):
+class CorruptChunkError(CollaError):
     """A stored chunk does not match its hash and has been quarantined (error code `corrupt_chunk`)."""
 
     def __init__(self, chunk: ChunkId) -> None:
         hint = "It will be fetched again from another node that has a copy."
-        super().__init__("corrupt_chunk", f"The chunk {short(chunk)} is corrupt on this node's disk.", hint)
+        super().__init__(
+            "corrupt_chunk", f"The chunk {short_id(chunk)} is corrupt on this node's disk.", hint
+        )
         self.chunk = chunk
 
 
-class ObjectIncomplete(CollaError):
+class ObjectIncompleteError(CollaError):
     """Some chunks of the object are not stored on this node (error code `object_incomplete`)."""
 
     def __init__(self, object_id: ObjectId) -> None:
         hint = "Fetch it first."
-        super().__init__("object_incomplete", f"The object {short(object_id)} is not completely stored on this node.", hint)
+        super().__init__(
+            "object_incomplete",
+            f"The object {short_id(object_id)} is not completely stored on this node.",
+            hint,
+        )
         self.object = object_id
 
 
-class QuotaExceeded(CollaError):
+class QuotaExceededError(CollaError):
     """The object does not fit into the disk space that this node contributes (error code
     `quota_exceeded`).
     """
@@ -86,13 +98,19 @@ class QuotaExceeded(CollaError):
         message = (
             f"Storing {wanted_bytes:,} bytes would exceed this node's object quota of {quota_bytes:,} bytes."
         )
-        super().__init__("quota_exceeded", message, "Raise the quota with `colla node contribute --disk`, or remove objects.")
+        super().__init__(
+            "quota_exceeded",
+            message,
+            "Raise the quota with `colla node contribute --disk`, or remove objects.",
+        )
         self.quota_bytes = quota_bytes
 
 
-def disk_too_full(wanted_bytes: int, free_bytes: int) -> CollaError:
+def disk_too_full_error(wanted_bytes: int, free_bytes: int) -> CollaError:
     """Build the `disk_full` error for a put that does not fit on this node's disk."""
-    message = f"This node's disk is too full to store {wanted_bytes:,} more bytes: only {free_bytes:,} are free."
+    message = (
+        f"This node's disk is too full to store {wanted_bytes:,} more bytes: only {free_bytes:,} are free."
+    )
     return CollaError("disk_full", message, "Free some disk space, or run the command on another node.")
 
 
@@ -106,10 +124,10 @@ class HolderOutcome(msgspec.Struct, frozen=True):
     chunks: int
     size: int
     failure: str = ""
-    lied: bool = False
+    sent_wrong_data: bool = False
 
 
-class FetchFailed(CollaError):
+class FetchFailedError(CollaError):
     """No node could supply the missing chunks (error code `fetch_failed`).
 
     Received chunks are kept for a retry.
@@ -122,16 +140,16 @@ class FetchFailed(CollaError):
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class ChunkCorruption:
     """A report that a chunk is corrupt or missing, with the objects that are now incomplete."""
 
     chunk: ChunkId
-    why: str
+    reason: str
     objects: tuple[ObjectId, ...]
 
 
 @dataclass(slots=True)
-class Holding:
+class LocalObject:
     """The local state of one object. It is not `complete` while it is being fetched or has a corrupt chunk.
 
     `chunks` maps its known chunks, including manifests, to their sizes. `chunks_known` says whether that list
@@ -142,11 +160,11 @@ class Holding:
     complete: bool
     size: int = 0
     files: int = 0
-    learned: bool = False
+    chunks_known: bool = False
     chunks: dict[ChunkId, int] = field(default_factory=dict)
 
 
-class Holdings:
+class ChunkIndex:
     """The in-memory index of a chunk store: chunk sizes, objects and reference counts. It performs no I/O.
 
     `ChunkStore` uses it under its lock and rebuilds it at startup.
@@ -158,8 +176,8 @@ class Holdings:
     def __init__(self) -> None:
         self.present: dict[ChunkId, int] = {}
         self.present_bytes = 0
-        self.objects: dict[ObjectId, Holding] = {}
-        self.needed: dict[ChunkId, int] = {}
+        self.objects: dict[ObjectId, LocalObject] = {}
+        self.reference_counts: dict[ChunkId, int] = {}
 
     def add_present(self, chunk: ChunkId, size: int) -> None:
         """Record that the chunk's file exists and has `size` bytes. Idempotent."""
@@ -170,40 +188,42 @@ class Holdings:
         """Record that the chunk's file no longer exists."""
         self.present_bytes -= self.present.pop(chunk, 0)
 
-    def need(self, chunk: ChunkId) -> None:
+    def retain(self, chunk: ChunkId) -> None:
         """Increment the chunk's reference count."""
-        self.needed[chunk] = self.needed.get(chunk, 0) + 1
+        self.reference_counts[chunk] = self.reference_counts.get(chunk, 0) + 1
 
     def release(self, chunk: ChunkId) -> bool:
         """Decrement the chunk's reference count, and return whether it has reached zero."""
-        left = self.needed[chunk] - 1
+        left = self.reference_counts[chunk] - 1
         if left:
-            self.needed[chunk] = left
+            self.reference_counts[chunk] = left
         else:
-            del self.needed[chunk]
+            del self.reference_counts[chunk]
         return not left
 
-    def extend(self, holding: Holding, chunks: Iterable[Chunk]) -> None:
+    def extend(self, local_object: LocalObject, chunks: Iterable[Chunk]) -> None:
         """Add `chunks` to the object's chunk list and reference them. A size of 0 means not yet known.
 
         Raises:
             BadManifestError: A chunk is listed with two different sizes.
         """
         for chunk in chunks:
-            known = holding.chunks.get(chunk.id)
+            known = local_object.chunks.get(chunk.id)
             if known and chunk.size and known != chunk.size:
-                raise BadManifest("The manifest lists the same chunk with two different sizes.")
+                raise BadManifestError("The manifest lists the same chunk with two different sizes.")
             if known is None:
-                self.need(chunk.id)
-            holding.chunks[chunk.id] = chunk.size or known or 0
+                self.retain(chunk.id)
+            local_object.chunks[chunk.id] = chunk.size or known or 0
 
-    def missing(self, holding: Holding) -> list[Chunk]:
+    def missing(self, local_object: LocalObject) -> list[Chunk]:
         """Return the object's known chunks that are not on disk."""
-        return [Chunk(chunk, size) for chunk, size in holding.chunks.items() if chunk not in self.present]
+        return [
+            Chunk(chunk, size) for chunk, size in local_object.chunks.items() if chunk not in self.present
+        ]
 
-    def naming(self, chunk: ChunkId) -> list[Holding]:
+    def objects_using(self, chunk: ChunkId) -> list[LocalObject]:
         """Return the objects that contain the chunk."""
-        return [holding for holding in self.objects.values() if chunk in holding.chunks]
+        return [local_object for local_object in self.objects.values() if chunk in local_object.chunks]
 
 
 class ChunkStore:
@@ -212,96 +232,103 @@ class ChunkStore:
     Every method may raise `CollaError`: `disk_full`, `unreadable` or `disk_failed`.
     """
 
-    def __init__(self, folder: Path, quota_bytes: int, on_damage: Callable[[Damage], None]) -> None:
+    def __init__(
+        self, directory: Path, quota_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
+    ) -> None:
         """`on_corruption` is called without any lock held, on the thread that found the corruption."""
-        self.folder = folder
+        self.directory = directory
         self.quota_bytes = quota_bytes
-        self._on_damage = on_damage
+        self._on_corruption = on_corruption
         self._lock = threading.RLock()
         self._sync_lock = threading.Lock()
-        self._holdings = Holdings()
+        self._index = ChunkIndex()
         self._reserved_bytes = 0
-        self._folders: dict[Path, None] = {}
+        self._known_directories: dict[Path, None] = {}
         self._unsynced: dict[Path, None] = {}
         self._temporary_names = itertools.count()
 
-    # -- opening ----------------------------------------------------------------------------------------------
+    # -- opening
+    # ----------------------------------------------------------------------------------------------
 
     def open(self) -> None:
         """Create or scan the store's directory and report missing chunks.
 
         Call this once, first, and then `sweep`.
         """
-        with disk_errors(self.folder):
-            self._make_folders()
-            for left in (self.folder / "temporary").iterdir():
+        with translate_disk_errors(self.directory):
+            self._make_directories()
+            for left in (self.directory / "temporary").iterdir():
                 remove_tree(left)
             self._find_chunks()
-            damaged = self._find_objects()
-        for damage in damaged:
-            self._on_damage(damage)
+            corruptions = self._find_objects()
+        for corruption in corruptions:
+            self._on_corruption(corruption)
 
-    def _make_folders(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    def _make_directories(self) -> None:
+        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for name in ("chunks", "held", "partial", "temporary", "quarantine"):
-            (self.folder / name).mkdir(exist_ok=True)
-        sync_folder(self.folder)
+            (self.directory / name).mkdir(exist_ok=True)
+        sync_directory(self.directory)
 
     def _find_chunks(self) -> None:
-        for folder in sorted((self.folder / "chunks").iterdir()):
+        for directory in sorted((self.directory / "chunks").iterdir()):
             # A killed process may have left directory entries that are not durable yet.
-            self._folders[folder] = self._unsynced[folder] = None
-            with os.scandir(folder) as entries:
+            self._known_directories[directory] = self._unsynced[directory] = None
+            with os.scandir(directory) as entries:
                 for entry in entries:
                     chunk = _parse_name(entry.name)
                     if chunk is not None:
-                        self._holdings.add_present(ChunkId(chunk), entry.stat(follow_symlinks=False).st_size)
+                        self._index.add_present(ChunkId(chunk), entry.stat(follow_symlinks=False).st_size)
 
-    def _find_objects(self) -> list[Damage]:
-        damaged: list[Damage] = []
+    def _find_objects(self) -> list[ChunkCorruption]:
+        corruptions: list[ChunkCorruption] = []
         for name in ("partial", "held"):
-            for marker in sorted((self.folder / name).iterdir()):
+            for marker in sorted((self.directory / name).iterdir()):
                 found = _parse_name(marker.name)
                 if found is None:
                     continue
-                holding = Holding(ObjectId(found), name == "held")
-                damaged += self._find_object(holding)
-        return damaged
+                local_object = LocalObject(ObjectId(found), name == "held")
+                corruptions += self._find_object(local_object)
+        return corruptions
 
-    def _find_object(self, holding: Holding) -> list[Damage]:
+    def _find_object(self, local_object: LocalObject) -> list[ChunkCorruption]:
         with self._lock:
-            self._holdings.objects[holding.object] = holding
-            self._holdings.extend(holding, [Chunk(ChunkId(holding.object), 0)])
-        with contextlib.suppress(CorruptChunk, ChunkNotHeld, BadManifest):
+            self._index.objects[local_object.object] = local_object
+            self._index.extend(local_object, [Chunk(ChunkId(local_object.object), 0)])
+        with contextlib.suppress(CorruptChunkError, ChunkMissingError, BadManifestError):
             # An unreadable manifest counts as missing below. The read has already quarantined and reported
             # it.
-            self._learn(holding)
-        wrong = [
+            self._load_chunk_list(local_object)
+        wrong_size = [
             chunk
-            for chunk, size in holding.chunks.items()
-            if size and self._holdings.present.get(chunk, size) != size
+            for chunk, size in local_object.chunks.items()
+            if size and self._index.present.get(chunk, size) != size
         ]
-        for chunk in wrong:
-            self._put_aside(chunk)
-        missing = self._holdings.missing(holding)
-        if not missing or not holding.complete:
+        for chunk in wrong_size:
+            self._quarantine_chunk(chunk)
+        missing = self._index.missing(local_object)
+        if not missing or not local_object.complete:
             return []
-        self._move_marker(holding, complete=False)
-        return [Damage(chunk.id, "its file is missing or truncated", (holding.object,)) for chunk in missing]
+        self._move_marker(local_object, complete=False)
+        return [
+            ChunkCorruption(chunk.id, "its file is missing or truncated", (local_object.object,))
+            for chunk in missing
+        ]
 
     def sweep(self) -> int:
         """Remove unreferenced chunks, such as those left by a crash, and return how many there were."""
-        with self._lock, disk_errors(self.folder):
-            if not all(holding.learned for holding in self._holdings.objects.values()):
+        with self._lock, translate_disk_errors(self.directory):
+            if not all(local_object.chunks_known for local_object in self._index.objects.values()):
                 # An object whose manifest is missing may need any of these chunks, and the manifest can be
                 # fetched again.
                 return 0
-            orphans = [chunk for chunk in self._holdings.present if chunk not in self._holdings.needed]
+            orphans = [chunk for chunk in self._index.present if chunk not in self._index.reference_counts]
             for chunk in orphans:
                 self._remove_chunk(chunk)
         return len(orphans)
 
-    # -- chunks -----------------------------------------------------------------------------------------------
+    # -- chunks
+    # -----------------------------------------------------------------------------------------------
 
     def add(self, chunk: ChunkId, data: bytes) -> bool:
         """Durably store `data`, whose hash must be `chunk`. An existing corrupt copy is repaired.
@@ -313,18 +340,18 @@ class ChunkStore:
             QuotaExceededError: The chunk does not fit into the quota.
         """
         with self._lock:
-            present = chunk in self._holdings.present
+            present = chunk in self._index.present
             reserved = 0 if present else len(data)
             if not present:
-                self._check_room(reserved)
+                self._check_quota(reserved)
                 self._reserved_bytes += reserved
         try:
-            with disk_errors(self.folder):
+            with translate_disk_errors(self.directory):
                 if present and self._same_on_disk(chunk, data):
                     return True
-                temporary = self.folder / "temporary" / str(next(self._temporary_names))
+                temporary = self.directory / "temporary" / str(next(self._temporary_names))
                 write_durably(temporary, data)
-                return self._place(chunk, temporary, len(data))
+                return self._install_chunk(chunk, temporary, len(data))
         finally:
             with self._lock:
                 self._reserved_bytes -= reserved
@@ -337,43 +364,44 @@ class ChunkStore:
             CorruptChunkError: The chunk is unreadable or does not match its hash.
         """
         path = self._path(chunk)
-        why = "its data does not match its hash"
+        reason = "its data does not match its hash"
         try:
-            data = read_whole(path, from_disk=from_disk)
+            data = read_file_bytes(path, from_disk=from_disk)
         except FileNotFoundError:
-            self._noticed_missing(chunk)
-            raise ChunkNotHeld(chunk) from None
+            self._on_chunk_missing(chunk)
+            raise ChunkMissingError(chunk) from None
         except OSError as error:
-            data, why = b"", f"it cannot be read: {error.strerror}"
+            data, reason = b"", f"it cannot be read: {error.strerror}"
         if digest(data) == chunk:
             return data
-        self._damaged(chunk, why)
-        raise CorruptChunk(chunk)
+        self._on_corrupt_chunk(chunk, reason)
+        raise CorruptChunkError(chunk)
 
-    def need(self, chunk: ChunkId) -> None:
+    def retain(self, chunk: ChunkId) -> None:
         """Add a reference that protects the chunk from removal until `release`.
 
         The chunk need not exist yet.
         """
         with self._lock:
-            self._holdings.need(chunk)
+            self._index.retain(chunk)
 
     def release(self, chunk: ChunkId) -> None:
         """Drop a reference added by `retain`, and remove the chunk if that was the last one."""
-        with self._lock, disk_errors(self.folder):
-            if self._holdings.release(chunk):
+        with self._lock, translate_disk_errors(self.directory):
+            if self._index.release(chunk):
                 self._remove_chunk(chunk)
 
     def has_chunk(self, chunk: ChunkId) -> bool:
         """Return whether the chunk is stored here, without verifying it."""
-        return chunk in self._holdings.present
+        return chunk in self._index.present
 
     def chunks(self) -> list[ChunkId]:
         """Return the sorted IDs of all stored chunks."""
         with self._lock:
-            return sorted(self._holdings.present)
+            return sorted(self._index.present)
 
-    # -- objects ----------------------------------------------------------------------------------------------
+    # -- objects
+    # ----------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
         """Check in advance that a put of `total_bytes` can fit.
@@ -381,25 +409,25 @@ class ChunkStore:
         Raises:
             CollaError: `quota_exceeded` or `disk_full` if it cannot.
         """
-        if total_bytes > max(self.quota_bytes, self._holdings.present_bytes):
-            raise QuotaExceeded(total_bytes, self.quota_bytes)
-        free_bytes = shutil.disk_usage(self.folder).free
+        if total_bytes > max(self.quota_bytes, self._index.present_bytes):
+            raise QuotaExceededError(total_bytes, self.quota_bytes)
+        free_bytes = shutil.disk_usage(self.directory).free
         # Chunks that are already stored, as in a resumed or repeated put, need no additional space.
-        if total_bytes > self._holdings.present_bytes + free_bytes - DISK_LEFT_BYTES:
-            raise disk_too_full(total_bytes, free_bytes)
+        if total_bytes > self._index.present_bytes + free_bytes - DISK_RESERVE_BYTES:
+            raise disk_too_full_error(total_bytes, free_bytes)
 
     def begin(self, object_id: ObjectId) -> bool:
         """Durably register an object for fetching, so that its chunks are retained.
 
         Return True if it is new.
         """
-        with self._lock, disk_errors(self.folder):
-            if object_id in self._holdings.objects:
+        with self._lock, translate_disk_errors(self.directory):
+            if object_id in self._index.objects:
                 return False
             marker = self._marker(object_id, complete=False)
             marker.touch(mode=0o600)
-            sync_folder(marker.parent)
-            self._enter(object_id)
+            sync_directory(marker.parent)
+            self._register(object_id)
             return True
 
     def missing(self, object_id: ObjectId) -> list[Chunk]:
@@ -414,15 +442,15 @@ class ChunkStore:
             QuotaExceededError: The missing chunks do not fit into the quota.
         """
         with self._lock:
-            holding = self._holding(object_id)
-        with contextlib.suppress(ChunkNotHeld, CorruptChunk):
-            self._learn(holding)
+            local_object = self._require_object(object_id)
+        with contextlib.suppress(ChunkMissingError, CorruptChunkError):
+            self._load_chunk_list(local_object)
         with self._lock:
-            missing = self._holdings.missing(holding)
-            self._check_room(sum(chunk.size for chunk in missing))
+            missing = self._index.missing(local_object)
+            self._check_quota(sum(chunk.size for chunk in missing))
         return missing
 
-    def finish(self, object_id: ObjectId) -> Holding:
+    def finish(self, object_id: ObjectId) -> LocalObject:
         """Durably mark the object as complete and return its local state.
 
         Raises:
@@ -430,35 +458,35 @@ class ChunkStore:
             BadManifestError: The manifest is invalid or does not match the chunks.
         """
         with self._lock:
-            holding = self._holding(object_id)
+            local_object = self._require_object(object_id)
         if self.missing(object_id):
-            raise ObjectIncomplete(object_id)
-        for chunk, size in holding.chunks.items():
-            if size != self._holdings.present.get(chunk):
-                raise BadManifest("A chunk's size does not match the manifest.")
+            raise ObjectIncompleteError(object_id)
+        for chunk, size in local_object.chunks.items():
+            if size != self._index.present.get(chunk):
+                raise BadManifestError("A chunk's size does not match the manifest.")
         if isinstance(self.manifest(object_id), PartsManifest):
-            join_parts(list(self.folders(object_id)))
+            check_parts(list(self.directory_manifests(object_id)))
         self._sync()
-        with self._lock, disk_errors(self.folder):
-            if self._holdings.missing(holding) or object_id not in self._holdings.objects:
-                raise ObjectIncomplete(object_id)
-            if not holding.complete:
-                self._move_marker(holding, complete=True)
-        return holding
+        with self._lock, translate_disk_errors(self.directory):
+            if self._index.missing(local_object) or object_id not in self._index.objects:
+                raise ObjectIncompleteError(object_id)
+            if not local_object.complete:
+                self._move_marker(local_object, complete=True)
+        return local_object
 
-    def hold(self, built: Built) -> None:
+    def complete_put(self, built: BuiltObject) -> None:
         """Register the result of a put as a complete object. Raises like `finish`.
 
         The caller must have added all of its chunks and must still hold references to them.
         """
         with self._lock:
-            entered = built.object not in self._holdings.objects
-            if entered:
-                self._enter(built.object)
+            registered = built.object not in self._index.objects
+            if registered:
+                self._register(built.object)
         try:
             self.finish(built.object)
         except BaseException:
-            if entered:
+            if registered:
                 self.delete(built.object)
             raise
 
@@ -467,44 +495,44 @@ class ChunkStore:
 
         Return False if it was not stored here.
         """
-        with self._lock, disk_errors(self.folder):
-            holding = self._holdings.objects.pop(object_id, None)
-            if holding is None:
+        with self._lock, translate_disk_errors(self.directory):
+            local_object = self._index.objects.pop(object_id, None)
+            if local_object is None:
                 return False
             # Remove the marker first. A crash then only leaves chunks, which the next start removes.
-            marker = self._marker(object_id, holding.complete)
+            marker = self._marker(object_id, local_object.complete)
             marker.unlink(missing_ok=True)
-            sync_folder(marker.parent)
-        for chunk in holding.chunks:
+            sync_directory(marker.parent)
+        for chunk in local_object.chunks:
             self.release(chunk)
         return True
 
-    def objects(self) -> list[Holding]:
+    def objects(self) -> list[LocalObject]:
         """Return all complete and partial objects, sorted by ID."""
         with self._lock:
-            return sorted(self._holdings.objects.values(), key=lambda holding: holding.object)
+            return sorted(self._index.objects.values(), key=lambda local_object: local_object.object)
 
     def is_complete(self, object_id: ObjectId) -> bool:
         """Return whether all chunks of the object are stored here."""
-        holding = self._holdings.objects.get(object_id)
-        return holding is not None and holding.complete
+        local_object = self._index.objects.get(object_id)
+        return local_object is not None and local_object.complete
 
     def present_bytes(self) -> int:
         """Return the total size of all stored chunks, in bytes."""
-        return self._holdings.present_bytes
+        return self._index.present_bytes
 
     def manifest(self, object_id: ObjectId) -> Manifest:
         """Read, verify and decode the object's manifest. Raises like `read`, or `BadManifestError`."""
         return decode_manifest(self.read(ChunkId(object_id)))
 
-    def folders(self, object_id: ObjectId) -> Iterator[FolderManifest]:
+    def directory_manifests(self, object_id: ObjectId) -> Iterator[DirectoryManifest]:
         """Yield the manifests that make up a directory object, in path order.
 
         Raises:
             CollaError: The object is a single file, or a manifest is missing or invalid.
         """
         manifest = self.manifest(object_id)
-        if isinstance(manifest, FolderManifest):
+        if isinstance(manifest, DirectoryManifest):
             yield manifest
         elif isinstance(manifest, PartsManifest):
             for part in manifest.parts:
@@ -515,41 +543,43 @@ class ChunkStore:
     # -- helpers
     # ----------------------------------------------------------------------------------------------
 
-    def _enter(self, object_id: ObjectId) -> None:
-        holding = Holding(object_id, False)
-        self._holdings.objects[object_id] = holding
-        self._holdings.extend(holding, [Chunk(ChunkId(object_id), 0)])
+    def _register(self, object_id: ObjectId) -> None:
+        local_object = LocalObject(object_id, False)
+        self._index.objects[object_id] = local_object
+        self._index.extend(local_object, [Chunk(ChunkId(object_id), 0)])
 
-    def _learn(self, holding: Holding) -> None:
+    def _load_chunk_list(self, local_object: LocalObject) -> None:
         """Fill in the object's chunk list from those of its manifests that are stored here."""
-        if holding.learned:
+        if local_object.chunks_known:
             return
-        manifest = self.manifest(holding.object)
-        chunks = [Chunk(ChunkId(holding.object), self._holdings.present.get(ChunkId(holding.object), 0))]
+        manifest = self.manifest(local_object.object)
+        chunks = [
+            Chunk(ChunkId(local_object.object), self._index.present.get(ChunkId(local_object.object), 0))
+        ]
         chunks += direct_chunks(manifest)
-        learned = True
+        chunks_known = True
         if isinstance(manifest, PartsManifest):
             for part in manifest.parts:
                 if self.has_chunk(part.manifest.id):
                     chunks += decode_part(self.read(part.manifest.id), part).chunks
                 else:
-                    learned = False
+                    chunks_known = False
         with self._lock:
-            if self._holdings.objects.get(holding.object) is holding:
-                holding.size, holding.files = content_size(manifest), file_count(manifest)
-                self._holdings.extend(holding, chunks)
-                holding.learned = learned
+            if self._index.objects.get(local_object.object) is local_object:
+                local_object.size, local_object.files = content_size(manifest), file_count(manifest)
+                self._index.extend(local_object, chunks)
+                local_object.chunks_known = chunks_known
 
-    def _holding(self, object_id: ObjectId) -> Holding:
-        holding = self._holdings.objects.get(object_id)
-        if holding is None:
-            raise ObjectIncomplete(object_id)
-        return holding
+    def _require_object(self, object_id: ObjectId) -> LocalObject:
+        local_object = self._index.objects.get(object_id)
+        if local_object is None:
+            raise ObjectIncompleteError(object_id)
+        return local_object
 
-    def _check_room(self, more_bytes: int) -> None:
+    def _check_quota(self, more_bytes: int) -> None:
         # A quota that was lowered below the current usage only forbids growth.
-        if more_bytes and self._holdings.present_bytes + self._reserved_bytes + more_bytes > self.quota_bytes:
-            raise QuotaExceeded(more_bytes, self.quota_bytes)
+        if more_bytes and self._index.present_bytes + self._reserved_bytes + more_bytes > self.quota_bytes:
+            raise QuotaExceededError(more_bytes, self.quota_bytes)
 
     def _same_on_disk(self, chunk: ChunkId, data: bytes) -> bool:
         try:
@@ -557,83 +587,85 @@ class ChunkStore:
         except OSError:
             return False
 
-    def _place(self, chunk: ChunkId, temporary: Path, size: int) -> bool:
+    def _install_chunk(self, chunk: ChunkId, temporary: Path, size: int) -> bool:
         with self._lock:
-            if chunk not in self._holdings.needed:
+            if chunk not in self._index.reference_counts:
                 temporary.unlink()
                 return False
             path = self._path(chunk)
             try:
-                if path.parent not in self._folders:
+                if path.parent not in self._known_directories:
                     path.parent.mkdir(exist_ok=True)
-                    self._folders[path.parent] = self._unsynced[path.parent.parent] = None
+                    self._known_directories[path.parent] = self._unsynced[path.parent.parent] = None
                 temporary.replace(path)
             except BaseException:
                 temporary.unlink()
                 raise
-            self._holdings.add_present(chunk, size)
+            self._index.add_present(chunk, size)
             self._unsynced[path.parent] = None
             return True
 
     def _sync(self) -> None:
         """Make the directory entries of all chunks durable, including those that other threads added."""
-        with self._sync_lock, disk_errors(self.folder):
-            for folder in list(self._unsynced):
+        with self._sync_lock, translate_disk_errors(self.directory):
+            for directory in list(self._unsynced):
                 with self._lock:
                     # Remove it before syncing, so that a chunk added meanwhile marks the directory again.
-                    del self._unsynced[folder]
+                    del self._unsynced[directory]
                 try:
-                    sync_folder(folder)
+                    sync_directory(directory)
                 except BaseException:
                     with self._lock:
-                        self._unsynced[folder] = None
+                        self._unsynced[directory] = None
                     raise
 
-    def _noticed_missing(self, chunk: ChunkId) -> None:
+    def _on_chunk_missing(self, chunk: ChunkId) -> None:
         with self._lock:
-            vanished = chunk in self._holdings.present and not self._path(chunk).exists()
+            vanished = chunk in self._index.present and not self._path(chunk).exists()
         if vanished:
-            self._damaged(chunk, "its file is missing")
+            self._on_corrupt_chunk(chunk, "its file is missing")
 
-    def _damaged(self, chunk: ChunkId, why: str) -> None:
-        with self._lock, disk_errors(self.folder):
-            self._put_aside(chunk)
-            affected = self._holdings.naming(chunk)
-            for holding in affected:
-                if holding.complete:
-                    self._move_marker(holding, complete=False)
-        self._on_damage(Damage(chunk, why, tuple(holding.object for holding in affected)))
+    def _on_corrupt_chunk(self, chunk: ChunkId, reason: str) -> None:
+        with self._lock, translate_disk_errors(self.directory):
+            self._quarantine_chunk(chunk)
+            affected = self._index.objects_using(chunk)
+            for local_object in affected:
+                if local_object.complete:
+                    self._move_marker(local_object, complete=False)
+        self._on_corruption(
+            ChunkCorruption(chunk, reason, tuple(local_object.object for local_object in affected))
+        )
 
-    def _put_aside(self, chunk: ChunkId) -> None:
-        quarantine = self.folder / "quarantine"
+    def _quarantine_chunk(self, chunk: ChunkId) -> None:
+        quarantine = self.directory / "quarantine"
         with contextlib.suppress(FileNotFoundError):
             self._path(chunk).replace(quarantine / chunk.hex())
-        self._holdings.remove_present(chunk)
-        kept = sorted(quarantine.iterdir(), key=lambda path: path.stat().st_mtime)
-        for path in kept[:-QUARANTINED_MAX]:
+        self._index.remove_present(chunk)
+        quarantined = sorted(quarantine.iterdir(), key=lambda path: path.stat().st_mtime)
+        for path in quarantined[:-QUARANTINED_MAX]:
             path.unlink(missing_ok=True)
 
     def _remove_chunk(self, chunk: ChunkId) -> None:
         self._path(chunk).unlink(missing_ok=True)
-        self._holdings.remove_present(chunk)
+        self._index.remove_present(chunk)
 
-    def _move_marker(self, holding: Holding, *, complete: bool) -> None:
-        source = self._marker(holding.object, not complete)
-        target = self._marker(holding.object, complete)
+    def _move_marker(self, local_object: LocalObject, *, complete: bool) -> None:
+        source = self._marker(local_object.object, not complete)
+        target = self._marker(local_object.object, complete)
         if source.exists():
             source.replace(target)
         else:
             target.touch(mode=0o600)
-        sync_folder(target.parent)
-        sync_folder(source.parent)
-        holding.complete = complete
+        sync_directory(target.parent)
+        sync_directory(source.parent)
+        local_object.complete = complete
 
     def _marker(self, object_id: ObjectId, complete: bool) -> Path:
-        return self.folder / ("held" if complete else "partial") / object_id.hex()
+        return self.directory / ("held" if complete else "partial") / object_id.hex()
 
     def _path(self, chunk: ChunkId) -> Path:
         name = chunk.hex()
-        return self.folder / "chunks" / name[:2] / name
+        return self.directory / "chunks" / name[:2] / name
 
 
 def _parse_name(name: str) -> bytes | None:

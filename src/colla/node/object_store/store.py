@@ -35,83 +35,89 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from colla.model.encryption import CONTENT_KEY_BYTES, ContentCipher
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
     DEPTH_MAX,
     FILES_MAX,
-    BadManifest,
-    BadPath,
-    Built,
+    BadManifestError,
+    BadPathError,
+    BuiltObject,
     Chunk,
+    ChunkData,
     ChunkId,
-    Entry,
+    ChunkSlice,
+    DirectoryBuilder,
     FileBuilder,
     FileManifest,
-    FolderBuilder,
     Manifest,
-    Piece,
-    Slice,
-    changed_meanwhile,
+    ManifestEntry,
     check_path,
     check_size,
+    file_changed_error,
     file_slices,
-    too_many_files,
+    too_many_files_error,
 )
-from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
-from colla.node.durable_files import disk_errors, unless_full
-from colla.node.object_store.chunk_store import ChunkNotHeld, ChunkStore, CorruptChunk, Damage, Holding
-from colla.node.object_store.materialiser import (
-    Materialiser,
-    SealedReader,
-    Take,
-    cut_sealed,
-    write_unsealed,
+from colla.node.durable_files import ignore_disk_full, translate_disk_errors
+from colla.node.object_store.chunk_store import (
+    ChunkCorruption,
+    ChunkMissingError,
+    ChunkStore,
+    CorruptChunkError,
+    LocalObject,
+)
+from colla.node.object_store.materializer import (
+    ChunkSink,
+    EncryptedObjectReader,
+    ObjectMaterializer,
+    encrypt_into_chunks,
+    write_decrypted,
 )
 
-JOBS_AT_ONCE = 4
+JOB_THREADS = 4
 """Threads for puts, materialization and reads. More would only cause disk seeks."""
-WRITES_AT_ONCE = 4
+WRITER_THREADS = 4
 """Threads that write chunks. File systems commit concurrent fsyncs together."""
 WRITES_WAITING_MAX = 8
 """How many chunks a put buffers in memory (8 MiB) before reading waits for the disk."""
 REPORT_BYTES = 8 * 1024 * 1024
 """Progress is reported after this many bytes instead of after each chunk, to spare the event loop."""
-NOT_WORTH_KEEPING = ("disk_full", "quota_exceeded")
+NON_RESUMABLE_CODES = ("disk_full", "quota_exceeded")
 """A put that fails with one of these codes is discarded, because its chunks occupy the space that is
 lacking.
 """
-KEPT_S = 24 * 3600.0
+JOURNAL_RETENTION_S = 24 * 3600.0
 JOURNALS_MAX = 64
 KEY_SUFFIX = ".key"
 
-PASS_S = 7 * 24 * 3600.0
+SCRUB_PERIOD_S = 7 * 24 * 3600.0
 """The target duration of one scrub pass over all chunks."""
 RATE_BYTES_S_MIN = 64 * 1024
 RATE_BYTES_S_MAX = 16 * 1024 * 1024
 """At this rate, a pass over more than 9 TiB takes longer than a week."""
-NOTE_EVERY_S = 60.0
+CURSOR_SAVE_INTERVAL_S = 60.0
 EMPTY_PAUSE_S = 60.0
-SWEEP_EVERY_S = 3600.0
-PLACE_NAME = "scrubbed"
+SWEEP_INTERVAL_S = 3600.0
+CURSOR_FILE = "scrubbed"
 
 T = TypeVar("T")
-Exclude = Callable[[str], bool]
+ExcludeFilter = Callable[[str], bool]
 """Returns whether to skip the file or directory with the given relative path."""
 
 
-class Progress(msgspec.Struct, frozen=True):
+class TransferProgress(msgspec.Struct, frozen=True):
     """The progress of a put or fetch, in bytes of content."""
 
     done_bytes: int
     total_bytes: int
 
 
-OnProgress = Callable[[Progress], None]
+OnProgress = Callable[[TransferProgress], None]
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StoredObject(msgspec.Struct, frozen=True):
     """An object that is durably stored on this node, with its size in bytes and its number of files.
 
     For an encrypted object, `content_bytes` is the size before encryption and `key` is the content key.
@@ -122,7 +128,7 @@ class Stored(msgspec.Struct, frozen=True):
     files: int
     content_bytes: int = 0
     key: bytes = b""
-    folder: bool = False
+    is_directory: bool = False
 
 
 # -- reading source files
@@ -138,7 +144,7 @@ class SourceFile(NamedTuple):
     executable: bool
 
 
-def scan(path: Path, exclude: Exclude | None = None) -> tuple[bool, list[SourceFile]]:
+def scan(path: Path, exclude: ExcludeFilter | None = None) -> tuple[bool, list[SourceFile]]:
     """List the files to store for `path`, and return (whether it is a directory, the files sorted by path).
 
     Raises:
@@ -150,16 +156,18 @@ def scan(path: Path, exclude: Exclude | None = None) -> tuple[bool, list[SourceF
     except FileNotFoundError:
         raise CollaError("file_missing", f"{path} does not exist.") from None
     except OSError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     if not stat.S_ISDIR(status.st_mode):
         return False, [_source_file(path.name, path.resolve(), status)]
-    found = _scan_folder(path.resolve(), exclude)
+    found = _scan_directory(path.resolve(), exclude)
     if not found:
-        raise CollaError("directory_empty", f"The directory {path} contains no files.", "Add at least one file to it.")
+        raise CollaError(
+            "directory_empty", f"The directory {path} contains no files.", "Add at least one file to it."
+        )
     return True, sorted(found, key=lambda file: file.path)
 
 
-def _scan_folder(root: Path, exclude: Exclude | None) -> list[SourceFile]:
+def _scan_directory(root: Path, exclude: ExcludeFilter | None) -> list[SourceFile]:
     found: list[SourceFile] = []
     pending: list[tuple[Path, str, int]] = [(root, "", 1)]
     while pending:
@@ -170,18 +178,18 @@ def _scan_folder(root: Path, exclude: Exclude | None) -> list[SourceFile]:
                 continue
             if entry.is_dir(follow_symlinks=False):
                 if depth >= DEPTH_MAX:
-                    raise BadPath(path, f"is nested more than {DEPTH_MAX} directories deep")
+                    raise BadPathError(path, f"is nested more than {DEPTH_MAX} directories deep")
                 pending.append((Path(entry.path), path + "/", depth + 1))
                 continue
             check_path(path)
-            location = _followed(root, Path(entry.path), path) if entry.is_symlink() else Path(entry.path)
+            location = _resolve_link(root, Path(entry.path), path) if entry.is_symlink() else Path(entry.path)
             try:
                 status = location.stat(follow_symlinks=False)
             except OSError as error:
-                raise _unreadable(location, error) from error
+                raise _unreadable_error(location, error) from error
             found.append(_source_file(path, location, status))
             if len(found) > FILES_MAX:
-                raise too_many_files()
+                raise too_many_files_error()
     return found
 
 
@@ -190,10 +198,10 @@ def _list(directory: Path) -> list[os.DirEntry[str]]:
         with os.scandir(directory) as entries:
             return list(entries)
     except OSError as error:
-        raise _unreadable(directory, error) from error
+        raise _unreadable_error(directory, error) from error
 
 
-def _followed(root: Path, link: Path, path: str) -> Path:
+def _resolve_link(root: Path, link: Path, path: str) -> Path:
     hint = "Replace the link with the file itself."
     try:
         target = link.resolve(strict=True)
@@ -202,7 +210,9 @@ def _followed(root: Path, link: Path, path: str) -> Path:
     if not target.is_relative_to(root):
         raise CollaError("link_refused", f"The symbolic link {path!r} points outside the directory.", hint)
     if target.is_dir():
-        raise CollaError("link_refused", f"The symbolic link {path!r} points to a directory, not to a file.", hint)
+        raise CollaError(
+            "link_refused", f"The symbolic link {path!r} points to a directory, not to a file.", hint
+        )
     return target
 
 
@@ -214,7 +224,7 @@ def _source_file(path: str, location: Path, status: os.stat_result) -> SourceFil
     return SourceFile(path, location, status.st_size, bool(status.st_mode & stat.S_IXUSR))
 
 
-def _unreadable(path: Path, error: OSError) -> CollaError:
+def _unreadable_error(path: Path, error: OSError) -> CollaError:
     return CollaError("unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions.")
 
 
@@ -230,49 +240,50 @@ def read_file(file: SourceFile) -> Iterator[bytes]:
     try:
         descriptor = os.open(file.location, flags)
     except FileNotFoundError:
-        raise changed_meanwhile(file.path) from None
+        raise file_changed_error(file.path) from None
     except OSError as error:
-        raise _unreadable(file.location, error) from error
+        raise _unreadable_error(file.location, error) from error
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise changed_meanwhile(file.path)
+            raise file_changed_error(file.path)
         while data := os.read(descriptor, CHUNK_BYTES_MAX):
             left -= len(data)
             if left < 0:
-                raise changed_meanwhile(file.path)
+                raise file_changed_error(file.path)
             yield data
     except OSError as error:
-        raise _unreadable(file.location, error) from error
+        raise _unreadable_error(file.location, error) from error
     finally:
         os.close(descriptor)
     if left:
-        raise changed_meanwhile(file.path)
+        raise file_changed_error(file.path)
 
 
-def _cut(is_folder: bool, files: list[SourceFile], take: Take) -> Built:
+def _split_into_chunks(is_directory: bool, files: list[SourceFile], take: ChunkSink) -> BuiltObject:
     """Split the files into chunks and pass each to `sink`, manifests last. Raises like `read_file`."""
-    builder: FolderBuilder | FileBuilder = FolderBuilder() if is_folder else FileBuilder()
+    builder: DirectoryBuilder | FileBuilder = DirectoryBuilder() if is_directory else FileBuilder()
     for file in files:
-        if isinstance(builder, FolderBuilder):
-            _give(builder.begin(file.path, file.size, file.executable), take)
+        if isinstance(builder, DirectoryBuilder):
+            _emit(builder.begin(file.path, file.size, file.executable), take)
         for data in read_file(file):
-            _give(builder.feed(data), take)
-        if isinstance(builder, FolderBuilder):
-            _give(builder.end(), take)
+            _emit(builder.feed(data), take)
+        if isinstance(builder, DirectoryBuilder):
+            _emit(builder.end(), take)
     last, built = builder.finish()
-    _give((*last, *built.manifests), take)
+    _emit((*last, *built.manifests), take)
     return built
 
 
-def _give(pieces: Iterable[Piece], take: Take) -> None:
+def _emit(pieces: Iterable[ChunkData], sink: ChunkSink) -> None:
     for piece in pieces:
-        take(piece)
+        sink(piece)
 
 
-# -- puts ---------------------------------------------------------------------------------------------------------
+# -- puts
+# ---------------------------------------------------------------------------------------------------------
 
 
-class Journal:
+class PutJournal:
     """Records the chunks of one unfinished put, so that it can be resumed after a crash.
 
     It is created by `PutJournals.begin` and used by one thread.
@@ -288,9 +299,9 @@ class Journal:
     def add(self, chunk: ChunkId) -> None:
         """Record and reference a chunk that is about to be stored."""
         if chunk not in self._chunks:
-            self._chunk_store.need(chunk)
+            self._chunk_store.retain(chunk)
             self._chunks[chunk] = None
-            with disk_errors(self.path):
+            with translate_disk_errors(self.path):
                 if self._descriptor < 0:
                     self._descriptor = os.open(
                         self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
@@ -302,7 +313,7 @@ class Journal:
         `fresh`.
         """
         path = self.path.with_name(self.path.name + KEY_SUFFIX)
-        with disk_errors(path):
+        with translate_disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
                 return path.read_bytes()
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -320,7 +331,7 @@ class Journal:
     def drop(self) -> None:
         """Delete the journal and release its references to chunks."""
         self.pause()
-        with disk_errors(self.path):
+        with translate_disk_errors(self.path):
             # Remove the journal first. A crash then only leaves chunks, which the next start removes.
             self.path.unlink(missing_ok=True)
             self.path.with_name(self.path.name + KEY_SUFFIX).unlink(missing_ok=True)
@@ -329,49 +340,49 @@ class Journal:
         self._chunks.clear()
 
 
-class Unfinished:
+class PutJournals:
     """Manages the journals of all unfinished puts in the store's `puts` directory. Thread-safe."""
 
-    def __init__(self, folder: Path, chunk_store: ChunkStore) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, chunk_store: ChunkStore) -> None:
+        self._directory = directory
         self._chunk_store = chunk_store
         self._lock = threading.Lock()
-        self._journals: dict[str, Journal] = {}
+        self._journals: dict[str, PutJournal] = {}
 
     def open(self) -> None:
         """Load the journals of interrupted puts. Call this once, before unreferenced chunks are swept."""
-        with disk_errors(self._folder):
-            self._folder.mkdir(exist_ok=True, mode=0o700)
-            for path in sorted(self._folder.iterdir()):
+        with translate_disk_errors(self._directory):
+            self._directory.mkdir(exist_ok=True, mode=0o700)
+            for path in sorted(self._directory.iterdir()):
                 if path.suffix == KEY_SUFFIX:
                     if not path.with_suffix("").exists():
                         path.unlink()
                     continue
                 chunks = dict.fromkeys(_entries(path.read_bytes()))
                 for chunk in chunks:
-                    self._chunk_store.need(chunk)
-                self._journals[path.name] = Journal(path, self._chunk_store, chunks)
+                    self._chunk_store.retain(chunk)
+                self._journals[path.name] = PutJournal(path, self._chunk_store, chunks)
         self.expire()
 
-    def begin(self, what: str) -> Journal:
+    def begin(self, put_key: str) -> PutJournal:
         """Return the journal for `put_key`, resuming an earlier one if possible.
 
         The caller has exclusive use of it.
         """
-        name = digest(what.encode()).hex()
+        name = digest(put_key.encode()).hex()
         with self._lock:
             if name in self._journals and self._journals[name].running:
                 # The same put is already running, so this one gets its own journal.
                 name = f"{name}-{time.time_ns()}"
             if name not in self._journals:
-                self._journals[name] = Journal(self._folder / name, self._chunk_store, {})
+                self._journals[name] = PutJournal(self._directory / name, self._chunk_store, {})
             journal = self._journals[name]
             journal.running = True
         return journal
 
-    def end(self, journal: Journal, *, goes_on: bool) -> None:
+    def end(self, journal: PutJournal, *, resumable: bool) -> None:
         """End a put, and delete its journal unless it is `resumable`."""
-        if goes_on and journal.path.exists():
+        if resumable and journal.path.exists():
             journal.pause()
             return
         with self._lock:
@@ -383,13 +394,15 @@ class Unfinished:
         """Delete idle journals that are too old or exceed `JOURNALS_MAX`. `now_s` is a Unix time."""
         now_s = time.time() if now_s is None else now_s
         with self._lock:
-            ages = sorted((_touched_s(one.path, now_s), name) for name, one in self._journals.items())
+            ages = sorted((_modified_s(one.path, now_s), name) for name, one in self._journals.items())
             idle = [(at_s, name) for at_s, name in ages if not self._journals[name].running]
             excess = max(0, len(idle) - JOURNALS_MAX)
-            gone = [
-                name for place, (at_s, name) in enumerate(idle) if place < excess or now_s - at_s > KEPT_S
+            expired = [
+                name
+                for index, (at_s, name) in enumerate(idle)
+                if index < excess or now_s - at_s > JOURNAL_RETENTION_S
             ]
-            dropped = [self._journals.pop(name) for name in gone]
+            dropped = [self._journals.pop(name) for name in expired]
         for journal in dropped:
             journal.drop()
 
@@ -399,14 +412,14 @@ def _entries(data: bytes) -> Iterator[ChunkId]:
         yield ChunkId(data[start : start + KEY_BYTES])
 
 
-def _touched_s(path: Path, now_s: float) -> float:
+def _modified_s(path: Path, now_s: float) -> float:
     try:
         return path.stat().st_mtime
     except FileNotFoundError:
         return now_s
 
 
-class Put:
+class PutOperation:
     """One operation that stores files as an object.
 
     Create it on the event loop and `run` it on a worker thread. It hands chunks to the writer threads, a few
@@ -416,60 +429,60 @@ class Put:
     def __init__(
         self,
         chunk_store: ChunkStore,
-        unfinished: Unfinished,
+        put_journals: PutJournals,
         writers: ThreadPoolExecutor,
         on_progress: OnProgress,
     ) -> None:
         self._chunk_store = chunk_store
-        self._unfinished = unfinished
+        self._put_journals = put_journals
         self._writers = writers
         self._on_progress = on_progress
         self._loop = asyncio.get_running_loop()
-        self._told_bytes = 0
+        self._reported_bytes = 0
         self._stopped = threading.Event()
 
     def stop(self) -> None:
         """Ask the put to stop at the next chunk. It can be resumed later."""
         self._stopped.set()
 
-    def run(self, path: Path, sealed: bool, exclude: Exclude | None) -> Stored:
+    def run(self, path: Path, encrypted: bool, exclude: ExcludeFilter | None) -> StoredObject:
         """Store the file or directory at `path` as a complete object. Blocking."""
-        journal = self._unfinished.begin(f"{'sealed' if sealed else 'plain'} {os.fspath(path)}")
-        goes_on = False
+        journal = self._put_journals.begin(f"{'sealed' if encrypted else 'plain'} {os.fspath(path)}")
+        resumable = False
         try:
-            is_folder, files = scan(path, exclude)
+            is_directory, files = scan(path, exclude)
             total_bytes = sum(file.size for file in files)
             self._chunk_store.check_put(total_bytes)
-            key = journal.content_key(os.urandom(CONTENT_KEY_BYTES)) if sealed else b""
+            key = journal.content_key(os.urandom(CONTENT_KEY_BYTES)) if encrypted else b""
 
-            def cut(take: Take) -> Built:
-                if sealed:
+            def split(take: ChunkSink) -> BuiltObject:
+                if encrypted:
                     entries = tuple(
-                        Entry(file.path if is_folder else "file", file.size, file.executable)
+                        ManifestEntry(file.path if is_directory else "file", file.size, file.executable)
                         for file in files
                     )
                     contents = (data for file in files for data in read_file(file))
-                    return cut_sealed(entries, is_folder, contents, ContentCipher(key), take)
-                return _cut(is_folder, files, take)
+                    return encrypt_into_chunks(entries, is_directory, contents, ContentCipher(key), take)
+                return _split_into_chunks(is_directory, files, take)
 
-            built = self._store(cut, journal, total_bytes)
-            return Stored(built.object, built.size, len(files), total_bytes, key, is_folder)
+            built = self._store(split, journal, total_bytes)
+            return StoredObject(built.object, built.size, len(files), total_bytes, key, is_directory)
         except CollaError as error:
-            goes_on = error.code not in NOT_WORTH_KEEPING
+            resumable = error.code not in NON_RESUMABLE_CODES
             raise
         finally:
-            self._unfinished.end(journal, goes_on=goes_on)
+            self._put_journals.end(journal, resumable=resumable)
 
-    def _store(self, cut: Callable[[Take], Built], journal: Journal, total_bytes: int) -> Built:
+    def _store(
+        self, split: Callable[[ChunkSink], BuiltObject], journal: PutJournal, total_bytes: int
+    ) -> BuiltObject:
         writing: deque[Future[bool]] = deque()
         done_bytes = 0
 
-        def take(piece: Piece) -> None:
+        def sink(piece: ChunkData) -> None:
             nonlocal done_bytes
             if self._stopped.is_set():
-                raise CollaError(
-                    "stopped", "The put was stopped.", "Repeat it to resume where it stopped."
-                )
+                raise CollaError("stopped", "The put was stopped.", "Repeat it to resume where it stopped.")
             journal.add(piece.id)
             writing.append(self._writers.submit(self._chunk_store.add, piece.id, piece.data))
             if len(writing) > WRITES_WAITING_MAX:
@@ -478,24 +491,25 @@ class Put:
             self._report(done_bytes, total_bytes)
 
         try:
-            built = cut(take)
+            built = split(sink)
             while writing:
                 writing.popleft().result()
         finally:
             for future in writing:
                 # After a failure, pending writes must finish before their chunks are released.
                 future.exception()
-        self._chunk_store.hold(built)
+        self._chunk_store.complete_put(built)
         return built
 
     def _report(self, done_bytes: int, total_bytes: int) -> None:
-        whole = done_bytes == total_bytes
-        if whole or done_bytes - self._told_bytes >= REPORT_BYTES:
-            self._told_bytes = done_bytes
-            self._loop.call_soon_threadsafe(self._on_progress, Progress(done_bytes, total_bytes))
+        finished = done_bytes == total_bytes
+        if finished or done_bytes - self._reported_bytes >= REPORT_BYTES:
+            self._reported_bytes = done_bytes
+            self._loop.call_soon_threadsafe(self._on_progress, TransferProgress(done_bytes, total_bytes))
 
 
-# -- the store ----------------------------------------------------------------------------------------------------
+# -- the store
+# ----------------------------------------------------------------------------------------------------
 
 
 class ObjectStore:
@@ -504,18 +518,22 @@ class ObjectStore:
     Methods raise `CollaError`. See `scan` and `chunk_store.py` for the causes.
     """
 
-    def __init__(self, chunk_store: ChunkStore, materialiser: Materialiser, jobs: ThreadPoolExecutor) -> None:
+    def __init__(
+        self, chunk_store: ChunkStore, materializer: ObjectMaterializer, jobs: ThreadPoolExecutor
+    ) -> None:
         """Do not call this directly. Use `open`."""
         self._chunk_store = chunk_store
-        self._materialiser = materialiser
+        self._materializer = materializer
         self._jobs = jobs
-        self._unfinished = Unfinished(chunk_store.folder / "puts", chunk_store)
-        self._writers = ThreadPoolExecutor(WRITES_AT_ONCE, "colla-chunks")
-        self._puts: dict[Put, None] = {}
+        self._put_journals = PutJournals(chunk_store.directory / "puts", chunk_store)
+        self._writers = ThreadPoolExecutor(WRITER_THREADS, "colla-chunks")
+        self._puts: dict[PutOperation, None] = {}
         self._pinned: dict[ObjectId, int] = {}
 
     @classmethod
-    async def open(cls, folder: Path, quota_bytes: int, on_damage: Callable[[Damage], None]) -> ObjectStore:
+    async def open(
+        cls, directory: Path, quota_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
+    ) -> ObjectStore:
         """Open or create the store in `directory` and clean up after any crash.
 
         Args:
@@ -524,17 +542,19 @@ class ObjectStore:
         """
         loop = asyncio.get_running_loop()
 
-        def tell(damage: Damage) -> None:
-            loop.call_soon_threadsafe(on_damage, damage)
+        def notify(corruption: ChunkCorruption) -> None:
+            loop.call_soon_threadsafe(on_corruption, corruption)
 
-        chunk_store = ChunkStore(folder, quota_bytes, tell)
-        store = cls(chunk_store, Materialiser(chunk_store), ThreadPoolExecutor(JOBS_AT_ONCE, "colla-objects"))
+        chunk_store = ChunkStore(directory, quota_bytes, notify)
+        store = cls(
+            chunk_store, ObjectMaterializer(chunk_store), ThreadPoolExecutor(JOB_THREADS, "colla-objects")
+        )
 
         def open_all() -> None:
             chunk_store.open()
-            store._unfinished.open()
+            store._put_journals.open()
             chunk_store.sweep()
-            store._materialiser.open()
+            store._materializer.open()
 
         try:
             await store._run(open_all)
@@ -567,9 +587,9 @@ class ObjectStore:
         path: Path,
         on_progress: OnProgress = lambda progress: None,
         *,
-        sealed: bool = False,
-        exclude: Exclude | None = None,
-    ) -> Stored:
+        encrypted: bool = False,
+        exclude: ExcludeFilter | None = None,
+    ) -> StoredObject:
         """Store a file's contents, or all files in a directory, as one object.
 
         If the put is canceled or the process exits, putting the same path again resumes it.
@@ -581,8 +601,8 @@ class ObjectStore:
         Raises:
             CollaError: An error of `scan`, `quota_exceeded` or `disk_full`.
         """
-        put = Put(self._chunk_store, self._unfinished, self._writers, on_progress)
-        running = asyncio.ensure_future(self._run(lambda: put.run(path, sealed, exclude)))
+        put = PutOperation(self._chunk_store, self._put_journals, self._writers, on_progress)
+        running = asyncio.ensure_future(self._run(lambda: put.run(path, encrypted, exclude)))
         self._puts[put] = None
         try:
             return await asyncio.shield(running)
@@ -606,7 +626,7 @@ class ObjectStore:
         """Return whether the chunk is stored here, without verifying it."""
         return self._chunk_store.has_chunk(chunk)
 
-    def list_objects(self) -> list[Holding]:
+    def list_objects(self) -> list[LocalObject]:
         """Return all complete and partial objects, sorted by ID. The caller must not modify them."""
         return self._chunk_store.objects()
 
@@ -636,7 +656,7 @@ class ObjectStore:
             if not self._pinned[object_id]:
                 del self._pinned[object_id]
 
-    async def forget(self, object_id: ObjectId) -> bool:
+    async def delete_unless_pinned(self, object_id: ObjectId) -> bool:
         """Delete the object and return True, or return False if it is pinned."""
         if object_id in self._pinned:
             return False
@@ -649,7 +669,7 @@ class ObjectStore:
         """
 
         def work() -> int:
-            self._unfinished.expire()
+            self._put_journals.expire()
             return self._chunk_store.sweep()
 
         return await self._run(work)
@@ -658,7 +678,8 @@ class ObjectStore:
         """Return the sorted IDs of all stored chunks."""
         return self._chunk_store.chunks()
 
-    # -- reading ----------------------------------------------------------------------------------------------
+    # -- reading
+    # ----------------------------------------------------------------------------------------------
 
     async def scrub_chunk(self, chunk: ChunkId) -> int:
         """Verify a chunk, bypassing the page cache, and return its size. Raises like `read_chunk`."""
@@ -678,21 +699,23 @@ class ObjectStore:
         for piece in await self._run(lambda: self._find(object_id, path)):
             data = await self.read_chunk(piece.chunk.id)
             if len(data) != piece.chunk.size:
-                raise BadManifest("A chunk's size does not match the manifest.")
+                raise BadManifestError("A chunk's size does not match the manifest.")
             yield data[piece.start : piece.end]
 
-    async def read_sealed(self, object_id: ObjectId, key: bytes) -> AsyncIterator[bytes]:
+    async def read_encrypted(self, object_id: ObjectId, key: bytes) -> AsyncIterator[bytes]:
         """Yield the decrypted contents of an encrypted single-file object, in pieces of up to 1 MiB.
 
         Raises like `read`, or `BadManifestError` if `key` is wrong.
         """
 
-        def begin() -> tuple[SealedReader, Iterator[bytes]]:
+        def begin() -> tuple[EncryptedObjectReader, Iterator[bytes]]:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
-                raise BadManifest("An encrypted object must be stored as a single file object.", "not_unsealed")
-            reader = SealedReader(self._chunk_store, manifest, ContentCipher(key))
-            if reader.index.folder:
+                raise BadManifestError(
+                    "An encrypted object must be stored as a single file object.", "not_unsealed"
+                )
+            reader = EncryptedObjectReader(self._chunk_store, manifest, ContentCipher(key))
+            if reader.index.directory:
                 raise CollaError("not_a_file", "The object is a directory, not a single file.")
             return reader, reader.read(reader.index.entries[0].size)
 
@@ -700,7 +723,7 @@ class ObjectStore:
         while (piece := await self._run(lambda: next(pieces, b""))) != b"":
             yield piece
 
-    async def materialise(
+    async def materialize(
         self,
         object_id: ObjectId,
         target: Path,
@@ -722,13 +745,13 @@ class ObjectStore:
             CollaError: `target_exists`, `too_large`, `disk_full`, or an error of `read_chunk`.
         """
         await self._run(
-            lambda: self._materialiser.materialise(
+            lambda: self._materializer.materialize(
                 object_id, target, replace=replace, bytes_max=bytes_max, links=links
             )
         )
         return target
 
-    async def give(
+    async def export(
         self,
         object_id: ObjectId,
         target: Path,
@@ -744,26 +767,32 @@ class ObjectStore:
         wrong.
         """
 
-        def write(place: Path) -> None:
+        def write(destination: Path) -> None:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
-                raise BadManifest("An encrypted object must be stored as a single file object.", "not_unsealed")
-            write_unsealed(SealedReader(self._chunk_store, manifest, ContentCipher(key)), place, on_bytes)
+                raise BadManifestError(
+                    "An encrypted object must be stored as a single file object.", "not_unsealed"
+                )
+            write_decrypted(
+                EncryptedObjectReader(self._chunk_store, manifest, ContentCipher(key)), destination, on_bytes
+            )
 
         await self._run(
-            lambda: self._materialiser.give(object_id, target, replace=replace, write=write if key else None)
+            lambda: self._materializer.export(
+                object_id, target, replace=replace, write=write if key else None
+            )
         )
 
-    async def verify_materialised(self, object_id: ObjectId, target: Path) -> bool:
+    async def verify_materialized(self, object_id: ObjectId, target: Path) -> bool:
         """Return whether the files that `materialize` wrote to `target` are still intact on disk.
 
         Raises like `manifest`.
         """
-        return await self._run(lambda: self._materialiser.verify(object_id, target))
+        return await self._run(lambda: self._materializer.verify(object_id, target))
 
-    async def remove_materialised(self, target: Path) -> None:
+    async def remove_materialized(self, target: Path) -> None:
         """Remove the read-only files that `materialize` wrote to `target`."""
-        await self._run(lambda: self._materialiser.remove(target))
+        await self._run(lambda: self._materializer.remove(target))
 
     # -- fetching: the steps of `transfer.fetch_object` ------------------------------------------------------
 
@@ -781,7 +810,7 @@ class ObjectStore:
         """
         return await self._run(lambda: self._chunk_store.missing(object_id))
 
-    async def add_chunk(self, piece: Piece) -> bool:
+    async def add_chunk(self, piece: ChunkData) -> bool:
         """Durably store a verified chunk.
 
         Return False if nothing references it anymore. Raises `QuotaExceededError`.
@@ -789,45 +818,46 @@ class ObjectStore:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._writers, self._chunk_store.add, piece.id, piece.data)
 
-    async def finish_fetch(self, object_id: ObjectId) -> Stored:
+    async def finish_fetch(self, object_id: ObjectId) -> StoredObject:
         """Mark a fetched object as complete. Raises `ObjectIncompleteError` or `BadManifestError`."""
 
-        def finish() -> Stored:
-            holding = self._chunk_store.finish(object_id)
-            return Stored(object_id, holding.size, holding.files)
+        def finish() -> StoredObject:
+            local_object = self._chunk_store.finish(object_id)
+            return StoredObject(object_id, local_object.size, local_object.files)
 
         return await self._run(finish)
 
     async def _run(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._jobs, work)
 
-    def _find(self, object_id: ObjectId, path: str) -> list[Slice]:
+    def _find(self, object_id: ObjectId, path: str) -> list[ChunkSlice]:
         manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             if path:
                 raise CollaError("no_such_file", "The object is a single file, not a directory.")
-            return [Slice(chunk, 0, chunk.size) for chunk in manifest.chunks]
-        for folder in self._chunk_store.folders(object_id):
-            for entry, slices in file_slices(folder):
+            return [ChunkSlice(chunk, 0, chunk.size) for chunk in manifest.chunks]
+        for directory in self._chunk_store.directory_manifests(object_id):
+            for entry, slices in file_slices(directory):
                 if entry.path == path:
                     return slices
         raise CollaError("no_such_file", f"The object has no file {path!r}.")
 
 
-# -- scrubbing ----------------------------------------------------------------------------------------------------
+# -- scrubbing
+# ----------------------------------------------------------------------------------------------------
 
 
-class Checked(msgspec.Struct, frozen=True):
+class ScrubResult(msgspec.Struct, frozen=True):
     """The result of one scrub pass: the chunks and bytes read, and how many chunks were corrupt or
     missing.
     """
 
     chunks: int
     size: int
-    damaged: int
+    corrupt_chunks: int
 
 
-class Scrubber:
+class ChunkScrubber:
     """Slowly verifies every stored chunk, to find corruption while other nodes still have intact copies.
 
     The position is saved periodically, so that a node that runs only an hour a day also completes a pass. The
@@ -837,71 +867,71 @@ class Scrubber:
     def __init__(
         self,
         store: ObjectStore,
-        folder: Path,
+        directory: Path,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         """`directory` is where the scrub position is saved."""
         self._store = store
-        self._place_path = folder / PLACE_NAME
+        self._cursor_path = directory / CURSOR_FILE
         self._clock = clock
         self._sleep = sleep
 
     async def run(self) -> None:
         """Scrub continuously until canceled, paced to take about `SCRUB_PERIOD_S` seconds per pass."""
-        place = self._noted()
-        noted_s = swept_s = self._clock()
+        cursor = self._load_cursor()
+        saved_s = swept_s = self._clock()
         while True:
             chunks = self._store.chunks()
-            next_one = bisect_right(chunks, place)
-            if next_one == len(chunks):
-                place = ChunkId(b"")
+            next_index = bisect_right(chunks, cursor)
+            if next_index == len(chunks):
+                cursor = ChunkId(b"")
                 await self._sleep(EMPTY_PAUSE_S)
                 continue
             began_s = self._clock()
-            place = chunks[next_one]
-            size = await self._verify(place) or 0
+            cursor = chunks[next_index]
+            size = await self._verify(cursor) or 0
             now_s = self._clock()
-            if now_s - noted_s >= NOTE_EVERY_S:
-                noted_s = now_s
-                await asyncio.to_thread(self._note, place)
-            if now_s - swept_s >= SWEEP_EVERY_S:
+            if now_s - saved_s >= CURSOR_SAVE_INTERVAL_S:
+                saved_s = now_s
+                await asyncio.to_thread(self._save_cursor, cursor)
+            if now_s - swept_s >= SWEEP_INTERVAL_S:
                 swept_s = now_s
                 await self._store.sweep()
             await self._sleep(max(0.0, size / self.rate_bytes_s() - (now_s - began_s)))
 
     def rate_bytes_s(self) -> float:
         """Return the current target scrub rate in bytes per second."""
-        return min(max(self._store.total_bytes() / PASS_S, RATE_BYTES_S_MIN), RATE_BYTES_S_MAX)
+        return min(max(self._store.total_bytes() / SCRUB_PERIOD_S, RATE_BYTES_S_MIN), RATE_BYTES_S_MAX)
 
-    async def check_all(self, on_progress: OnProgress = lambda progress: None) -> Checked:
+    async def check_all(self, on_progress: OnProgress = lambda progress: None) -> ScrubResult:
         """Verify every stored chunk once, now and at full speed."""
         total_bytes = self._store.total_bytes()
-        chunks = size = damaged = 0
+        chunks = size = corrupt_chunks = 0
         for chunk in self._store.chunks():
             read = await self._verify(chunk)
             if read is not None:
                 chunks += 1
                 size += read
-                damaged += not read
-            on_progress(Progress(size, total_bytes))
-        return Checked(chunks, size, damaged)
+                corrupt_chunks += not read
+            on_progress(TransferProgress(size, total_bytes))
+        return ScrubResult(chunks, size, corrupt_chunks)
 
     async def _verify(self, chunk: ChunkId) -> int | None:
         """Verify one chunk. Return its size, 0 if it is corrupt, or None if it has been deleted meanwhile."""
         if not self._store.has_chunk(chunk):
             return None
-        with contextlib.suppress(CorruptChunk, ChunkNotHeld):
+        with contextlib.suppress(CorruptChunkError, ChunkMissingError):
             return await self._store.scrub_chunk(chunk)
         return 0
 
-    def _noted(self) -> ChunkId:
+    def _load_cursor(self) -> ChunkId:
         with contextlib.suppress(OSError):
-            noted = self._place_path.read_bytes()
-            if len(noted) == KEY_BYTES:
-                return ChunkId(noted)
+            saved = self._cursor_path.read_bytes()
+            if len(saved) == KEY_BYTES:
+                return ChunkId(saved)
         return ChunkId(b"")
 
-    def _note(self, place: ChunkId) -> None:
-        with disk_errors(self._place_path), unless_full():
-            self._place_path.write_bytes(place)
+    def _save_cursor(self, cursor: ChunkId) -> None:
+        with translate_disk_errors(self._cursor_path), ignore_disk_full():
+            self._cursor_path.write_bytes(cursor)

@@ -8,25 +8,25 @@ from typing import Any, cast
 
 import pytest
 
-from colla.core.contract.bounds import Config
-from colla.core.contract.effects import Answer, Effect, Send, WakeAt
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.context import Context
+from colla.core.contract.effects import Effect, Respond, SendToPeer, WakeAt
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Identity
+from colla.core.contract.views import NodeIdentity
 from colla.core.objects.copies import (
-    CopiesHeld,
-    CopyAnswer,
-    CopyCounting,
-    CopyPlacing,
+    CopyCounter,
+    CopyPlacer,
     CopyQuery,
-    Holdings,
-    KeepCopy,
+    CopyQueryResponse,
+    LocalObjects,
+    StoreCopyRequest,
+    StoreCopyResponse,
 )
-from colla.core.objects.names import Named, Names
+from colla.core.objects.names import ObjectNameBody, ObjectNames
 from colla.core.objects.repository import DiskShares
 from colla.core.objects.requests import (
-    CopiesFound,
+    CopyCountResult,
     CountCopies,
     NameObject,
     ObjectNamed,
@@ -34,10 +34,10 @@ from colla.core.objects.requests import (
     ObjectRequests,
     PlaceObject,
 )
-from colla.core.records.spreading import Writes
+from colla.core.records.gossip import RecordWriter
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ObjectId, short
+from colla.model.ids import MemberId, NodeId, ObjectId, short_id
 from colla.model.keys import SecretKey
 
 ME = SecretKey(b"m" * 32)
@@ -49,7 +49,7 @@ def node(number: int) -> NodeId:
     return NodeId(bytes([number]) * 32)
 
 
-class World:
+class ObjectRequestHarness:
     """The request handler under test, together with fakes of the views that it reads."""
 
     def __init__(self, others: Sequence[NodeId]) -> None:
@@ -58,15 +58,15 @@ class World:
         self.written: list[Any] = []
         self.refuse = False
         self.contribution = Contribution()
-        self.holdings = Holdings([])
+        self.holdings = LocalObjects([])
         self.holdings.add(OBJECT, 10, own=True)
-        config = Config()
-        self.placing = CopyPlacing(config.copies, self.outbox, lambda one: one in self.here)
-        self.counting = CopyCounting(
-            NodeId(ME.public), config.copies, self.outbox, Holdings([]), lambda one: list(self.here)
+        config = CoreConfig()
+        self.placing = CopyPlacer(config.copies, self.outbox, lambda one: one in self.here)
+        self.counting = CopyCounter(
+            NodeId(ME.public), config.copies, self.outbox, LocalObjects([]), lambda one: list(self.here)
         )
-        setting = Setting(
-            identity=Identity(cast(Any, b"g" * 32), ME),
+        context = Context(
+            identity=NodeIdentity(cast(Any, b"g" * 32), ME),
             config=config,
             rng=Random(1),
             outbox=self.outbox,
@@ -74,29 +74,29 @@ class World:
             membership=cast(Any, self),
             presence=cast(Any, self),
             records=cast(Any, None),
-            catalogue=cast(Any, None),
+            catalog=cast(Any, None),
             own=cast(Any, self),
             partners=cast(Any, None),
         )
         self.agent = ObjectRequests(
-            setting,
+            context,
             self.holdings,
-            cast(Names, self),
+            cast(ObjectNames, self),
             self.placing,
             self.counting,
-            cast(Writes, self),
-            DiskShares(setting, cast(Any, None), self.holdings),
+            cast(RecordWriter, self),
+            DiskShares(context, cast(Any, None), self.holdings),
             cast(Any, None),
         )
 
-    def answer(
+    def submit_for_request(
         self, request_id: int, topic: str, items: Sequence[Any], result: Callable[[int], Any], now: Instant
     ) -> None:
         """Stand in for the method that writes records and responds once they are durable."""
         self.written.append(items)
-        self.durable = lambda copies: self.outbox.put(Answer(request_id, result(copies)))
+        self.durable = lambda copies: self.outbox.put(Respond(request_id, result(copies)))
 
-    def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]:
+    def nodes_with_agent(self, agent: AgentKind) -> tuple[NodeId, ...]:
         return tuple(self.here)
 
     def present(self) -> tuple[NodeId, ...]:
@@ -108,7 +108,9 @@ class World:
     def owner_of(self, one: NodeId) -> MemberId:
         return MemberId(one)
 
-    def name(self, named: Named, author: MemberId, expected: ObjectId | None, *, replace: bool) -> list[Any]:
+    def node_name(
+        self, named: ObjectNameBody, author: MemberId, expected: ObjectId | None, *, replace: bool
+    ) -> list[Any]:
         if self.refuse:
             raise CollaError("name_taken", "It is another's.")
         return [named]
@@ -118,93 +120,99 @@ class World:
 
 
 def answers(effects: Sequence[Effect]) -> list[Any]:
-    return [effect.result for effect in effects if isinstance(effect, Answer)]
+    return [effect.result for effect in effects if isinstance(effect, Respond)]
 
 
-def test_copies_of_an_object_go_to_others_when_this_node_keeps_none() -> None:
-    world = World([node(1), node(2)])
+def test_copies_go_to_other_nodes_when_local_node_stores_none() -> None:
+    world = ObjectRequestHarness([node(1), node(2)])
     world.agent.place(9, PlaceObject(OBJECT, 10), NOW)
-    asks = [e for e in world.effects() if isinstance(e, Send) and isinstance(e.message, KeepCopy)]
+    asks = [
+        e for e in world.effects() if isinstance(e, SendToPeer) and isinstance(e.message, StoreCopyRequest)
+    ]
     assert sorted(ask.to for ask in asks) == [node(1), node(2)]
     for ask in asks:
-        world.placing.answered(ask.to, CopyAnswer(OBJECT, cast(KeepCopy, ask.message).nonce, True), NOW)
+        world.placing.on_response(
+            ask.to, StoreCopyResponse(OBJECT, cast(StoreCopyRequest, ask.message).nonce, True), NOW
+        )
     assert answers(world.effects()) == [ObjectPlaced(2, 2, (), (asks[0].to, asks[1].to))]
 
 
-def test_the_own_copy_counts_as_far_as_the_owner_gives_room_for_it() -> None:
+def test_local_copy_counts_only_within_disk_quota() -> None:
     for disk_bytes, kept in ((10, True), (9, False)):
-        world = World([NodeId(ME.public), node(1)])
+        world = ObjectRequestHarness([NodeId(ME.public), node(1)])
         world.contribution = Contribution(agents=(AgentKind.REPOSITORY,), disk_bytes=disk_bytes)
         world.agent.place(9, PlaceObject(OBJECT, 10), NOW)
-        (ask,) = [e for e in world.effects() if isinstance(e, Send)]
-        refusal = CopyAnswer(OBJECT, cast(KeepCopy, ask.message).nonce, False, "full")
-        world.placing.answered(node(1), refusal, NOW)
+        (ask,) = [e for e in world.effects() if isinstance(e, SendToPeer)]
+        refusal = StoreCopyResponse(OBJECT, cast(StoreCopyRequest, ask.message).nonce, False, "full")
+        world.placing.on_response(node(1), refusal, NOW)
         (answer,) = answers(world.effects())
-        assert (answer.copies, answer.wanted, answer.reasons) == (
+        assert (answer.copies, answer.desired_copies, answer.reasons) == (
             1 if kept else 0,
             2,
-            (f"{short(node(1))}: full",),
+            (f"{short_id(node(1))}: full",),
         )
 
 
-def test_an_object_waits_a_moment_for_somebody_to_be_here() -> None:
-    world = World([])
+def test_placement_waits_briefly_for_online_node() -> None:
+    world = ObjectRequestHarness([])
     world.agent.place(9, PlaceObject(OBJECT, 10), NOW)
     effects = world.effects()
-    assert not [e for e in effects if isinstance(e, Send)]
+    assert not [e for e in effects if isinstance(e, SendToPeer)]
     (wake,) = [e for e in effects if isinstance(e, WakeAt)]
     world.here[node(1)] = None
-    world.agent.presence_changed([], NOW)
-    asks = [e for e in world.effects() if isinstance(e, Send) and isinstance(e.message, KeepCopy)]
+    world.agent.on_presence_changed([], NOW)
+    asks = [
+        e for e in world.effects() if isinstance(e, SendToPeer) and isinstance(e.message, StoreCopyRequest)
+    ]
     assert [ask.to for ask in asks] == [node(1)]
-    world.agent.place_due(cast(Any, wake.timer), 0.0, NOW)
-    assert not [e for e in world.effects() if isinstance(e, Send)], "it is placed once"
+    world.agent.on_place_due(cast(Any, wake.timer), 0.0, NOW)
+    assert not [e for e in world.effects() if isinstance(e, SendToPeer)], "it is placed once"
 
 
-def test_an_object_that_nobody_can_keep_is_told_so_in_the_end() -> None:
-    world = World([])
+def test_placement_without_candidates_reports_zero_copies() -> None:
+    world = ObjectRequestHarness([])
     world.agent.place(9, PlaceObject(OBJECT, 10), NOW)
     (wake,) = [e for e in world.effects() if isinstance(e, WakeAt)]
-    world.agent.place_due(cast(Any, wake.timer), 0.0, NOW)
+    world.agent.on_place_due(cast(Any, wake.timer), 0.0, NOW)
     assert answers(world.effects()) == [ObjectPlaced(0, 0, ())]
 
 
-def test_a_name_is_answered_when_its_record_is_durable() -> None:
-    world = World([])
-    named = Named("notes.txt", OBJECT, 5, 5, 1, False)
-    world.agent.name(9, NameObject(named), NOW)
+def test_naming_responds_once_record_is_durable() -> None:
+    world = ObjectRequestHarness([])
+    named = ObjectNameBody("notes.txt", OBJECT, 5, 5, 1, False)
+    world.agent.name_object(9, NameObject(named), NOW)
     assert answers(world.effects()) == []
     assert world.written == [[named]]
     world.durable(2)
     assert answers(world.effects()) == [ObjectNamed("notes.txt", 2)]
 
 
-def test_a_name_that_cannot_be_is_refused_at_once() -> None:
-    world = World([])
+def test_invalid_naming_is_rejected_immediately() -> None:
+    world = ObjectRequestHarness([])
     world.refuse = True
     with pytest.raises(CollaError, match="another's"):
-        world.agent.name(9, NameObject(Named("notes.txt", OBJECT, 5, 5, 1, False)), NOW)
+        world.agent.name_object(9, NameObject(ObjectNameBody("notes.txt", OBJECT, 5, 5, 1, False)), NOW)
     assert world.written == []
 
 
-def test_copies_are_counted_among_those_who_should_hold_them() -> None:
-    world = World([node(1), node(2)])
-    world.agent.count(9, CountCopies((OBJECT,)), NOW)
+def test_copies_are_counted_on_expected_holders() -> None:
+    world = ObjectRequestHarness([node(1), node(2)])
+    world.agent.count_copies(9, CountCopies((OBJECT,)), NOW)
     effects = world.effects()
-    queries = [e for e in effects if isinstance(e, Send) and isinstance(e.message, CopyQuery)]
+    queries = [e for e in effects if isinstance(e, SendToPeer) and isinstance(e.message, CopyQuery)]
     assert [query.to for query in queries] == [node(1), node(2)]
     nonce = cast(CopyQuery, queries[0].message).nonce
-    world.counting.answered(node(3), CopiesHeld((OBJECT,), nonce), NOW)
-    world.counting.answered(node(1), CopiesHeld((OBJECT,), nonce), NOW)
+    world.counting.on_response(node(3), CopyQueryResponse((OBJECT,), nonce), NOW)
+    world.counting.on_response(node(1), CopyQueryResponse((OBJECT,), nonce), NOW)
     assert answers(world.effects()) == []
-    world.counting.answered(node(2), CopiesHeld((), nonce), NOW)
-    assert answers(world.effects()) == [CopiesFound({OBJECT: (node(1),)})]
+    world.counting.on_response(node(2), CopyQueryResponse((), nonce), NOW)
+    assert answers(world.effects()) == [CopyCountResult({OBJECT: (node(1),)})]
 
 
-def test_who_does_not_answer_does_not_hold_up_a_count() -> None:
-    world = World([node(1)])
-    world.agent.count(9, CountCopies((OBJECT,)), NOW)
+def test_count_completes_despite_silent_node() -> None:
+    world = ObjectRequestHarness([node(1)])
+    world.agent.count_copies(9, CountCopies((OBJECT,)), NOW)
     (wake,) = [e for e in world.effects() if isinstance(e, WakeAt)]
     for _ in range(2):
-        world.counting.due(cast(Any, wake.timer), 0.0, NOW)
-    assert answers(world.effects()) == [CopiesFound({OBJECT: ()})]
+        world.counting.on_timer(cast(Any, wake.timer), 0.0, NOW)
+    assert answers(world.effects()) == [CopyCountResult({OBJECT: ()})]

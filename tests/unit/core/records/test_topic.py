@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from colla.core.contract.bounds import RecordConfig
-from colla.core.contract.effects import DropRecord, Durable, Notify, Persist, StoreRecord
-from colla.core.records.topic import Quota, Retention
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.effects import DropRecord, DurableState, Notify, Persist, StoreRecord
+from colla.core.records.topic import RecordQuota, StreamRetention
 from colla.model.errors import CollaError
 from colla.model.record import Record
 
-TIGHT = Quota(numbers_max=12, subjects_max=3, subject_records_max=2)
+TIGHT = RecordQuota(numbers_max=12, subjects_max=3, subject_records_max=2)
 TWO_LOGS = RecordConfig(logs_per_node_max=2)
 ORDERS = 20
 
@@ -30,7 +30,7 @@ def flood(lab: ModuleType, rng: Random) -> list[Record]:
     return records
 
 
-def give(book: Any, records: list[Record], lab: ModuleType, rng: Random) -> None:
+def deliver_in_batches(book: Any, records: list[Record], lab: ModuleType, rng: Random) -> None:
     """Deliver the records in batches of random size."""
     start = 0
     while start < len(records):
@@ -40,15 +40,15 @@ def give(book: Any, records: list[Record], lab: ModuleType, rng: Random) -> None
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_what_is_kept_of_a_flood_does_not_depend_on_its_order(seed: int, lab: ModuleType) -> None:
+def test_quota_result_is_independent_of_arrival_order(seed: int, lab: ModuleType) -> None:
     rng = Random(seed)
     records = flood(lab, rng)
     kept: list[tuple[Any, Any]] = []
     for _ in range(ORDERS):
         rng.shuffle(records)
         book = lab.make_book(config=TWO_LOGS, quota=TIGHT)
-        give(book, records, lab, rng)
-        kept.append((lab.contents(book), book.contents(lab.TOPIC)))
+        deliver_in_batches(book, records, lab, rng)
+        kept.append((lab.contents(book), book.content_hash(lab.TOPIC)))
         assert book.rejections["over_quota"] > 0
     assert all(one == kept[0] for one in kept)
     logs = {log for log, *_ in kept[0][0]}
@@ -61,12 +61,12 @@ def test_what_is_kept_of_a_flood_does_not_depend_on_its_order(seed: int, lab: Mo
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_sessions_about_a_flood_end_in_equality_and_others_are_unaffected(seed: int, lab: ModuleType) -> None:
+def test_nodes_converge_after_flood_and_honest_writes_survive(seed: int, lab: ModuleType) -> None:
     rng = Random(seed)
     pair = lab.Lab(2, config=TWO_LOGS, quota=TIGHT)
     records = flood(lab, rng)
     for box in pair.boxes:
-        give(box.book, rng.sample(records, len(records) * 2 // 3), lab, rng)
+        deliver_in_batches(box.book, rng.sample(records, len(records) * 2 // 3), lab, rng)
         box.take_up()
     pair.boxes[0].write("honest", b"kept")
     pair.run()
@@ -80,7 +80,7 @@ def test_sessions_about_a_flood_end_in_equality_and_others_are_unaffected(seed: 
     assert "records_rejected" not in one.notices + other.notices
 
 
-def test_the_excess_is_noticed_once_and_names_its_author(lab: ModuleType) -> None:
+def test_quota_violation_is_reported_once_with_author(lab: ModuleType) -> None:
     book = lab.make_book(quota=TIGHT)
     for number in range(1, 9):
         book.receive([lab.forge(1, number, lab.key(f"k{number}")).signed])
@@ -89,11 +89,11 @@ def test_the_excess_is_noticed_once_and_names_its_author(lab: ModuleType) -> Non
     assert book.rejections == {"over_quota": 5}
 
 
-def test_what_was_dropped_is_on_no_disk(lab: ModuleType) -> None:
+def test_dropped_records_are_not_persisted(lab: ModuleType) -> None:
     rng = Random(5)
-    durable = Durable({}, {})
+    durable = DurableState({}, {})
     book = lab.make_book(0, durable, config=TWO_LOGS, quota=TIGHT)
-    give(book, flood(lab, rng), lab, rng)
+    deliver_in_batches(book, flood(lab, rng), lab, rng)
     lab.persist(book, durable)
     held = {record.signed for record in book.all_records(lab.TOPIC)}
     assert set(durable.records.values()) == held
@@ -102,8 +102,8 @@ def test_what_was_dropped_is_on_no_disk(lab: ModuleType) -> None:
     assert again.fingerprint((lab.TOPIC,)) == book.fingerprint((lab.TOPIC,))
 
 
-def test_what_an_earlier_version_kept_beyond_the_quota_goes_at_the_start(lab: ModuleType) -> None:
-    durable = Durable({}, {})
+def test_stored_records_over_quota_are_dropped_at_startup(lab: ModuleType) -> None:
+    durable = DurableState({}, {})
     before = lab.make_book(0, durable)
     records = [lab.forge(1, number, lab.key(f"k{number}")) for number in range(1, 9)]
     before.receive([record.signed for record in records])
@@ -114,7 +114,7 @@ def test_what_an_earlier_version_kept_beyond_the_quota_goes_at_the_start(lab: Mo
     assert len(durable.records) == len(after.all_records(lab.TOPIC)) == 3
 
 
-def test_an_author_is_refused_in_time_and_can_still_change_what_there_is(lab: ModuleType) -> None:
+def test_author_at_quota_can_still_update_existing_keys(lab: ModuleType) -> None:
     book = lab.make_book(config=TWO_LOGS, quota=TIGHT)
     for nth in range(3):
         book.write(lab.TOPIC, [(lab.key(f"k{nth}"), b"")], lab.instant())
@@ -130,8 +130,8 @@ def test_an_author_is_refused_in_time_and_can_still_change_what_there_is(lab: Mo
     assert lab.contents(reader) == lab.contents(book)
 
 
-def test_where_the_earliest_logs_count_no_later_one_takes_their_place(lab: ModuleType) -> None:
-    book = lab.make_book(config=TWO_LOGS, quota=Quota(numbers_max=3, earliest_logs=True))
+def test_earliest_logs_are_not_displaced_by_later_ones(lab: ModuleType) -> None:
+    book = lab.make_book(config=TWO_LOGS, quota=RecordQuota(numbers_max=3, earliest_logs=True))
     order = sorted(
         (lab.log_of(1, nth) for nth in range(4)),
         key=lambda log: lab.name_of(lab.forge(1, 1, lab.key("a"), log=log)),
@@ -148,15 +148,15 @@ def test_where_the_earliest_logs_count_no_later_one_takes_their_place(lab: Modul
         book.write(lab.TOPIC, [(lab.key("mine"), b"")], lab.instant())
 
 
-def test_a_body_beyond_the_quota_is_refused_at_both_ends(lab: ModuleType) -> None:
-    book = lab.make_book(quota=Quota(body_bytes_max=100))
+def test_oversized_body_is_rejected_by_writer_and_receiver(lab: ModuleType) -> None:
+    book = lab.make_book(quota=RecordQuota(body_bytes_max=100))
     with pytest.raises(CollaError, match="too large"):
         book.write(lab.TOPIC, [(lab.key("a"), bytes(101))], lab.instant())
     received = book.receive([lab.forge(1, 1, lab.key("a"), bytes(101)).signed])
     assert (received.rejected, book.rejections) == (0, {"over_quota": 1})
 
 
-def test_a_forged_signature_blames_nobody(lab: ModuleType) -> None:
+def test_forged_signature_does_not_count_against_quota(lab: ModuleType) -> None:
     book = lab.make_book(config=TWO_LOGS, quota=TIGHT)
     for nth in range(2):
         book.receive([lab.forge(1, 1, lab.key("a"), log=lab.log_of(1, nth)).signed])
@@ -171,11 +171,11 @@ def test_a_forged_signature_blames_nobody(lab: ModuleType) -> None:
     assert len(stored) == 2
 
 
-def test_all_computers_of_a_member_fill_no_more_than_one_member_may(lab: ModuleType) -> None:
+def test_member_quota_covers_all_nodes_of_member(lab: ModuleType) -> None:
     pair = lab.Lab(2)
     first, second = (lab.secret(number).public for number in (5, 6))
     for box in pair.boxes:
-        box.book.bound_members(lambda node: (first, second) if node in (first, second) else (node,), 20_000)
+        box.book.limit_members(lambda node: (first, second) if node in (first, second) else (node,), 20_000)
     records = [
         lab.forge(5 + number % 2, number, lab.key(f"k{number}"), bytes(1000)) for number in range(1, 31)
     ]
@@ -197,7 +197,7 @@ def test_all_computers_of_a_member_fill_no_more_than_one_member_may(lab: ModuleT
     assert pair.boxes[1].book.winner(lab.TOPIC, lab.key("mine")) is not None
 
 
-KEPT = Retention(5, 100_000)
+RETENTION = StreamRetention(5, 100_000)
 
 
 def numbers(book: object, lab: ModuleType) -> list[int]:
@@ -209,8 +209,8 @@ def frontier(book: object, lab: ModuleType) -> int:
     return only.number
 
 
-def test_the_newest_are_kept_whatever_their_key(lab: ModuleType) -> None:
-    book = lab.make_book(retention=KEPT)
+def test_retention_keeps_newest_records_regardless_of_key(lab: ModuleType) -> None:
+    book = lab.make_book(retention=RETENTION)
     for place in range(12):
         book.write(lab.TOPIC, [(lab.key("same" if place % 2 else "other"), b"%d" % place)], lab.instant())
     assert numbers(book, lab) == [8, 9, 10, 11, 12]
@@ -218,9 +218,9 @@ def test_the_newest_are_kept_whatever_their_key(lab: ModuleType) -> None:
     assert frontier(book, lab) == 12
 
 
-def test_what_is_dropped_counts_as_held(lab: ModuleType) -> None:
+def test_frontier_skips_records_outside_retention(lab: ModuleType) -> None:
     """After one record far ahead, the node does not wait for records outside the retention window."""
-    book = lab.make_book(retention=KEPT)
+    book = lab.make_book(retention=RETENTION)
     book.receive([lab.forge(1, 1, lab.key("a")).signed, lab.forge(1, 20, lab.key("b")).signed])
     assert numbers(book, lab) == [20]
     assert frontier(book, lab) == 15
@@ -228,17 +228,17 @@ def test_what_is_dropped_counts_as_held(lab: ModuleType) -> None:
     assert frontier(book, lab) == 16
 
 
-def test_old_records_are_neither_verified_nor_held(lab: ModuleType) -> None:
-    book = lab.make_book(retention=KEPT)
+def test_expired_records_are_neither_verified_nor_stored(lab: ModuleType) -> None:
+    book = lab.make_book(retention=RETENTION)
     book.receive([lab.forge(1, 20, lab.key("b")).signed])
     forged = lab.tamper(lab.forge(1, 15, lab.key("a")), body=b"forged")
     received = book.receive([forged])
     assert received.rejected == 0 and received.changes == []
 
 
-def test_an_author_keeps_no_more_than_its_bytes(lab: ModuleType) -> None:
-    book = lab.make_book(retention=Retention(100, 5000))
-    other = lab.make_book(1, retention=Retention(100, 5000))
+def test_retention_enforces_byte_limit_per_author(lab: ModuleType) -> None:
+    book = lab.make_book(retention=StreamRetention(100, 5000))
+    other = lab.make_book(1, retention=StreamRetention(100, 5000))
     for place in range(30):
         (record,), _ = book.write(lab.TOPIC, [(lab.key("a"), bytes(900))], lab.instant())
         other.receive([record.signed])
@@ -249,16 +249,16 @@ def test_an_author_keeps_no_more_than_its_bytes(lab: ModuleType) -> None:
     assert numbers(book, lab) == [31], "one that is larger than all that is kept is held alone"
 
 
-def test_stamps_grow_along_the_log_although_the_clock_goes_back(lab: ModuleType) -> None:
-    book = lab.make_book(retention=KEPT)
+def test_stamps_increase_when_clock_moves_back(lab: ModuleType) -> None:
+    book = lab.make_book(retention=RETENTION)
     for seconds in (50.0, 10.0, 10.0, 60.0):
         book.write(lab.TOPIC, [(lab.key("a"), b"")], lab.instant(seconds))
     stamps = [record.stamp for record in book.all_records(lab.TOPIC)]
     assert stamps == sorted(stamps) and len(dict.fromkeys(stamps)) == 4
 
 
-def test_a_node_that_was_away_for_long_gets_the_newest_in_one_session(lab: ModuleType) -> None:
-    group = lab.Lab(2, retention=Retention(50, 10**6))
+def test_long_offline_node_catches_up_in_one_session(lab: ModuleType) -> None:
+    group = lab.Lab(2, retention=StreamRetention(50, 10**6))
     writer, away = group.boxes
     writer.write("first", b"")
     group.run()
@@ -274,14 +274,14 @@ def test_a_node_that_was_away_for_long_gets_the_newest_in_one_session(lab: Modul
     assert numbers(fresh.book, lab) == list(range(352, 402)) and frontier(fresh.book, lab) == 401
 
 
-def test_a_version_that_keeps_less_clears_the_disk(lab: ModuleType) -> None:
+def test_reduced_retention_prunes_disk_at_startup(lab: ModuleType) -> None:
     durable = lab.Durable({}, {})
-    book = lab.make_book(durable=durable, retention=Retention(10, 10**6))
+    book = lab.make_book(durable=durable, retention=StreamRetention(10, 10**6))
     for place in range(10):
         book.write(lab.TOPIC, [(lab.key("a"), b"%d" % place)], lab.instant())
     lab.persist(book, durable)
     assert len(durable.records) == 10
-    book = lab.make_book(durable=durable, retention=Retention(4, 10**6))
+    book = lab.make_book(durable=durable, retention=StreamRetention(4, 10**6))
     assert numbers(book, lab) == [7, 8, 9, 10] and frontier(book, lab) == 10
     (effect,) = book._outbox.drain()
     assert isinstance(effect, Persist) and len(effect.writes) == 6

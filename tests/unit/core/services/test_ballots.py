@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from colla.core.contract.bounds import ElectionConfig
-from colla.core.contract.effects import Durable, WakeAt
-from colla.core.contract.outbox import Alarm, Outbox
+from colla.core.contract.config import ElectionConfig
+from colla.core.contract.effects import DurableState, WakeAt
+from colla.core.contract.outbox import DeadlineTimer, Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresenceEntry, PresencePhase
 from colla.core.services.ballots import BallotFloors
@@ -29,42 +29,42 @@ def ballot(term: int, proximity: int = 0, node: bytes = b"n" * 32) -> Ballot:
     return Ballot(1, term, proximity, NodeId(node))
 
 
-def test_ballots_are_totally_ordered_by_term_then_proximity_then_node() -> None:
+def test_ballots_are_ordered_by_term_proximity_and_node() -> None:
     ordered = [NO_BALLOT, ballot(1), ballot(1, 5), ballot(1, 5, b"z" * 32), ballot(2), ballot(3)]
     assert sorted(ordered) == ordered
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(0, 3), st.booleans()), max_size=30))
-def test_floors_never_sink_whatever_comes_and_whenever_the_node_restarts(
+def test_ballot_floor_never_decreases_across_restarts(
     steps: list[tuple[int, int, bool]],
 ) -> None:
-    disk = Durable({}, {})
+    disk = DurableState({}, {})
     floors = BallotFloors("obeyed-ballot/", disk)
     highest_on_disk = NO_BALLOT
     for term, proximity, restart in steps:
-        before = floors.pledged(SERVICE)
+        before = floors.promised(SERVICE)
         write = floors.raise_to(SERVICE, ballot(term, proximity))
         assert (write is None) == (ballot(term, proximity) <= before)
         if write is not None and not restart:
             disk.apply([write])
-            floors.persisted(SERVICE, ballot(term, proximity))
+            floors.mark_persisted(SERVICE, ballot(term, proximity))
             highest_on_disk = max(highest_on_disk, ballot(term, proximity))
         if restart:
             floors = BallotFloors("obeyed-ballot/", disk)
-        assert floors.obeyed(SERVICE) == highest_on_disk
-        assert floors.pledged(SERVICE) >= floors.obeyed(SERVICE)
+        assert floors.durable_ballot(SERVICE) == highest_on_disk
+        assert floors.promised(SERVICE) >= floors.durable_ballot(SERVICE)
 
 
-def test_what_was_forgotten_while_it_was_written_stays_forgotten() -> None:
-    floors = BallotFloors("obeyed-ballot/", Durable({}, {}))
+def test_floor_forgotten_during_write_stays_forgotten() -> None:
+    floors = BallotFloors("obeyed-ballot/", DurableState({}, {}))
     assert floors.raise_to(SERVICE, ballot(3)) is not None
     assert floors.forget(SERVICE) is not None
-    floors.persisted(SERVICE, ballot(3))
-    assert floors.obeyed(SERVICE) == floors.pledged(SERVICE) == NO_BALLOT
+    floors.mark_persisted(SERVICE, ballot(3))
+    assert floors.durable_ballot(SERVICE) == floors.promised(SERVICE) == NO_BALLOT
 
 
-def test_floors_of_two_purposes_do_not_mix_and_are_forgotten() -> None:
-    disk = Durable({}, {})
+def test_floors_with_different_prefixes_are_independent() -> None:
+    disk = DurableState({}, {})
     obeyed = BallotFloors("obeyed-ballot/", disk)
     write = obeyed.raise_to(SERVICE, ballot(3))
     assert write is not None
@@ -74,28 +74,28 @@ def test_floors_of_two_purposes_do_not_mix_and_are_forgotten() -> None:
     forgotten = again.forget(SERVICE)
     assert forgotten is not None and again.forget(SERVICE) is None
     disk.apply([forgotten])
-    assert disk.cells == {}
+    assert disk.local_entries == {}
 
 
-def test_a_corrupt_floor_is_no_floor_of_zero() -> None:
-    disk = Durable({}, {"obeyed-ballot/" + SERVICE.hex(): b"\xc1"})
+def test_corrupt_ballot_floor_raises() -> None:
+    disk = DurableState({}, {"obeyed-ballot/" + SERVICE.hex(): b"\xc1"})
     with pytest.raises(ValueError, match="corrupt"):
         BallotFloors("obeyed-ballot/", disk)
 
 
-def test_an_alarm_rings_once_at_the_earliest_moment() -> None:
+def test_alarm_fires_once_at_earliest_time() -> None:
     outbox = Outbox(1)
-    alarm = Alarm(outbox, ReviewDue)
+    alarm = DeadlineTimer(outbox, ReviewDue)
     alarm.set(5.0, at(1.0))
     alarm.set(7.0, at(1.0))
     alarm.set(3.0, at(2.0))
     wakes = [effect for effect in outbox.drain() if isinstance(effect, WakeAt)]
     assert [(wake.at_s, wake.timer) for wake in wakes] == [(5.0, ReviewDue(1)), (3.0, ReviewDue(2))]
-    assert not alarm.rang(1)
-    assert alarm.rang(2)
-    assert not alarm.rang(2)
+    assert not alarm.consume(1)
+    assert alarm.consume(2)
+    assert not alarm.consume(2)
     alarm.set(9.0, at(3.0))
-    assert alarm.rang(3)
+    assert alarm.consume(3)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_an_alarm_rings_once_at_the_earliest_moment() -> None:
         ((10000.0 - 9,) * 9, 3601.0, True),
     ],
 )
-def test_settled_doubles_with_each_absence_of_the_last_hour(
+def test_settling_time_doubles_per_absence_in_last_hour(
     absences: tuple[float, ...], present_s: float, settled: bool
 ) -> None:
     entry = PresenceEntry(PEER, PresencePhase.PRESENT, 1e4 - present_s, None, absences)  # type: ignore[arg-type]

@@ -4,62 +4,64 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from together import Ears, hear, together
+from sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.services.messages import (
     Offer,
-    OfferAnswer,
+    OfferResponse,
     ReplicaReport,
-    StopAnswer,
     StopOrder,
-    Supervision,
+    StopResponse,
+    SupervisionRequest,
     digest_of,
     digest_of_reports,
 )
 from colla.model.contribution import AgentKind
 from colla.model.ids import ServiceId
 from colla.model.location import Ballot
-from colla.sim.computer import Computer
-from colla.sim.disk import DiskSpeed
-from colla.sim.group import GIVES, SimGroup
+from sim.disk import DiskSpeed
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
 
 
-class Orders:
+class OrderHarness:
     """A group without dispatchers, an active service, and an executor that receives orders for it."""
 
     def __init__(self) -> None:
-        agents = tuple(kind for kind in GIVES.agents if kind is not AgentKind.DISPATCHER)
-        self.group: SimGroup = together(4, gives=msgspec.structs.replace(GIVES, agents=agents))
+        agents = tuple(kind for kind in DEFAULT_CONTRIBUTION.agents if kind is not AgentKind.DISPATCHER)
+        self.group: SimGroup = start_sim_group(
+            4, contribution=msgspec.structs.replace(DEFAULT_CONTRIBUTION, agents=agents)
+        )
         self.service: ServiceId = self.group.deploy("web", replicas=1)
-        self.executor, self.one, self.other, _ = self.group.computers
-        self.ears = Ears(self.group)
+        self.executor, self.one, self.other, _ = self.group.hosts
+        self.ears = EffectRecorder(self.group)
         self.number = 0
         self.low = Ballot(1, 3, 5, self.one.node)
         self.high = Ballot(1, 4, 1, self.other.node)
 
-    def offer(self, by: Computer, ballot: Ballot) -> None:
+    def offer(self, by: SimHost, ballot: Ballot) -> None:
         self.number += 1
-        hear(self.executor, by.node, Offer(self.service, ballot, 1, self.number, 0, ()))
+        inject_message(self.executor, by.node, Offer(self.service, ballot, 1, self.number, 0, ()))
 
-    def stop(self, by: Computer, ballot: Ballot) -> None:
+    def stop(self, by: SimHost, ballot: Ballot) -> None:
         (replica,) = self.executor.environment.replicas
-        hear(self.executor, by.node, StopOrder(self.service, replica, ballot, 0.0, "told"))
+        inject_message(self.executor, by.node, StopOrder(self.service, replica, ballot, 0.0, "told"))
 
-    def code(self, order: str, by: Computer, ballot: Ballot) -> str:
+    def code(self, order: str, by: SimHost, ballot: Ballot) -> str:
         """Send an order and return the executor's error code, or an empty string if it accepted."""
         getattr(self, order)(by, ballot)
         self.group.run(0.5)
-        return self.ears.sent(OfferAnswer, StopAnswer)[-1][2].code
+        return self.ears.record_outbound(OfferResponse, StopResponse)[-1][2].code
 
 
 @pytest.fixture
-def orders() -> Orders:
-    return Orders()
+def orders() -> OrderHarness:
+    return OrderHarness()
 
 
-def test_orders_count_by_ballot_sender_and_echo(orders: Orders) -> None:
+def test_orders_are_checked_by_ballot_sender_and_liveness_proof(orders: OrderHarness) -> None:
     one, other, low, high = orders.one, orders.other, orders.low, orders.high
-    orders.group.one_way([orders.executor], [one])
+    orders.group.block_one_way([orders.executor], [one])
     orders.group.run(4.0)
     assert orders.code("offer", one, low) == "echo", "who does not hear it may have been replaced long ago"
     orders.group.heal()
@@ -67,10 +69,10 @@ def test_orders_count_by_ballot_sender_and_echo(orders: Orders) -> None:
     assert orders.code("offer", other, low) == "not_its_ballot"
     assert not orders.executor.environment.replicas
     assert orders.code("offer", other, high) == ""
-    orders.group.until(lambda: orders.executor.serves(orders.service), 2.0)
+    orders.group.run_until(lambda: orders.executor.is_serving(orders.service), 2.0)
     for _ in range(2):
         assert [orders.code(kind, one, low) for kind in ("offer", "stop")] == ["lower_ballot"] * 2
-        assert orders.executor.serves(orders.service)
+        assert orders.executor.is_serving(orders.service)
         orders.executor.kill()
         orders.executor.start()
         orders.group.run(3.0)
@@ -79,25 +81,25 @@ def test_orders_count_by_ballot_sender_and_echo(orders: Orders) -> None:
     assert orders.code("offer", other, high) == "lower_ballot"
 
 
-def test_a_ballot_is_on_disk_before_it_is_obeyed_although_offers_cross(orders: Orders) -> None:
+def test_ballot_is_persisted_before_use_when_offers_overlap(orders: OrderHarness) -> None:
     """Regression (chaos seed 201552): the executor obeyed the second ballot without ever persisting it."""
     orders.offer(orders.one, orders.low)
     orders.offer(orders.other, orders.high)
     orders.group.run(1.0)
     assert orders.code("stop", orders.other, orders.high) == ""
-    cell = orders.executor.disk.cell(f"obeyed-ballot/{orders.service.hex()}")
+    cell = orders.executor.disk.read_entry(f"obeyed-ballot/{orders.service.hex()}")
     assert cell is not None and msgspec.msgpack.decode(cell, type=Ballot) == orders.high
 
 
-def test_a_replica_is_reported_to_whom_it_was_promised_before_that_is_on_disk(orders: Orders) -> None:
+def test_replica_is_reported_to_master_whose_ballot_is_not_yet_persisted(orders: OrderHarness) -> None:
     """Regression (chaos seed 38187): the report omitted the replica, so the master offered it again."""
     assert orders.code("offer", orders.one, orders.low) == ""
-    orders.executor.disk.speed = DiskSpeed(flush_s=1.0, slow_share=0.0)
+    orders.executor.disk.speed = DiskSpeed(flush_s=1.0, slow_probability=0.0)
     orders.offer(orders.other, orders.high)
     nothing = digest_of([])
-    hear(orders.executor, orders.other.node, Supervision(nothing, (), digest_of_reports([])))
+    inject_message(orders.executor, orders.other.node, SupervisionRequest(nothing, (), digest_of_reports([])))
     orders.group.run(5.0)
-    reports = [said for _, to, said in orders.ears.sent(ReplicaReport) if to == orders.other.node]
+    reports = [said for _, to, said in orders.ears.record_outbound(ReplicaReport) if to == orders.other.node]
     assert [(entry.replica.service, entry.ballot) for entry in reports[0].entries] == [
         (orders.service, orders.low)
     ]

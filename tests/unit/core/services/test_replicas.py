@@ -7,31 +7,31 @@ from typing import get_args
 import msgspec
 import pytest
 
-from colla.core.contract.bounds import SupervisionConfig
-from colla.core.contract.effects import Durable
+from colla.core.contract.config import SupervisionConfig
+from colla.core.contract.effects import DurableState
 from colla.core.contract.time import Instant
-from colla.core.services.messages import Capacity
+from colla.core.services.messages import ExecutorCapacity
 from colla.core.services.replicas import (
-    Backoff,
-    Owner,
+    OwnerPolicy,
+    ReplicaStage,
     ReplicaTable,
-    Stage,
-    drop_cell,
+    RestartBackoff,
+    check_capacity,
+    check_owner_policy,
+    drop_replica_write,
     over_limit,
-    refuses_one_more,
-    refuses_service,
-    store_cell,
+    store_replica_write,
 )
 from colla.environments.protocol import Isolation
-from colla.model.contribution import GIVES_NOTHING, ISOLATIONS, gives_all, weaker
+from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, full_contribution, is_weaker_isolation
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.location import ReplicaPhase
-from colla.model.service import Limits, SignedSpecification
+from colla.model.service import ResourceLimits, SignedSpecification
 
 ME, OTHER = MemberId(b"m" * 32), MemberId(b"o" * 32)
 SERVICE, REPLICA, NODE = ServiceId(b"s" * 16), ReplicaId(b"r" * 16), NodeId(b"n" * 32)
-GIVES = gives_all(2.0, 1000, 1000, ("static",))
-FREE = Capacity(2.0, 0.0, 1000, 0, 1000, 0, 4)
+GIVES = full_contribution(2.0, 1000, 1000, ("static",))
+FREE = ExecutorCapacity(2.0, 0.0, 1000, 0, 1000, 0, 4)
 SPECIFICATION = SignedSpecification(
     name="site",
     owner=OTHER,
@@ -39,14 +39,14 @@ SPECIFICATION = SignedSpecification(
     object=ObjectId(b"o" * 32),
     object_bytes=100,
     environment="static",
-    limits=Limits(0.5, 100),
+    limits=ResourceLimits(0.5, 100),
     labels={"site": "home"},
 )
 
 
-def owner(**changes: object) -> Owner:
+def owner(**changes: object) -> OwnerPolicy:
     given = msgspec.structs.replace(GIVES, **changes)
-    return Owner(given, ("static",), ME, (("static", "bubblewrap"),))
+    return OwnerPolicy(given, ("static",), ME, (("static", "bubblewrap"),))
 
 
 def at(seconds: float) -> Instant:
@@ -70,10 +70,10 @@ def at(seconds: float) -> Instant:
         ({"strangers": "nothing-executed"}, "isolation"),
     ],
 )
-def test_what_the_owner_never_runs_has_its_code(changes: dict[str, object], code: str) -> None:
-    refused = refuses_service(owner(**changes), SPECIFICATION, "otto")
+def test_contribution_policy_refusals_have_error_codes(changes: dict[str, object], code: str) -> None:
+    refused = check_owner_policy(owner(**changes), SPECIFICATION, "otto")
     assert refused is not None and refused.code == code and refused.reason
-    again = refuses_one_more(owner(**changes), SPECIFICATION, "otto", FREE, True)
+    again = check_capacity(owner(**changes), SPECIFICATION, "otto", FREE, True)
     assert again == refused
 
 
@@ -88,27 +88,29 @@ def test_what_the_owner_never_runs_has_its_code(changes: dict[str, object], code
         {"strangers": "container", "members": (OTHER.hex(),)},
     ],
 )
-def test_what_the_owner_said_of_others_concerns_nobody_else(changes: dict[str, object]) -> None:
-    assert refuses_service(owner(**changes), SPECIFICATION, "otto") is None
+def test_unrelated_policy_rules_do_not_refuse_service(changes: dict[str, object]) -> None:
+    assert check_owner_policy(owner(**changes), SPECIFICATION, "otto") is None
 
 
-def test_ones_own_services_need_no_isolation() -> None:
+def test_own_services_need_no_isolation() -> None:
     own = msgspec.structs.replace(SPECIFICATION, owner=ME)
-    assert refuses_service(owner(strangers="nothing-executed"), own, "me") is None
+    assert check_owner_policy(owner(min_isolation="nothing-executed"), own, "me") is None
 
 
-def test_an_environment_that_does_not_say_how_it_isolates_counts_as_the_weakest() -> None:
-    wants = msgspec.structs.replace(owner(strangers="bubblewrap"), isolation=())
-    refused = refuses_service(wants, SPECIFICATION, "otto")
+def test_unknown_isolation_counts_as_weakest() -> None:
+    wants = msgspec.structs.replace(owner(min_isolation="bubblewrap"), isolation=())
+    refused = check_owner_policy(wants, SPECIFICATION, "otto")
     assert refused is not None and refused.code == "isolation"
     # While the environment restarts, its isolation is unknown and its replicas keep running.
-    assert refuses_service(msgspec.structs.replace(wants, environments=()), SPECIFICATION, "otto") is None
-    assert weaker("of the future", "bubblewrap") and not weaker("webassembly", "bubblewrap")
+    assert check_owner_policy(msgspec.structs.replace(wants, environments=()), SPECIFICATION, "otto") is None
+    assert is_weaker_isolation("of the future", "bubblewrap") and not is_weaker_isolation(
+        "webassembly", "bubblewrap"
+    )
     assert set(ISOLATIONS) == set(get_args(Isolation))
 
 
-def test_members_are_allowed_by_their_ids() -> None:
-    assert refuses_service(owner(members=(OTHER.hex(),)), SPECIFICATION, "otto") is None
+def test_members_are_allowed_by_id() -> None:
+    assert check_owner_policy(owner(allowed_members=(OTHER.hex(),)), SPECIFICATION, "otto") is None
 
 
 @pytest.mark.parametrize(
@@ -120,36 +122,36 @@ def test_members_are_allowed_by_their_ids() -> None:
         ({"disk_free_bytes": 99}, "no_disk"),
     ],
 )
-def test_what_is_full_has_its_code(capacity: dict[str, object], code: str) -> None:
+def test_exhausted_capacity_has_error_code(capacity: dict[str, object], code: str) -> None:
     taken = msgspec.structs.replace(FREE, **capacity)
-    refused = refuses_one_more(owner(), SPECIFICATION, "otto", taken, False)
+    refused = check_capacity(owner(), SPECIFICATION, "otto", taken, False)
     assert refused is not None and refused.code == code
 
 
-def test_exactly_fitting_is_fitting() -> None:
+def test_exact_fit_is_accepted() -> None:
     taken = msgspec.structs.replace(FREE, cpus_reserved=1.5, memory_reserved_bytes=900, disk_free_bytes=100)
-    assert refuses_one_more(owner(), SPECIFICATION, "otto", taken, False) is None
+    assert check_capacity(owner(), SPECIFICATION, "otto", taken, False) is None
 
 
-def test_draining_refuses_more_but_lets_run() -> None:
+def test_draining_node_refuses_new_replicas_only() -> None:
     drains = owner(draining=True)
-    assert refuses_service(drains, SPECIFICATION, "otto") is None
-    refused = refuses_one_more(drains, SPECIFICATION, "otto", FREE, True)
+    assert check_owner_policy(drains, SPECIFICATION, "otto") is None
+    refused = check_capacity(drains, SPECIFICATION, "otto", FREE, True)
     assert refused is not None and refused.code == "draining"
 
 
-def test_a_given_but_detached_environment_refuses_more() -> None:
-    detached = Owner(GIVES, (), ME)
-    refused = refuses_one_more(detached, SPECIFICATION, "otto", FREE, True)
+def test_detached_environment_refuses_new_replicas() -> None:
+    detached = OwnerPolicy(GIVES, (), ME)
+    refused = check_capacity(detached, SPECIFICATION, "otto", FREE, True)
     assert refused is not None and refused.code == "environment_missing"
 
 
-def test_who_gives_nothing_runs_nothing() -> None:
-    refused = refuses_service(Owner(GIVES_NOTHING, ("static",), ME), SPECIFICATION, "otto")
+def test_empty_contribution_runs_nothing() -> None:
+    refused = check_owner_policy(OwnerPolicy(NO_CONTRIBUTION, ("static",), ME), SPECIFICATION, "otto")
     assert refused is not None
 
 
-def test_the_newest_go_when_the_owner_gives_less() -> None:
+def test_newest_replicas_are_evicted_when_contribution_shrinks() -> None:
     running = [SPECIFICATION] * 4
     assert over_limit(owner(), running) == []
     assert over_limit(owner(cpus=0.1), running) == []
@@ -157,64 +159,64 @@ def test_the_newest_go_when_the_owner_gives_less() -> None:
     assert over_limit(owner(replicas_max=3), running) == [3]
 
 
-def test_back_off_doubles_and_is_forgotten_after_good_running() -> None:
-    backoff = Backoff(SupervisionConfig())
-    pauses = [backoff.failed(SERVICE, 1, 0.0, at(10.0 * n)) for n in range(8)]
+def test_backoff_doubles_and_resets_after_stable_run() -> None:
+    backoff = RestartBackoff(SupervisionConfig())
+    pauses = [backoff.record_failure(SERVICE, 1, 0.0, at(10.0 * n)) for n in range(8)]
     assert pauses == [1, 2, 4, 8, 16, 32, 60, 60]
-    assert backoff.left_s(SERVICE, 1, at(100.0)) == 30.0
-    assert backoff.left_s(SERVICE, 2, at(100.0)) == 0.0
-    assert backoff.failed(SERVICE, 1, 61.0, at(200.0)) == 1.0
+    assert backoff.remaining_s(SERVICE, 1, at(100.0)) == 30.0
+    assert backoff.remaining_s(SERVICE, 2, at(100.0)) == 0.0
+    assert backoff.record_failure(SERVICE, 1, 61.0, at(200.0)) == 1.0
     backoff.forget(SERVICE)
-    assert backoff.left_s(SERVICE, 1, at(200.0)) == 0.0
+    assert backoff.remaining_s(SERVICE, 1, at(200.0)) == 0.0
 
 
-def test_back_offs_are_bounded() -> None:
-    backoff = Backoff(SupervisionConfig(backoffs_max=3))
+def test_backoff_table_is_bounded() -> None:
+    backoff = RestartBackoff(SupervisionConfig(backoffs_max=3))
     for version in range(5):
-        backoff.failed(SERVICE, version, 0.0, at(0.0))
-    assert [backoff.left_s(SERVICE, version, at(0.5)) for version in range(5)] == [0, 0, 0.5, 0.5, 0.5]
+        backoff.record_failure(SERVICE, version, 0.0, at(0.0))
+    assert [backoff.remaining_s(SERVICE, version, at(0.5)) for version in range(5)] == [0, 0, 0.5, 0.5, 0.5]
 
 
-def test_cells_remember_a_replica_until_dropped() -> None:
-    disk = Durable({}, {})
-    disk.apply([store_cell(REPLICA, SERVICE, SPECIFICATION)])
+def test_replica_is_persisted_until_dropped() -> None:
+    disk = DurableState({}, {})
+    disk.apply([store_replica_write(REPLICA, SERVICE, SPECIFICATION)])
     table = ReplicaTable(disk, 80)
     assert table.remembered[REPLICA].specification == SPECIFICATION
     assert table.all() == []
-    disk.apply([drop_cell(REPLICA)])
+    disk.apply([drop_replica_write(REPLICA)])
     assert ReplicaTable(disk, 80).remembered == {}
 
 
-def test_a_corrupt_cell_is_told() -> None:
+def test_corrupt_replica_entry_raises() -> None:
     with pytest.raises(ValueError, match="corrupt"):
-        ReplicaTable(Durable({}, {"replica/" + REPLICA.hex(): b"\xc1"}), 80)
+        ReplicaTable(DurableState({}, {"replica/" + REPLICA.hex(): b"\xc1"}), 80)
 
 
-def test_one_replica_per_service() -> None:
-    table = ReplicaTable(Durable({}, {}), 80)
-    table.add(REPLICA, SERVICE, SPECIFICATION, Stage.READY)
+def test_table_allows_one_replica_per_service() -> None:
+    table = ReplicaTable(DurableState({}, {}), 80)
+    table.add(REPLICA, SERVICE, SPECIFICATION, ReplicaStage.READY)
     with pytest.raises(AssertionError, match="at most one"):
-        table.add(ReplicaId(b"q" * 16), SERVICE, SPECIFICATION, Stage.READY)
+        table.add(ReplicaId(b"q" * 16), SERVICE, SPECIFICATION, ReplicaStage.READY)
 
 
-def test_the_service_with_the_fewest_living_replicas_starts_first() -> None:
-    table = ReplicaTable(Durable({}, {}), 80)
+def test_service_with_fewest_live_replicas_starts_first() -> None:
+    table = ReplicaTable(DurableState({}, {}), 80)
     for number, living in enumerate([2, 0, 1, 0]):
         service = ServiceId(bytes([number]) * 16)
-        own = table.add(ReplicaId(bytes([number]) * 16), service, SPECIFICATION, Stage.QUEUED)
-        own.living = living
+        own = table.add(ReplicaId(bytes([number]) * 16), service, SPECIFICATION, ReplicaStage.QUEUED)
+        own.live_replicas = living
     order = []
     while (own := table.next_queued()) is not None:
         order.append(own.id[0])
-        own.stage = Stage.LAUNCHING
+        own.stage = ReplicaStage.LAUNCHING
     assert order == [1, 3, 2, 0]
 
 
-def test_how_replicas_are_shown() -> None:
-    table = ReplicaTable(Durable({}, {}), 10)
-    own = table.add(REPLICA, SERVICE, SPECIFICATION, Stage.READY)
-    assert table.shown(own, NODE, draining=False).phase is ReplicaPhase.READY
-    assert table.shown(own, NODE, draining=True).phase is ReplicaPhase.DRAINING
-    own.stage, own.detail = Stage.UNHEALTHY, "x" * 99
-    shown = table.shown(own, NODE, draining=True)
+def test_replica_status_reports_phase_and_truncates_detail() -> None:
+    table = ReplicaTable(DurableState({}, {}), 10)
+    own = table.add(REPLICA, SERVICE, SPECIFICATION, ReplicaStage.READY)
+    assert table.to_report(own, NODE, draining=False).phase is ReplicaPhase.READY
+    assert table.to_report(own, NODE, draining=True).phase is ReplicaPhase.DRAINING
+    own.stage, own.detail = ReplicaStage.UNHEALTHY, "x" * 99
+    shown = table.to_report(own, NODE, draining=True)
     assert shown.phase is ReplicaPhase.UNHEALTHY and len(shown.detail) == 10

@@ -9,33 +9,33 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.core.contract.bounds import Config, RecordConfig, SecretsConfig
-from colla.core.contract.effects import Durable, Persist
+from colla.core.contract.config import CoreConfig, RecordConfig, SecretsConfig
+from colla.core.contract.effects import DurableState, Persist
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
-from colla.core.contract.views import Identity, MemberInfo, NodeInfo, RecordChange, Writer
-from colla.core.records.book import RecordBook
-from colla.core.services.catalogue import (
+from colla.core.contract.views import MemberInfo, NodeIdentity, NodeInfo, RecordAuthor, RecordChange
+from colla.core.records.record_set import RecordSet
+from colla.core.services.catalog import (
     KIND_SECRET,
-    Catalogue,
     SecretBody,
+    ServiceCatalog,
     check_secret,
     encode_body,
-    register_catalogue,
+    register_catalog,
     secret_key,
 )
-from colla.core.services.secrets import CELL_PREFIX, Keyring, SecretWriting
+from colla.core.services.secrets import ENTRY_PREFIX, SecretKeyring, SecretWriter
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
-from colla.model.record import TOPIC_CATALOGUE, Key
-from colla.model.service import SECRETS_MAX, Hidden, SignedSpecification
+from colla.model.record import TOPIC_CATALOG, RecordKey
+from colla.model.service import SECRETS_MAX, SecretText, SignedSpecification
 
 ADA, BEN, EVE = (MemberId(digest(name)) for name in (b"ada", b"ben", b"eve"))
 NOW = Instant(0.0, 1_000.0)
 
 
-class Members:
+class FakeMembership:
     """A membership view in which Ada owns nodes 0 and 1, Ben node 2, and Eve node 3."""
 
     def __init__(self, lab: ModuleType) -> None:
@@ -54,41 +54,41 @@ class Members:
     def owner_of(self, node: NodeId) -> MemberId | None:
         return self.owners.get(node)
 
-    def writer(self, record: Any) -> Writer | None:
+    def author_of(self, record: Any) -> RecordAuthor | None:
         who = self.owners.get(record.log.node)
-        return Writer(who, Role(self.roles[who])) if who is not None else None
+        return RecordAuthor(who, Role(self.roles[who])) if who is not None else None
 
 
-class Desk:
+class SecretsNode:
     """The records, catalog, keyring and secret writer of one node."""
 
-    def __init__(self, lab: ModuleType, number: int, durable: Durable | None = None) -> None:
-        self.lab, self.members = lab, Members(lab)
-        identity = Identity(lab.GROUP, lab.secret(number))
+    def __init__(self, lab: ModuleType, number: int, durable: DurableState | None = None) -> None:
+        self.lab, self.members = lab, FakeMembership(lab)
+        identity = NodeIdentity(lab.GROUP, lab.secret(number))
         self.node, self.me = identity.node, self.members.owners[identity.node]
-        self.outbox, self.durable = Outbox(1), durable or Durable({}, {})
+        self.outbox, self.durable = Outbox(1), durable or DurableState({}, {})
         rng = Random(number)
-        self.book = RecordBook(identity, RecordConfig(), rng, self.outbox, Durable({}, {}))
-        register_catalogue(self.book)
-        self.book.opened()
-        self.catalogue = Catalogue(self.book, self.members)  # type: ignore[arg-type]
-        setting: Any = SimpleNamespace(
+        self.book = RecordSet(identity, RecordConfig(), rng, self.outbox, DurableState({}, {}))
+        register_catalog(self.book)
+        self.book.allow_writes()
+        self.catalog = ServiceCatalog(self.book, self.members)  # type: ignore[arg-type]
+        context: Any = SimpleNamespace(
             identity=identity,
-            config=Config(),
+            config=CoreConfig(),
             rng=rng,
             outbox=self.outbox,
             durable=self.durable,
-            catalogue=self.catalogue,
+            catalogue=self.catalog,
             membership=self.members,
         )
-        self.writing = SecretWriting(setting, self.catalogue)
-        self.keyring = Keyring(setting)
+        self.writing = SecretWriter(context, self.catalog)
+        self.keyring = SecretKeyring(context)
         self.rng = rng
 
     def write(self, items: Any) -> None:
-        records, _ = self.book.write(TOPIC_CATALOGUE, items, self.lab.instant(0.0))
-        changes = [RecordChange(TOPIC_CATALOGUE, record.key) for record in records]
-        self.catalogue.records_changed(changes, NOW)
+        records, _ = self.book.write(TOPIC_CATALOG, items, self.lab.instant(0.0))
+        changes = [RecordChange(TOPIC_CATALOG, record.key) for record in records]
+        self.catalog.on_records_changed(changes, NOW)
 
     def create(self) -> ServiceId:
         made = SignedSpecification(
@@ -100,156 +100,156 @@ class Desk:
             environment="process",
             secrets=("KEY",),
         )
-        service, items = self.catalogue.create(self.rng, made, True, 2, self.me)
+        service, items = self.catalog.create(self.rng, made, True, 2, self.me)
         self.write(items)
         return service
 
     def set(self, service: ServiceId, **values: str) -> None:
-        pairs = [(name, Hidden(value)) for name, value in values.items()]
+        pairs = [(name, SecretText(value)) for name, value in values.items()]
         self.write(self.writing.set(service, pairs, self.me))
 
-    def hear(self, *desks: Desk) -> Desk:
-        for desk in desks:
-            signed = [record.signed for record in desk.book.all_records(TOPIC_CATALOGUE)]
+    def sync_from(self, *nodes: SecretsNode) -> SecretsNode:
+        for node in nodes:
+            signed = [record.signed for record in node.book.all_records(TOPIC_CATALOG)]
             received = self.book.receive(signed)
             assert received.rejected == 0
-            self.catalogue.records_changed(received.changes, NOW)
+            self.catalog.on_records_changed(received.changes, NOW)
         return self
 
     def version(self, service: ServiceId) -> int:
-        found = self.catalogue.service(service)
+        found = self.catalog.service(service)
         assert found is not None
         return found.specification.version
 
-    def reads(self, service: ServiceId) -> dict[str, str]:
-        return {name: value.text for name, value in self.keyring.reveal(service)}
+    def read_secrets(self, service: ServiceId) -> dict[str, str]:
+        return {name: value.text for name, value in self.keyring.decrypt_all(service)}
 
-    def give(self, service: ServiceId, to: Desk) -> bytes | None:
-        found = self.catalogue.service(service)
+    def export_keys(self, service: ServiceId, to: SecretsNode) -> bytes | None:
+        found = self.catalog.service(service)
         assert found is not None
-        return self.keyring.give(found, [secret.id for secret in found.secrets], to.node)
+        return self.keyring.export_keys(found, [secret.id for secret in found.secrets], to.node)
 
 
 @pytest.fixture
-def desks(lab: ModuleType) -> list[Desk]:
-    return [Desk(lab, number) for number in range(4)]
+def nodes(lab: ModuleType) -> list[SecretsNode]:
+    return [SecretsNode(lab, number) for number in range(4)]
 
 
-def test_the_computers_of_the_owner_can_read_and_others_when_given(desks: list[Desk]) -> None:
-    ada, ada2, ben, eve = desks
+def test_owner_nodes_can_read_secrets_and_others_need_shared_key(nodes: list[SecretsNode]) -> None:
+    ada, ada2, ben, eve = nodes
     service = ada.create()
-    found = ada.catalogue.service(service)
-    assert found is not None and found.lacking == ("KEY",)
+    found = ada.catalog.service(service)
+    assert found is not None and found.unset_secrets == ("KEY",)
     ada.set(service, KEY="value", OTHER="more")
-    for desk in (ada2, ben, eve):
-        desk.hear(ada)
-    assert ada.reads(service) == ada2.reads(service) == {"KEY": "value", "OTHER": "more"}
-    assert ben.reads(service) == {} and len(ben.keyring.lacking(service)) == 2
-    assert ben.give(service, eve) is None, "who has no key gives none"
+    for node in (ada2, ben, eve):
+        node.sync_from(ada)
+    assert ada.read_secrets(service) == ada2.read_secrets(service) == {"KEY": "value", "OTHER": "more"}
+    assert ben.read_secrets(service) == {} and len(ben.keyring.missing_secrets(service)) == 2
+    assert ben.export_keys(service, eve) is None, "who has no key gives none"
 
-    sealed = ada2.give(service, ben)
-    assert sealed is not None and not eve.keyring.take(service, sealed), "it is for one node"
-    assert ben.keyring.take(service, sealed) and ben.reads(service) == ada.reads(service)
-    assert not ben.keyring.lacking(service)
-    passed_on = ben.give(service, eve)
-    assert passed_on is not None and eve.keyring.take(service, passed_on)
+    sealed = ada2.export_keys(service, ben)
+    assert sealed is not None and not eve.keyring.accept_keys(service, sealed), "it is for one node"
+    assert ben.keyring.accept_keys(service, sealed) and ben.read_secrets(service) == ada.read_secrets(service)
+    assert not ben.keyring.missing_secrets(service)
+    passed_on = ben.export_keys(service, eve)
+    assert passed_on is not None and eve.keyring.accept_keys(service, passed_on)
 
 
-def test_what_was_given_is_kept_sealed_until_it_is_not_needed(desks: list[Desk], lab: ModuleType) -> None:
-    ada, _, ben, _ = desks
+def test_received_key_is_stored_encrypted_until_unused(nodes: list[SecretsNode], lab: ModuleType) -> None:
+    ada, _, ben, _ = nodes
     service = ada.create()
     ada.set(service, KEY="value")
-    ben.hear(ada)
-    sealed = ada.give(service, ben)
-    assert sealed is not None and ben.keyring.take(service, sealed)
+    ben.sync_from(ada)
+    sealed = ada.export_keys(service, ben)
+    assert sealed is not None and ben.keyring.accept_keys(service, sealed)
     for effect in ben.outbox.drain():
         if isinstance(effect, Persist):
             ben.durable.apply(effect.writes)
-    (cell,) = [value for name, value in ben.durable.cells.items() if name.startswith(CELL_PREFIX)]
+    (cell,) = [value for name, value in ben.durable.local_entries.items() if name.startswith(ENTRY_PREFIX)]
     assert b"value" not in cell
 
-    again = Desk(lab, 2, ben.durable).hear(ada)
-    assert again.reads(service) == {"KEY": "value"}
-    stolen = Desk(lab, 3, ben.durable).hear(ada)
-    assert stolen.reads(service) == {}, "another computer cannot open its cells"
+    again = SecretsNode(lab, 2, ben.durable).sync_from(ada)
+    assert again.read_secrets(service) == {"KEY": "value"}
+    stolen = SecretsNode(lab, 3, ben.durable).sync_from(ada)
+    assert stolen.read_secrets(service) == {}, "another computer cannot open its cells"
     kept_s = SecretsConfig().kept_s
-    again.keyring.tidy([service], NOW)
-    again.keyring.tidy([], Instant(1.0, 1.0))
-    again.keyring.tidy([], Instant(kept_s, 1.0))
-    assert again.reads(service) == {"KEY": "value"}
-    again.keyring.tidy([], Instant(kept_s + 1.0, 1.0))
-    assert again.reads(service) == {}
+    again.keyring.expire_keys([service], NOW)
+    again.keyring.expire_keys([], Instant(1.0, 1.0))
+    again.keyring.expire_keys([], Instant(kept_s, 1.0))
+    assert again.read_secrets(service) == {"KEY": "value"}
+    again.keyring.expire_keys([], Instant(kept_s + 1.0, 1.0))
+    assert again.read_secrets(service) == {}
 
 
-def test_every_change_makes_a_version_and_needs_a_new_key(desks: list[Desk]) -> None:
-    ada, _, ben, _ = desks
+def test_every_change_bumps_version_and_needs_new_key(nodes: list[SecretsNode]) -> None:
+    ada, _, ben, _ = nodes
     service = ada.create()
     assert ada.version(service) == 1
     ada.set(service, KEY="one")
-    sealed = ada.give(service, ben.hear(ada))
-    assert sealed is not None and ben.keyring.take(service, sealed)
+    sealed = ada.export_keys(service, ben.sync_from(ada))
+    assert sealed is not None and ben.keyring.accept_keys(service, sealed)
     ada.set(service, KEY="two")
     assert ada.version(service) == 3
-    assert ben.hear(ada).reads(service) == {}, "the old key opens nothing new"
-    specification = ada.catalogue.service(service).specification  # type: ignore[union-attr]
-    ada.write(ada.catalogue.modify(service, specification, ADA))
+    assert ben.sync_from(ada).read_secrets(service) == {}, "the old key opens nothing new"
+    specification = ada.catalog.service(service).specification  # type: ignore[union-attr]
+    ada.write(ada.catalog.modify(service, specification, ADA))
     assert ada.version(service) == 4, "one more, whatever secrets there are"
     ada.write(ada.writing.remove(service, ["KEY"], ADA))
-    assert ada.version(service) == 5 and ada.reads(service) == {}
+    assert ada.version(service) == 5 and ada.read_secrets(service) == {}
     ada.set(service, KEY="three")
-    assert ada.version(service) == 6 == ben.hear(ada).version(service)
+    assert ada.version(service) == 6 == ben.sync_from(ada).version(service)
 
 
-def test_concurrent_values_end_alike_everywhere(desks: list[Desk]) -> None:
-    ada, ada2, ben, _ = desks
+def test_concurrent_secret_values_converge(nodes: list[SecretsNode]) -> None:
+    ada, ada2, ben, _ = nodes
     service = ada.create()
-    ada2.hear(ada)
+    ada2.sync_from(ada)
     ada.set(service, KEY="one")
     ada2.set(service, KEY="two")
-    for desk in (ada, ada2, ben):
-        desk.hear(ada, ada2)
-    assert ada.reads(service) == ada2.reads(service)
+    for node in (ada, ada2, ben):
+        node.sync_from(ada, ada2)
+    assert ada.read_secrets(service) == ada2.read_secrets(service)
     assert ada.version(service) == ada2.version(service) == ben.version(service)
 
 
-def test_only_who_may_change_the_service_may_change_its_secrets(desks: list[Desk]) -> None:
-    ada, _, ben, eve = desks
+def test_only_service_owner_or_administrator_may_set_secrets(nodes: list[SecretsNode]) -> None:
+    ada, _, ben, eve = nodes
     service = ada.create()
     with pytest.raises(CollaError) as raised:
-        eve.hear(ada).set(service, KEY="mine")
+        eve.sync_from(ada).set(service, KEY="mine")
     assert raised.value.code == "not_owner"
-    ben.hear(ada).set(service, KEY="by an administrator")
-    assert ada.hear(ben).reads(service) == {"KEY": "by an administrator"}
+    ben.sync_from(ada).set(service, KEY="by an administrator")
+    assert ada.sync_from(ben).read_secrets(service) == {"KEY": "by an administrator"}
     forged = SecretBody(7, (), b"x" * 32)
     eve.write([(secret_key(service, "FORGED"), encode_body(forged))])
     before = ada.version(service)
-    assert ada.hear(eve).version(service) == before, "it counts for nothing"
-    assert [one.name for one in ada.catalogue.service(service).secrets] == ["KEY"]  # type: ignore[union-attr]
+    assert ada.sync_from(eve).version(service) == before, "it counts for nothing"
+    assert [one.name for one in ada.catalog.service(service).secrets] == ["KEY"]  # type: ignore[union-attr]
 
 
-def test_what_was_sealed_for_one_service_opens_in_no_other(desks: list[Desk]) -> None:
-    ada, ada2, _, eve = desks
+def test_secret_cannot_be_decrypted_under_other_service(nodes: list[SecretsNode]) -> None:
+    ada, ada2, _, eve = nodes
     service = ada.create()
     ada.set(service, KEY="value")
-    secret = ada.catalogue.service(service).secrets[0]  # type: ignore[union-attr]
-    own = eve.hear(ada).catalogue
+    secret = ada.catalog.service(service).secrets[0]  # type: ignore[union-attr]
+    own = eve.sync_from(ada).catalog
     made = SignedSpecification(
         name="trap", owner=EVE, version=1, object=ObjectId(b"o" * 32), object_bytes=10, environment="process"
     )
     trap, items = own.create(Random(9), made, True, 1, EVE)
-    eve.write([*items, (secret_key(trap, "KEY"), encode_body(SecretBody(1, secret.keys, secret.sealed)))])
-    assert ada.hear(eve).reads(trap) == {} and ada2.hear(ada, eve).reads(trap) == {}
-    assert ada.give(trap, eve) is None
+    eve.write([*items, (secret_key(trap, "KEY"), encode_body(SecretBody(1, secret.keys, secret.ciphertext)))])
+    assert ada.sync_from(eve).read_secrets(trap) == {} and ada2.sync_from(ada, eve).read_secrets(trap) == {}
+    assert ada.export_keys(trap, eve) is None
 
 
-def test_elimination_takes_the_values_away(desks: list[Desk]) -> None:
-    ada, ada2, *_ = desks
+def test_service_removal_deletes_secret_values(nodes: list[SecretsNode]) -> None:
+    ada, ada2, *_ = nodes
     service = ada.create()
     ada.set(service, KEY="value")
-    ada.write(ada.catalogue.eliminate(service, ADA))
-    ada2.hear(ada)
-    for desk in (ada, ada2):
-        records = [one for one in desk.book.all_records(TOPIC_CATALOGUE) if one.key.kind == KIND_SECRET]
+    ada.write(ada.catalog.remove(service, ADA))
+    ada2.sync_from(ada)
+    for node in (ada, ada2):
+        records = [one for one in node.book.all_records(TOPIC_CATALOG) if one.key.kind == KIND_SECRET]
         assert all(len(record.body) < 8 for record in records)
 
 
@@ -266,20 +266,20 @@ def test_elimination_takes_the_values_away(desks: list[Desk]) -> None:
         ({f"K{number}": "x" for number in range(SECRETS_MAX + 1)}, "too_many_secrets"),
     ],
 )
-def test_what_cannot_be_set(desks: list[Desk], values: dict[str, str], code: str) -> None:
-    ada = desks[0]
+def test_invalid_secrets_are_rejected(nodes: list[SecretsNode], values: dict[str, str], code: str) -> None:
+    ada = nodes[0]
     service = ada.create()
     with pytest.raises(CollaError) as raised:
         ada.set(service, **values)
     assert raised.value.code == code
 
 
-def test_values_are_never_shown() -> None:
-    assert "value" not in repr(Hidden("value")) and "value" not in str([Hidden("value")])
+def test_secret_values_are_hidden_in_repr() -> None:
+    assert "value" not in repr(SecretText("value")) and "value" not in str([SecretText("value")])
 
 
 class _Record(msgspec.Struct):
-    key: Key
+    key: RecordKey
     body: bytes
 
 
@@ -294,8 +294,8 @@ class _Record(msgspec.Struct):
         msgspec.msgpack.encode((1, ((b"n" * 32, b"w" * 80),), b"")),
     ],
 )
-def test_malformed_records_are_not_held(body: bytes) -> None:
+def test_malformed_secret_records_are_rejected(body: bytes) -> None:
     with pytest.raises(ValueError):
         check_secret(_Record(secret_key(ServiceId(b"s" * 16), "KEY"), body))  # type: ignore[arg-type]
     with pytest.raises(ValueError):
-        check_secret(_Record(Key(KIND_SECRET, b"s" * 16), encode_body(SecretBody(1))))  # type: ignore[arg-type]
+        check_secret(_Record(RecordKey(KIND_SECRET, b"s" * 16), encode_body(SecretBody(1))))  # type: ignore[arg-type]

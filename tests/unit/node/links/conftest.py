@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
-from link_recorder import Recorder
+from link_recorder import LinkRecorder
 
 from colla.model.keys import SecretKey
 from colla.node.links.iroh_links import IrohLinks
 
 
 @pytest.fixture(autouse=True)
-def patient_dials(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_dial_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the dial timeout so that dials between live nodes succeed on a loaded machine."""
     monkeypatch.setattr(IrohLinks.dial, "__defaults__", (600.0,))
 
@@ -23,7 +23,7 @@ async def bind() -> AsyncIterator:
     bound: list[IrohLinks] = []
 
     async def make(seed: int, port: int = 0, host: str = "127.0.0.1", alpn: bytes = b"colla/test"):
-        heard = Recorder()
+        heard = LinkRecorder()
         links = await IrohLinks.bind(SecretKey(bytes([seed]) * 32), port, alpn, heard, bind_host=host)
         bound.append(links)
         return links, heard

@@ -5,13 +5,13 @@ import threading
 
 import iroh
 from iroh import iroh_ffi
-from patience import eventually
+from waiting import eventually
 
-from colla.node.links.endpoint import free_garbage_apart
+from colla.node.links.endpoint import install_finalizer_thread
 
 
-async def test_garbage_is_freed_once_and_elsewhere(monkeypatch):
-    free_garbage_apart()
+async def test_cyclic_garbage_is_freed_once_on_separate_thread(monkeypatch):
+    install_finalizer_thread()
     plain, in_a_circle = iroh.EndpointBuilder(), iroh.EndpointBuilder()
     in_a_circle.itself = in_a_circle
     freed_by = {plain._handle: [], in_a_circle._handle: []}

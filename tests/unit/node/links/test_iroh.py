@@ -11,20 +11,20 @@ import pytest
 
 from colla.model.errors import CollaError
 from colla.node.links import FRAME_BYTES_MAX, endpoint
-from colla.node.links.endpoint import closing_reason, explain
-from colla.node.links.iroh_links import Door, Hello
+from colla.node.links.endpoint import describe_error, parse_close_reason
+from colla.node.links.iroh_links import LinkHello, LinkListener
 from colla.node.links.reachability import Reachability
 
 
 def test_iroh_still_needs_the_patch() -> None:
     """If this fails, iroh has fixed its slow buffer copy. Delete our patch and the call that installs it."""
-    assert endpoint.copy_faster()
+    assert endpoint.patch_slow_copy()
     for original in (endpoint.ORIGINAL_WRITE, endpoint.ORIGINAL_PACK_INTO):
         source = inspect.getsource(original)
         assert "enumerate(" in source and "self.rbuf.data[self.rbuf.len + i] = byte" in source
 
 
-def test_the_patch_copies_what_the_original_does() -> None:
+def test_patch_copies_same_bytes_as_original() -> None:
     def lowered(write, pack_into) -> bytes:
         builder = iroh.iroh_ffi._UniffiRustBufferBuilder()
         pack_into(builder, 4, ">i", 5)
@@ -39,12 +39,12 @@ def test_the_patch_copies_what_the_original_does() -> None:
     assert lowered(endpoint._write, endpoint._pack_into) == original
 
 
-def test_another_version_is_left_alone(monkeypatch) -> None:
+def test_other_iroh_version_is_not_patched(monkeypatch) -> None:
     monkeypatch.setattr(endpoint, "version", lambda _: "9.9.9")
-    assert not endpoint.copy_faster()
+    assert not endpoint.patch_slow_copy()
 
 
-async def test_a_port_in_use_is_said_clearly(bind) -> None:
+async def test_port_in_use_is_reported(bind) -> None:
     taken = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with taken:
         taken.bind(("127.0.0.1", 0))
@@ -56,14 +56,14 @@ async def test_a_port_in_use_is_said_clearly(bind) -> None:
     assert links.port == port
 
 
-async def test_an_address_of_another_computer_cannot_be_bound(bind) -> None:
+async def test_binding_foreign_address_fails(bind) -> None:
     for port in (0, 45_678):
         with pytest.raises(CollaError) as error:
             await bind(1, port, host="192.0.2.99")
         assert error.value.code == "cannot_bind"
 
 
-async def test_both_ip_versions_share_the_port(bind) -> None:
+async def test_ipv4_and_ipv6_share_port(bind) -> None:
     (a, _), (b, _) = await bind(1, host="0.0.0.0"), await bind(2)
     bound = a._endpoint.bound_sockets()
     assert f"0.0.0.0:{a.port}" in bound
@@ -73,13 +73,13 @@ async def test_both_ip_versions_share_the_port(bind) -> None:
     assert all(address.endswith(f":{a.port}") for address in a.my_addresses()) and a.my_addresses()
 
 
-async def test_another_protocol_does_not_get_through(bind) -> None:
+async def test_other_alpn_is_rejected(bind) -> None:
     (a, a_heard), (b, b_heard) = await bind(1), await bind(2, alpn=b"colla/another")
     assert not await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     assert not a_heard.up and not b_heard.up
 
 
-async def test_an_external_address_is_told_to_others(bind) -> None:
+async def test_external_addresses_are_advertised_and_bounded(bind) -> None:
     a, _ = await bind(1)
     await a.add_external_address("192.0.2.200:4100")
     await a.add_external_address("nonsense")
@@ -89,8 +89,8 @@ async def test_an_external_address_is_told_to_others(bind) -> None:
     assert len(a.my_addresses()) == 5 and "192.0.2.200:4100" not in a.my_addresses()
 
 
-async def test_an_address_that_a_member_sees_is_learnt_when_it_is_none_of_ours(bind, monkeypatch) -> None:
-    receive, add = Door._receive, Reachability.add_external_address
+async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) -> None:
+    receive, add = LinkListener._receive, Reachability.add_external_address
     learnt: asyncio.Queue[str] = asyncio.Queue()
 
     async def add_and_tell(self: Reachability, address: str) -> None:
@@ -98,7 +98,7 @@ async def test_an_address_that_a_member_sees_is_learnt_when_it_is_none_of_ours(b
         learnt.put_nowait(address)
 
     monkeypatch.setattr(
-        Door, "_receive", lambda self, incoming, _: receive(self, incoming, "192.0.2.77:4100")
+        LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, "192.0.2.77:4100")
     )
     monkeypatch.setattr(Reachability, "add_external_address", add_and_tell)
     (a, _), (b, _) = await bind(1), await bind(2)
@@ -110,12 +110,14 @@ async def test_an_address_that_a_member_sees_is_learnt_when_it_is_none_of_ours(b
     assert a.my_addresses() == ("192.0.2.77:4100", f"127.0.0.1:{a.port}")
 
 
-async def test_ones_own_addresses_are_no_news(bind, monkeypatch) -> None:
+async def test_local_addresses_are_not_learned_as_external(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.reachability.own_ips", lambda: (("192.0.2.5",), ("172.17.0.1",)))
     a, _ = await bind(1)
     known = ("127.0.0.1:1", "[::1]:1", "192.0.2.5:7", "172.17.0.1:7", "nonsense", "", "name.example:7")
-    assert not any(a._reachability.is_news(address) for address in known)
-    assert a._reachability.is_news("192.0.2.6:7") and a._reachability.is_news("[2001:db8::1]:7")
+    assert not any(a._reachability.is_new_external_address(address) for address in known)
+    assert a._reachability.is_new_external_address("192.0.2.6:7") and a._reachability.is_new_external_address(
+        "[2001:db8::1]:7"
+    )
 
 
 @pytest.fixture
@@ -131,7 +133,7 @@ async def raw(bind):
 
 
 @pytest.mark.parametrize("first", [b"x" * 100, b"GET / HTTP/1.1\r\n\r\n" * 10], ids=["noise", "http"])
-async def test_noise_instead_of_a_hello_is_dropped_and_counted(raw, first: bytes) -> None:
+async def test_invalid_hello_is_dropped_and_counted(raw, first: bytes) -> None:
     links, heard, connection = raw
     control = await connection.open_bi()
     await control.send().write_all(first)
@@ -140,11 +142,11 @@ async def test_noise_instead_of_a_hello_is_dropped_and_counted(raw, first: bytes
 
 
 @pytest.fixture
-def impatient(monkeypatch) -> None:
+def short_handshake_timeout(monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.iroh_links.HANDSHAKE_TIMEOUT_S", 0.2)
 
 
-async def test_silence_instead_of_a_hello_ends(impatient, raw) -> None:
+async def test_incomplete_hello_times_out(short_handshake_timeout, raw) -> None:
     links, heard, connection = raw
     second = await connection.open_bi()
     await second.send().write_all(b"coll")
@@ -152,7 +154,7 @@ async def test_silence_instead_of_a_hello_ends(impatient, raw) -> None:
     assert links.counters().drops == {"handshake_failed": 1} and not heard.opened
 
 
-async def test_one_address_cannot_take_every_place_at_the_door(raw, monkeypatch) -> None:
+async def test_handshakes_per_address_are_limited(raw, monkeypatch) -> None:
     links, _, connection = raw
     monkeypatch.setattr("colla.node.links.iroh_links.HANDSHAKES_PER_ADDRESS_MAX", 1)
     second = await iroh.Endpoint.bind(
@@ -166,10 +168,10 @@ async def test_one_address_cannot_take_every_place_at_the_door(raw, monkeypatch)
     await second.close()
 
 
-async def test_an_oversized_frame_of_a_member_drops_the_link(raw) -> None:
+async def test_oversized_frame_closes_link(raw) -> None:
     links, heard, connection = raw
     control = await connection.open_bi()
-    await control.send().write_all(Hello(b"8 bytes!", bytes(8), 1 << 40, False).encode())
+    await control.send().write_all(LinkHello(b"8 bytes!", bytes(8), 1 << 40, False).encode())
     await heard.until(lambda: heard.opened)
     peer = next(iter(heard.opened))
     links.set_accepted(peer, True)
@@ -180,10 +182,10 @@ async def test_an_oversized_frame_of_a_member_drops_the_link(raw) -> None:
     assert "malformed" in await connection.closed()
 
 
-async def test_a_stream_without_a_header_is_refused(raw) -> None:
+async def test_stream_with_invalid_header_is_rejected(raw) -> None:
     links, heard, connection = raw
     control = await connection.open_bi()
-    await control.send().write_all(Hello(b"8 bytes!", bytes(8), 1 << 40, False).encode())
+    await control.send().write_all(LinkHello(b"8 bytes!", bytes(8), 1 << 40, False).encode())
     await heard.until(lambda: heard.opened)
     links.set_accepted(next(iter(heard.opened)), True)
     for header in (b"\x00", b"\xff", b"\x02\xff\xfe"):
@@ -195,20 +197,20 @@ async def test_a_stream_without_a_header_is_refused(raw) -> None:
     assert heard.streams.empty() and heard.up
 
 
-async def test_irohs_errors_are_explained(bind) -> None:
+async def test_iroh_errors_are_made_readable(bind) -> None:
     a, _ = await bind(1)
     with pytest.raises(iroh.IrohError) as error:
         await a._endpoint.connect(iroh.EndpointAddr(iroh.EndpointId.from_bytes(a.node_id), None, []), b"x")
-    assert explain(error.value).startswith("connect: ") and len(explain(error.value)) > 12
-    assert explain(TimeoutError()) == "TimeoutError"
+    assert describe_error(error.value).startswith("connect: ") and len(describe_error(error.value)) > 12
+    assert describe_error(TimeoutError()) == "TimeoutError"
 
 
-def test_the_peers_reason_is_cut_out_of_irohs_words() -> None:
-    assert closing_reason("closed by peer: not a member (code 403)") == "not a member"
-    assert closing_reason("timed out") == "timed out"
+def test_close_reason_is_extracted_from_iroh_message() -> None:
+    assert parse_close_reason("closed by peer: not a member (code 403)") == "not a member"
+    assert parse_close_reason("timed out") == "timed out"
 
 
-async def test_idle_links_are_closed_except_those_to_keep(bind, monkeypatch) -> None:
+async def test_idle_links_are_closed_unless_pinned_or_busy(bind, monkeypatch) -> None:
     nodes = [await bind(seed) for seed in (1, 2, 3, 4)]
     hub, hub_heard = nodes[0]
     for links, _ in nodes[1:]:

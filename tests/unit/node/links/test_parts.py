@@ -11,21 +11,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from colla.node.links import LinkCounters, addresses
-from colla.node.links.addresses import ADDRESSES_MAX, Targets, host_names, relay_url, resolve, sort_targets
+from colla.node.links.addresses import (
+    ADDRESSES_MAX,
+    DialTargets,
+    classify_addresses,
+    host_names,
+    normalize_relay_url,
+    resolve,
+)
 from colla.node.links.link import (
     ADDRESS_BYTES_BURST,
     ADDRESS_LINKS_BURST,
     ADDRESS_QUOTAS_MAX,
     FRAMES_MAX,
     QUEUE_BYTES_MAX,
-    STRANGER_BYTES_MAX,
+    UNTRUSTED_BYTES_MAX,
     AddressQuotas,
-    Allowance,
-    Bucket,
-    FrameCutter,
     FrameQueue,
-    TooLong,
-    pack,
+    FrameSplitter,
+    FrameTooLongError,
+    LinkTokenBucket,
+    UntrustedAllowance,
+    encode_frames,
 )
 
 
@@ -39,7 +46,7 @@ def test_addresses_are_sorted_by_kind() -> None:
         "[::ffff:192.0.2.8]:4100",
         "192.0.2.7:4100",
     )
-    assert sort_targets(given_) == Targets(
+    assert classify_addresses(given_) == DialTargets(
         numeric=("192.0.2.7:4100", "[2001:db8::1]:4100", "192.0.2.8:4100"),
         names=(("home.example.org", 4100), ("localhost", 4100)),
         relays=("http://192.0.2.7:3340/",),
@@ -71,16 +78,16 @@ def test_addresses_are_sorted_by_kind() -> None:
         "x" * 400 + ":1",
     ],
 )
-def test_unusable_addresses_are_left_out(address: str) -> None:
-    assert sort_targets((address,)) == Targets()
+def test_unusable_addresses_are_dropped(address: str) -> None:
+    assert classify_addresses((address,)) == DialTargets()
 
 
 @given(st.text())
-def test_no_text_makes_sorting_raise(text: str) -> None:
-    sort_targets((text, f"relay:{text}", f"{text}:4100"))
+def test_address_parsing_never_raises(text: str) -> None:
+    classify_addresses((text, f"relay:{text}", f"{text}:4100"))
 
 
-def test_the_names_alone() -> None:
+def test_host_names_are_extracted() -> None:
     told = (
         "192.0.2.1:4000",
         "[2001:db8::1]:4000",
@@ -91,19 +98,19 @@ def test_the_names_alone() -> None:
     assert host_names(told) == ("192.0.2.1", "2001:db8::1", "example.org")
 
 
-def test_a_relay_has_one_spelling() -> None:
+def test_relay_url_is_normalized() -> None:
     spellings = ("http://Relay.example:80", "http://relay.example/", " http://relay.example/path?x ")
-    assert {relay_url(text) for text in spellings} == {"http://relay.example/"}
-    assert relay_url("https://[2001:db8::1]:3340") == "https://[2001:db8::1]:3340/"
+    assert {normalize_relay_url(text) for text in spellings} == {"http://relay.example/"}
+    assert normalize_relay_url("https://[2001:db8::1]:3340") == "https://[2001:db8::1]:3340/"
 
 
-async def test_names_that_do_not_resolve_have_no_addresses() -> None:
+async def test_unresolvable_names_yield_no_addresses() -> None:
     assert await resolve("no-such-name.invalid", 1) == ()
     assert await resolve("bad..name", 1) == ()
     assert "127.0.0.1:4100" in await resolve("localhost", 4100)
 
 
-def test_own_addresses_leave_out_what_others_cannot_reach(monkeypatch) -> None:
+def test_own_addresses_exclude_unreachable_interfaces(monkeypatch) -> None:
     def interface(*ips: str) -> list[SimpleNamespace]:
         return [
             SimpleNamespace(family=socket.AF_INET6 if ":" in ip else socket.AF_INET, address=ip) for ip in ips
@@ -128,16 +135,16 @@ def test_own_addresses_leave_out_what_others_cannot_reach(monkeypatch) -> None:
             for name in ("lo", "eth0", "docker0", "veth1", "wlan0")
         },
     )
-    assert addresses.own_ips() == (("192.0.2.5", "2001:db8::5"), ("172.17.0.1", "172.18.0.1"))
+    assert addresses.local_ips() == (("192.0.2.5", "2001:db8::5"), ("172.17.0.1", "172.18.0.1"))
 
 
-def test_so_many_addresses_are_dialled_and_no_more() -> None:
+def test_dial_address_limit_is_32() -> None:
     assert ADDRESSES_MAX == 32
 
 
 @given(st.lists(st.binary(max_size=300), max_size=30), st.lists(st.integers(1, 400), min_size=1, max_size=40))
-def test_frames_survive_any_cutting(frames: list[bytes], cuts: list[int]) -> None:
-    data, reader, got, turn = pack(frames), FrameCutter(), [], 0
+def test_frames_survive_arbitrary_splitting(frames: list[bytes], cuts: list[int]) -> None:
+    data, reader, got, turn = encode_frames(frames), FrameSplitter(), [], 0
     while data:
         size = cuts[turn % len(cuts)]
         got += reader.feed(data[:size], 300)
@@ -145,13 +152,13 @@ def test_frames_survive_any_cutting(frames: list[bytes], cuts: list[int]) -> Non
     assert got == frames
 
 
-def test_a_frame_too_long_is_refused_before_it_is_there() -> None:
-    with pytest.raises(TooLong):
-        list(FrameCutter().feed((301).to_bytes(4, "big"), 300))
-    assert list(FrameCutter().feed((300).to_bytes(4, "big"), 300)) == []
+def test_oversized_frame_is_rejected_from_length_prefix() -> None:
+    with pytest.raises(FrameTooLongError):
+        list(FrameSplitter().feed((301).to_bytes(4, "big"), 300))
+    assert list(FrameSplitter().feed((300).to_bytes(4, "big"), 300)) == []
 
 
-def test_a_queue_refuses_what_does_not_fit() -> None:
+def test_frame_queue_is_bounded() -> None:
     queue = FrameQueue()
     assert sum(queue.put(b"") for _ in range(FRAMES_MAX + 5)) == FRAMES_MAX
     assert queue.clear() == FRAMES_MAX and len(queue) == 0
@@ -161,35 +168,35 @@ def test_a_queue_refuses_what_does_not_fit() -> None:
     assert len(queue.take(QUEUE_BYTES_MAX)) == 4 and queue.take(1) == []
 
 
-def test_a_bucket_refills_with_time() -> None:
-    bucket = Bucket(burst=2, per_s=1, now=0.0)
+def test_token_bucket_refills_over_time() -> None:
+    bucket = LinkTokenBucket(burst=2, per_s=1, now=0.0)
     assert [bucket.take(1, 0.0) for _ in range(3)] == [True, True, False]
     assert not bucket.take(1, 0.5)
     assert bucket.take(1, 1.0) and not bucket.take(1, 1.0)
     assert bucket.take(2, 100.0) and not bucket.take(1, 100.0)
 
 
-def test_an_allowance_ends() -> None:
-    allowance = Allowance()
-    assert allowance.take(STRANGER_BYTES_MAX) and not allowance.take(1)
+def test_unauthenticated_byte_allowance_runs_out() -> None:
+    allowance = UntrustedAllowance()
+    assert allowance.take(UNTRUSTED_BYTES_MAX) and not allowance.take(1)
 
 
-def test_addresses_have_their_quotas_apart_and_few_are_remembered() -> None:
+def test_quotas_are_per_address_and_bounded() -> None:
     quotas = AddressQuotas()
-    assert all(quotas.link("192.0.2.1", 0.0) for _ in range(int(ADDRESS_LINKS_BURST)))
-    assert not quotas.link("192.0.2.1", 0.0) and quotas.link("192.0.2.2", 0.0)
-    assert quotas.received("192.0.2.1", int(ADDRESS_BYTES_BURST), 0.0)
-    assert not quotas.received("192.0.2.1", 1, 0.0)
+    assert all(quotas.allow_link("192.0.2.1", 0.0) for _ in range(int(ADDRESS_LINKS_BURST)))
+    assert not quotas.allow_link("192.0.2.1", 0.0) and quotas.allow_link("192.0.2.2", 0.0)
+    assert quotas.allow_bytes("192.0.2.1", int(ADDRESS_BYTES_BURST), 0.0)
+    assert not quotas.allow_bytes("192.0.2.1", 1, 0.0)
     for number in range(ADDRESS_QUOTAS_MAX):
-        quotas.link(f"other {number}", 0.0)
+        quotas.allow_link(f"other {number}", 0.0)
     assert len(quotas._known) == ADDRESS_QUOTAS_MAX
-    assert quotas.link("192.0.2.1", 0.0)
+    assert quotas.allow_link("192.0.2.1", 0.0)
 
 
 def test_drops_are_counted_by_reason() -> None:
     counters = LinkCounters()
-    counters.drop("queue_full")
-    counters.drop("unreachable", 3)
-    counters.drop("nothing", 0)
+    counters.count_drop("queue_full")
+    counters.count_drop("unreachable", 3)
+    counters.count_drop("nothing", 0)
     assert counters.drops == {"queue_full": 1, "unreachable": 3}
     assert LinkCounters().drops == {}

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from colla.core.contract.bounds import PresenceConfig
+from colla.core.contract.config import PresenceConfig
 from colla.model.keys import SecretKey
 from colla.node.links import iroh_links
-from colla.node.links.addresses import is_public, with_port
-from colla.node.links.iroh_links import Door
-from colla.node.links.relays import Relay
+from colla.node.links.addresses import is_public_ip, with_default_port
+from colla.node.links.iroh_links import LinkListener
+from colla.node.links.relays import RelayServer
 
 GLOBAL = "192.88.99.7"
 
@@ -26,13 +26,13 @@ def silent() -> Iterator[str]:
         yield f"127.0.0.1:{taken.getsockname()[1]}"
 
 
-def come_from(monkeypatch: pytest.MonkeyPatch, origin: str) -> None:
+def fake_origin(monkeypatch: pytest.MonkeyPatch, origin: str) -> None:
     """Make every incoming connection appear to come from `origin`."""
-    receive = Door._receive
-    monkeypatch.setattr(Door, "_receive", lambda self, incoming, _: receive(self, incoming, origin))
+    receive = LinkListener._receive
+    monkeypatch.setattr(LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, origin))
 
 
-def own(monkeypatch: pytest.MonkeyPatch, *ips: str) -> None:
+def set_own_ips(monkeypatch: pytest.MonkeyPatch, *ips: str) -> None:
     monkeypatch.setattr("colla.node.links.reachability.own_ips", lambda: (ips, ()))
 
 
@@ -47,76 +47,76 @@ def own(monkeypatch: pytest.MonkeyPatch, *ips: str) -> None:
         ("[2001:db8::1]:4242", "[2001:db8::1]:4242"),
     ],
 )
-def test_an_owner_names_a_port_or_means_the_nodes(text: str, expected: str) -> None:
-    assert with_port(text, 7) == expected
+def test_address_without_port_gets_default_port(text: str, expected: str) -> None:
+    assert with_default_port(text, 7) == expected
 
 
-def test_public_is_what_the_whole_internet_knows() -> None:
-    assert is_public(GLOBAL) and is_public("2a00:1450:4001:800::1")
+def test_only_global_addresses_are_public() -> None:
+    assert is_public_ip(GLOBAL) and is_public_ip("2a00:1450:4001:800::1")
     assert not any(
-        is_public(ip) for ip in ("10.0.0.1", "100.64.0.1", "127.0.0.1", "fe80::1", "example.org", "")
+        is_public_ip(ip) for ip in ("10.0.0.1", "100.64.0.1", "127.0.0.1", "fe80::1", "example.org", "")
     )
 
 
-async def test_what_the_owner_says_comes_first_and_makes_reachable(bind, monkeypatch) -> None:
-    own(monkeypatch, "192.168.1.2")
+async def test_configured_address_is_listed_first_and_implies_reachable(bind, monkeypatch) -> None:
+    set_own_ips(monkeypatch, "192.168.1.2")
     a, _ = await bind(1)
-    assert not a.reachable()
-    a.tell_address("example.org")
-    assert a.reachable()
+    assert not a.is_reachable()
+    a.set_public_address("example.org")
+    assert a.is_reachable()
     assert a.my_addresses()[0] == f"example.org:{a.port}"
-    a.tell_address("")
-    assert not a.reachable() and "example.org" not in str(a.my_addresses())
+    a.set_public_address("")
+    assert not a.is_reachable() and "example.org" not in str(a.my_addresses())
 
 
-async def test_a_global_ipv4_address_of_its_own_makes_reachable_and_ipv6_does_not(bind, monkeypatch) -> None:
+async def test_global_ipv4_implies_reachable_but_ipv6_does_not(bind, monkeypatch) -> None:
     a, _ = await bind(1)
-    own(monkeypatch, "192.168.1.2", "2a00:1450:4001:800::1")
-    assert not a.reachable()
-    own(monkeypatch, "192.168.1.2", GLOBAL)
-    assert a.reachable()
+    set_own_ips(monkeypatch, "192.168.1.2", "2a00:1450:4001:800::1")
+    assert not a.is_reachable()
+    set_own_ips(monkeypatch, "192.168.1.2", GLOBAL)
+    assert a.is_reachable()
 
 
-async def test_who_gets_through_unasked_proves_that_others_can(bind, monkeypatch) -> None:
-    own(monkeypatch, "192.168.1.2")
-    come_from(monkeypatch, f"{GLOBAL}:4100")
+async def test_unsolicited_connection_proves_reachability(bind, monkeypatch) -> None:
+    set_own_ips(monkeypatch, "192.168.1.2")
+    fake_origin(monkeypatch, f"{GLOBAL}:4100")
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
-    await a_heard.until(a.reachable)
-    own(monkeypatch, "10.9.8.7")
-    assert not a.reachable(), "on another network nothing is proven"
+    await a_heard.until(a.is_reachable)
+    set_own_ips(monkeypatch, "10.9.8.7")
+    assert not a.is_reachable(), "on another network nothing is proven"
 
 
 @pytest.mark.parametrize("origin", ["192.168.1.9:4100", "[fe80::1]:4100"])
-async def test_a_neighbour_proves_nothing(bind, monkeypatch, origin: str) -> None:
-    own(monkeypatch, "192.168.1.2")
-    come_from(monkeypatch, origin)
+async def test_lan_connection_does_not_prove_reachability(bind, monkeypatch, origin: str) -> None:
+    set_own_ips(monkeypatch, "192.168.1.2")
+    fake_origin(monkeypatch, origin)
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(lambda: b.node_id in a_heard.up)
-    assert not a.reachable()
+    assert not a.is_reachable()
 
 
-async def test_who_was_spoken_to_before_proves_nothing(bind, monkeypatch) -> None:
+async def test_connection_from_dialed_address_does_not_prove_reachability(bind, monkeypatch) -> None:
     """The NAT may have accepted the connection as a reply to the earlier dial."""
-    own(monkeypatch, "192.168.1.2")
-    come_from(monkeypatch, f"{GLOBAL}:4100")
+    set_own_ips(monkeypatch, "192.168.1.2")
+    fake_origin(monkeypatch, f"{GLOBAL}:4100")
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     third = SecretKey(bytes([3]) * 32).public
     assert not await a.dial(third, (f"{GLOBAL}:9",), timeout_s=0.05)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(lambda: b.node_id in a_heard.up)
-    assert not a.reachable()
+    assert not a.is_reachable()
 
 
-async def test_a_dial_that_does_not_get_through_at_once_is_told(bind, silent) -> None:
+async def test_slow_dial_is_reported(bind, silent) -> None:
     (a, a_heard), (b, _) = await bind(1), await bind(2)
-    dialling = asyncio.create_task(a.dial(b.node_id, (silent,), timeout_s=1.0))
+    dialing = asyncio.create_task(a.dial(b.node_id, (silent,), timeout_s=1.0))
     await a_heard.until(lambda: a_heard.slow == [b.node_id])
-    assert not await dialling
+    assert not await dialing
 
 
-async def test_a_quick_dial_is_not_called_slow(bind, monkeypatch) -> None:
+async def test_fast_dial_is_not_reported_as_slow(bind, monkeypatch) -> None:
     monkeypatch.setattr(iroh_links, "SLOW_DIAL_S", 1.0)
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
@@ -124,30 +124,30 @@ async def test_a_quick_dial_is_not_called_slow(bind, monkeypatch) -> None:
     assert a_heard.slow == []
 
 
-async def test_an_address_learnt_during_a_dial_is_tried_at_once(bind, silent) -> None:
+async def test_address_learned_during_dial_is_tried_immediately(bind, silent) -> None:
     (a, a_heard), (b, _) = await bind(1), await bind(2)
-    dialling = asyncio.create_task(a.dial(b.node_id, (silent,)))
+    dialing = asyncio.create_task(a.dial(b.node_id, (silent,)))
     await a_heard.until(lambda: a_heard.slow == [b.node_id])
-    a.note_addresses(b.node_id, (f"127.0.0.1:{b.port}",))
-    assert await dialling
+    a.add_addresses(b.node_id, (f"127.0.0.1:{b.port}",))
+    assert await dialing
 
 
-async def test_who_is_dialled_in_vain_is_known_until_a_link_is_up(bind, silent, monkeypatch) -> None:
+async def test_peer_is_listed_as_unreached_until_link_opens(bind, silent, monkeypatch) -> None:
     monkeypatch.setattr(iroh_links, "DIAL_TIMEOUT_S", 0.2)
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert not await a.dial(b.node_id, (silent,), timeout_s=0.5)
-    assert a.unreached() == (b.node_id,)
+    assert a.unreachable_peers() == (b.node_id,)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(lambda: b.node_id in a_heard.up)
-    assert a.unreached() == ()
+    assert a.unreachable_peers() == ()
 
 
-async def test_many_interfaces_do_not_push_the_relay_out(bind, monkeypatch) -> None:
-    relay = Relay(lambda _: True)
+async def test_relay_address_is_advertised_despite_many_interfaces(bind, monkeypatch) -> None:
+    relay = RelayServer(lambda _: True)
     await relay.start("127.0.0.1", 0)
     url = f"http://127.0.0.1:{relay.port}/"
     a, _ = await bind(1, host="0.0.0.0")
-    own(monkeypatch, *(f"10.0.0.{number}" for number in range(40)))
+    set_own_ips(monkeypatch, *(f"10.0.0.{number}" for number in range(40)))
     assert await a.use_relay(url)
     addresses = a.my_addresses()
     await relay.close()

@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 from blake3 import blake3
-from patience import eventually
+from waiting import eventually
 
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -20,21 +20,21 @@ from colla.model.keys import SecretKey
 from colla.node.links import addresses
 from colla.node.links import relays as relay_module
 from colla.node.links import relays as relaying
-from colla.node.links.iroh_links import HEARSAY_S, Peer
-from colla.node.links.relays import CHALLENGE_CONTEXT, Relay, Relaying
+from colla.node.links.iroh_links import NEW_ADDRESS_WINDOW_S, PeerLinkState
+from colla.node.links.relays import CHALLENGE_CONTEXT, RelayManager, RelayServer
 
 
 @pytest.fixture
 async def relay():
     admitted: dict[bytes, None] = {}
-    relay = Relay(lambda node_id: node_id in admitted)
+    relay = RelayServer(lambda node_id: node_id in admitted)
     await relay.start("127.0.0.1", 0)
     relay.admitted = admitted
     yield relay
     await relay.close()
 
 
-async def test_it_joins_nodes_that_have_no_address_of_each_other(relay, bind) -> None:
+async def test_relay_connects_nodes_without_direct_address(relay, bind) -> None:
     url = f"http://127.0.0.1:{relay.port}"
     (a, _), (b, b_heard) = await bind(1), await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
@@ -49,21 +49,19 @@ async def test_it_joins_nodes_that_have_no_address_of_each_other(relay, bind) ->
     assert any(address == f"relay:{url}/" for address in b_heard.up[a.node_id])
 
 
-async def test_without_being_inserted_a_peers_relay_is_dialled_if_it_is_outside(
-    relay, bind, monkeypatch
-) -> None:
+async def test_relay_of_peer_is_dialed_only_if_external(relay, bind, monkeypatch) -> None:
     url = f"http://127.0.0.1:{relay.port}"
     (a, _), (b, b_heard) = await bind(1), await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
     assert await b.use_relay(url)
     assert not await a.dial(b.node_id, (f"relay:{url}",))
     assert relay.counters().clients == 1
-    monkeypatch.setattr(addresses, "is_outside", lambda ip, own: True)
+    monkeypatch.setattr(addresses, "is_external_address", lambda ip, own: True)
     assert await a.dial(b.node_id, (f"relay:{url}",))
     await b_heard.until(lambda: a.node_id in b_heard.up)
 
 
-async def test_a_stranger_is_not_admitted(relay, bind, monkeypatch) -> None:
+async def test_non_member_is_not_admitted(relay, bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.reachability.RELAY_ONLINE_TIMEOUT_S", 0.5)
     a, _ = await bind(1)
     assert not await a.use_relay(f"http://127.0.0.1:{relay.port}")
@@ -71,7 +69,7 @@ async def test_a_stranger_is_not_admitted(relay, bind, monkeypatch) -> None:
     assert a.my_addresses() == (f"127.0.0.1:{a.port}",)
 
 
-async def test_a_relay_can_be_dropped(relay, bind) -> None:
+async def test_relay_can_be_dropped_and_reused(relay, bind) -> None:
     url = f"http://127.0.0.1:{relay.port}"
     a, _ = await bind(1)
     relay.admitted[a.node_id] = None
@@ -81,7 +79,7 @@ async def test_a_relay_can_be_dropped(relay, bind) -> None:
     assert await a.use_relay(url)
 
 
-async def test_no_relay_there_is_no_relay_used(bind, monkeypatch) -> None:
+async def test_unreachable_relay_is_not_used(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.reachability.RELAY_ONLINE_TIMEOUT_S", 0.3)
     a, _ = await bind(1)
     assert not await a.use_relay("http://127.0.0.1:9")
@@ -89,14 +87,14 @@ async def test_no_relay_there_is_no_relay_used(bind, monkeypatch) -> None:
     await a.drop_relay("http://127.0.0.1:9")
 
 
-async def test_its_port_may_be_taken(relay) -> None:
-    second = Relay(lambda _: True)
+async def test_port_in_use_is_reported(relay) -> None:
+    second = RelayServer(lambda _: True)
     with pytest.raises(CollaError) as error:
         await second.start("127.0.0.1", relay.port)
     assert error.value.code == "port_in_use" and str(relay.port) in error.value.message
 
 
-class Client:
+class RawRelayClient:
     """A hand-written relay client that can send messages which iroh never would."""
 
     def __init__(self, session: aiohttp.ClientSession, port: int, seed: int) -> None:
@@ -117,8 +115,8 @@ class Client:
 async def client(relay):
     async with aiohttp.ClientSession() as session:
 
-        def make(seed: int, admitted: bool = True) -> Client:
-            client = Client(session, relay.port, seed)
+        def make(seed: int, admitted: bool = True) -> RawRelayClient:
+            client = RawRelayClient(session, relay.port, seed)
             if admitted:
                 relay.admitted[client.key.public] = None
             return client
@@ -126,7 +124,7 @@ async def client(relay):
         yield make
 
 
-async def test_the_key_must_be_proved(client, relay) -> None:
+async def test_client_must_prove_member_key(client, relay) -> None:
     socket = await client(1).connect(signature=os.urandom(64))
     assert (await socket.receive_bytes())[0] == relay_module.DENIED
     socket = await client(2, admitted=False).connect()
@@ -139,7 +137,7 @@ async def test_the_key_must_be_proved(client, relay) -> None:
 @pytest.mark.parametrize(
     "message", [b"", b"\x04short", b"\x09\x01", b"\x63what", b"\x04" + bytes(200_000)], ids=len
 )
-async def test_a_malformed_message_ends_that_client_only(client, relay, message: bytes) -> None:
+async def test_malformed_message_disconnects_only_its_sender(client, relay, message: bytes) -> None:
     bad, good = client(1), client(2)
     bad_socket, good_socket = await bad.connect(), await good.connect()
     assert await bad_socket.receive_bytes() == await good_socket.receive_bytes() == b"\x02"
@@ -149,7 +147,7 @@ async def test_a_malformed_message_ends_that_client_only(client, relay, message:
     assert await good_socket.receive_bytes() == b"\x0a12345678"
 
 
-async def test_packets_are_passed_on_and_the_gone_are_announced(client, relay) -> None:
+async def test_packets_are_forwarded_and_disconnects_announced(client, relay) -> None:
     a, b = client(1), client(2)
     to_a, to_b = await a.connect(), await b.connect()
     assert await to_a.receive_bytes() == await to_b.receive_bytes() == b"\x02"
@@ -163,7 +161,7 @@ async def test_packets_are_passed_on_and_the_gone_are_announced(client, relay) -
     assert relay.counters().packets == 2 and relay.counters().dropped == 1
 
 
-async def test_the_same_node_again_takes_over(client, relay) -> None:
+async def test_reconnect_replaces_old_connection(client, relay) -> None:
     a, b = client(1), client(2)
     old, to_b = await a.connect(), await b.connect()
     assert await old.receive_bytes() == await to_b.receive_bytes() == b"\x02"
@@ -175,20 +173,20 @@ async def test_the_same_node_again_takes_over(client, relay) -> None:
     assert await new.receive_bytes() == b"\x06" + b.key.public + b"\x00x"
 
 
-async def test_the_removed_are_disconnected(client, relay) -> None:
+async def test_removed_member_is_disconnected(client, relay) -> None:
     a = client(1)
     socket = await a.connect()
     assert await socket.receive_bytes() == b"\x02"
-    await relay.recheck()
+    await relay.disconnect_disallowed()
     await socket.send_bytes(b"\x0912345678")
     assert await socket.receive_bytes() == b"\x0a12345678"
     del relay.admitted[a.key.public]
-    closing = asyncio.create_task(relay.recheck())
+    closing = asyncio.create_task(relay.disconnect_disallowed())
     assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
     await closing
 
 
-async def test_a_client_that_reads_nothing_loses_packets_and_nobody_else_does() -> None:
+async def test_backlog_of_stalled_client_is_bounded() -> None:
     sent: list[bytes] = []
 
     class Stuck:
@@ -201,7 +199,7 @@ async def test_a_client_that_reads_nothing_loses_packets_and_nobody_else_does() 
     assert fitted == relay_module.BACKLOG_BYTES_MAX // 60_000
 
 
-class Group:
+class FakeGroupView:
     """One node's view of the relays that online nodes offer. The first belongs to its own member."""
 
     def __init__(self) -> None:
@@ -215,7 +213,7 @@ class Group:
         return SimpleNamespace(announcement=SimpleNamespace(contribution=contribution))
 
 
-class Links:
+class FakeLinks:
     """Fake links that record which relays are in use. No relay ever responds."""
 
     def __init__(self) -> None:
@@ -230,16 +228,18 @@ class Links:
 
 
 @pytest.fixture
-async def made(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Relaying, Group, Links]]:
-    monkeypatch.setattr(relaying, "LOOK_S", 0.01)
-    group, links = Group(), Links()
-    settings = SimpleNamespace(now=SimpleNamespace(router=False, introducer=""))
-    made = Relaying(lambda: group, links, settings)  # type: ignore[arg-type,return-value]
+async def made(
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[tuple[RelayManager, FakeGroupView, FakeLinks]]:
+    monkeypatch.setattr(relaying, "RECONCILE_INTERVAL_S", 0.01)
+    group, links = FakeGroupView(), FakeLinks()
+    settings = SimpleNamespace(now=SimpleNamespace(router=False, external_relay=""))
+    made = RelayManager(lambda: group, links, settings)  # type: ignore[arg-type,return-value]
     yield made, group, links
     await made.close()
 
 
-def taken() -> tuple[socket.socket, int]:
+def occupy_port() -> tuple[socket.socket, int]:
     """Listen on a free TCP port, and return the socket and the port."""
     other = socket.socket()
     other.bind(("0.0.0.0", 0))
@@ -247,13 +247,13 @@ def taken() -> tuple[socket.socket, int]:
     return other, other.getsockname()[1]
 
 
-def free() -> int:
-    other, port = taken()
+def free_port() -> int:
+    other, port = occupy_port()
     other.close()
     return port
 
 
-async def listens(port: int) -> bool:
+async def is_listening(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
     except OSError:
@@ -262,50 +262,50 @@ async def listens(port: int) -> bool:
     return True
 
 
-async def test_a_relay_whose_port_is_taken_runs_as_soon_as_it_is_free(made: Any) -> None:
+async def test_relay_starts_once_port_becomes_free(made: Any) -> None:
     relays, _, _ = made
-    other, port = taken()
+    other, port = occupy_port()
     with other:
         await relays.start(f"http://127.0.0.1:{port}")
         assert str(port) in relays.problem
     await eventually(lambda: not relays.problem)
-    assert await listens(port)
+    assert await is_listening(port)
 
 
-async def test_the_owner_moves_and_ends_the_relay(made: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_owner_can_move_and_stop_relay(made: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """This works even if closing the relay takes longer than the interval of the restart check."""
-    close = Relay.close
+    close = RelayServer.close
 
-    async def close_slowly(relay: Relay) -> None:
+    async def close_slowly(relay: RelayServer) -> None:
         await close(relay)
         await asyncio.sleep(0.1)
 
-    monkeypatch.setattr(Relay, "close", close_slowly)
+    monkeypatch.setattr(RelayServer, "close", close_slowly)
     relays, _, _ = made
-    first, second = free(), free()
+    first, second = free_port(), free_port()
     await relays.start(f"http://127.0.0.1:{first}")
-    assert await listens(first)
-    await relays.contribute(f"http://127.0.0.1:{second}")
-    assert await listens(second) and not await listens(first)
-    await relays.contribute("")
-    assert not await listens(second)
+    assert await is_listening(first)
+    await relays.set_relay_url(f"http://127.0.0.1:{second}")
+    assert await is_listening(second) and not await is_listening(first)
+    await relays.set_relay_url("")
+    assert not await is_listening(second)
 
 
-async def test_a_relay_that_cannot_run_is_refused_and_the_old_one_goes_on(made: Any) -> None:
+async def test_invalid_relay_setting_keeps_old_relay_running(made: Any) -> None:
     relays, _, _ = made
-    first = free()
+    first = free_port()
     await relays.start(f"http://127.0.0.1:{first}")
-    other, port = taken()
+    other, port = occupy_port()
     with other, pytest.raises(CollaError) as error:
-        await relays.contribute(f"http://127.0.0.1:{port}")
+        await relays.set_relay_url(f"http://127.0.0.1:{port}")
     assert error.value.code == "port_in_use"
     with pytest.raises(CollaError) as error:
-        await relays.contribute("nonsense")
+        await relays.set_relay_url("nonsense")
     assert error.value.code == "bad_relay"
-    assert await listens(first) and not relays.problem
+    assert await is_listening(first) and not relays.problem
 
 
-async def test_a_relay_that_never_answered_is_dropped_with_its_member(made: Any) -> None:
+async def test_unresponsive_relay_is_dropped_when_no_longer_offered(made: Any) -> None:
     relays, group, links = made
     group.offered = ["http://192.0.2.1:3340"]
     await relays.start("")
@@ -314,7 +314,7 @@ async def test_a_relay_that_never_answered_is_dropped_with_its_member(made: Any)
     await eventually(lambda: not links.used)
 
 
-async def test_only_ones_own_member_names_a_relay_at_home(made: Any) -> None:
+async def test_private_relay_address_is_accepted_only_from_own_member(made: Any) -> None:
     relays, group, links = made
     inside = [
         "http://127.0.0.1:631",
@@ -325,25 +325,25 @@ async def test_only_ones_own_member_names_a_relay_at_home(made: Any) -> None:
     group.offered = ["http://10.0.0.2:3340", *inside, "http://192.88.99.1:3340"]
     await relays.start("")
     await eventually(lambda: links.used == ["http://10.0.0.2:3340", "http://192.88.99.1:3340/"])
-    assert relays.refused == inside
+    assert relays.rejected_urls == inside
 
 
-async def test_a_relay_is_asked_at_the_address_that_was_judged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relay_is_contacted_at_validated_address(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [("192.88.99.1:3340",), ("192.88.99.1:3340", "10.0.0.1:3340")]
 
     async def resolve(name: str, port: int) -> tuple[str, ...]:
         return answers.pop(0)
 
     monkeypatch.setattr(addresses, "resolve", resolve)
-    assert await addresses.relay_outside("http://relay.example:3340") == "http://192.88.99.1:3340/"
-    assert await addresses.relay_outside("http://relay.example:3340") is None
+    assert await addresses.resolve_public_relay("http://relay.example:3340") == "http://192.88.99.1:3340/"
+    assert await addresses.resolve_public_relay("http://relay.example:3340") is None
 
 
-def test_a_peer_that_is_said_to_be_everywhere_is_looked_for_in_few_places() -> None:
-    peer, tried = Peer(b"a", b"b", bytes(8), int), set()
+def test_dial_addresses_per_peer_are_limited() -> None:
+    peer, tried = PeerLinkState(b"a", b"b", bytes(8), int), set()
     for port in range(1, 1000):
-        peer.hear([f"10.0.0.1:{port}"], 0.0)
+        peer.add_reported_addresses([f"10.0.0.1:{port}"], 0.0)
         tried.update(peer.addresses)
     assert len(tried) == addresses.ADDRESSES_MAX
-    peer.hear(["10.0.0.2:1"], HEARSAY_S + 1)
+    peer.add_reported_addresses(["10.0.0.2:1"], NEW_ADDRESS_WINDOW_S + 1)
     assert peer.addresses[0] == "10.0.0.2:1"

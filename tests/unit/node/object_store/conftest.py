@@ -11,19 +11,19 @@ from link_streams import MemoryStream, stream_pair
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkError
-from colla.node.object_store import Damage, ObjectStore, Served, serve_objects
+from colla.node.object_store import ChunkCorruption, ObjectStore, ServeResult, serve_objects
 
 GIB = 1 << 30
 
 
-class Net:
+class FakeNetwork:
     """Nodes with object stores, reached by in-memory streams. A node without a store is unreachable."""
 
     def __init__(self) -> None:
         self.stores: dict[NodeId, ObjectStore] = {}
         self.faults: dict[NodeId, Callable[[bytes], Awaitable[bytes]]] = {}
         self.opened: list[NodeId] = []
-        self.served: list[tuple[NodeId, Served]] = []
+        self.served: list[tuple[NodeId, ServeResult]] = []
         self.tasks: list[asyncio.Task[None]] = []
 
     async def open_stream(self, node: NodeId) -> MemoryStream:
@@ -44,41 +44,41 @@ class Net:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
 
-class Stores:
+class StoreFactory:
     """A factory for stores in the test's directory. It collects their corruption reports in `damage`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.open_ones: list[ObjectStore] = []
-        self.damage: list[Damage] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.opened_stores: list[ObjectStore] = []
+        self.damage: list[ChunkCorruption] = []
 
     async def open(self, name: str = "store", quota_bytes: int = GIB) -> ObjectStore:
-        store = await ObjectStore.open(self.folder / name, quota_bytes, self.damage.append)
-        self.open_ones.append(store)
+        store = await ObjectStore.open(self.directory / name, quota_bytes, self.damage.append)
+        self.opened_stores.append(store)
         return store
 
     def files(self, name: str = "store") -> dict[str, int]:
         """Return the size of every chunk, marker, temporary and quarantined file, by relative path."""
-        root = self.folder / name
+        root = self.directory / name
         kinds = ("chunks", "held", "partial", "temporary", "quarantine")
         found = [path for kind in kinds for path in (root / kind).rglob("*") if path.is_file()]
         return {str(path.relative_to(root)): path.stat().st_size for path in sorted(found)}
 
     def chunk_path(self, chunk: bytes, name: str = "store") -> Path:
-        return self.folder / name / "chunks" / chunk.hex()[:2] / chunk.hex()
+        return self.directory / name / "chunks" / chunk.hex()[:2] / chunk.hex()
 
 
 @pytest.fixture
-async def stores(tmp_path: Path) -> AsyncIterator[Stores]:
-    made = Stores(tmp_path)
+async def stores(tmp_path: Path) -> AsyncIterator[StoreFactory]:
+    made = StoreFactory(tmp_path)
     yield made
-    for store in made.open_ones:
+    for store in made.opened_stores:
         await store.close()
 
 
 @pytest.fixture
-async def net() -> AsyncIterator[Net]:
-    made = Net()
+async def net() -> AsyncIterator[FakeNetwork]:
+    made = FakeNetwork()
     yield made
     await made.close()
 
@@ -86,13 +86,13 @@ async def net() -> AsyncIterator[Net]:
 @pytest.fixture
 def site(tmp_path: Path) -> Path:
     """Return a directory with nested, empty, executable and large files."""
-    folder = tmp_path / "site"
-    write(folder / "index.html", b"<h1>hello</h1>")
-    write(folder / "empty.txt", b"")
-    write(folder / "deep/er/page ä.html", b"page" * 1000)
-    write(folder / "bin/run", b"#!/bin/sh\n").chmod(0o755)
-    write(folder / "video.bin", noise(2_600_000))
-    return folder
+    directory = tmp_path / "site"
+    write(directory / "index.html", b"<h1>hello</h1>")
+    write(directory / "empty.txt", b"")
+    write(directory / "deep/er/page ä.html", b"page" * 1000)
+    write(directory / "bin/run", b"#!/bin/sh\n").chmod(0o755)
+    write(directory / "video.bin", noise(2_600_000))
+    return directory
 
 
 def write(path: Path, data: bytes) -> Path:

@@ -16,38 +16,51 @@ from typing import Any
 
 import msgspec
 import pytest
-from stored import put_bytes
+from object_bytes import put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, digest
-from colla.model.manifest import BadManifest, ChunkId, FolderManifest, PartsManifest, Piece, build_folder
+from colla.model.manifest import (
+    BadManifestError,
+    ChunkData,
+    ChunkId,
+    DirectoryManifest,
+    PartsManifest,
+    build_directory,
+)
 from colla.node.object_store import (
-    ChunkNotHeld,
-    CorruptChunk,
-    ObjectIncomplete,
+    ChunkMissingError,
+    CorruptChunkError,
+    ObjectIncompleteError,
     ObjectStore,
-    Progress,
-    QuotaExceeded,
+    QuotaExceededError,
+    TransferProgress,
 )
 from colla.node.object_store import chunk_store as chunk_store_module
 from colla.node.object_store import store as store_module
 from colla.node.object_store.chunk_store import ChunkStore
-from colla.node.object_store.store import PASS_S, RATE_BYTES_S_MAX, RATE_BYTES_S_MIN, Checked, Scrubber
+from colla.node.object_store.store import (
+    RATE_BYTES_S_MAX,
+    RATE_BYTES_S_MIN,
+    SCRUB_PERIOD_S,
+    ChunkScrubber,
+    ScrubResult,
+)
 
 
-def contents(folder: Path) -> dict[str, tuple[bytes, bool]]:
+def contents(directory: Path) -> dict[str, tuple[bytes, bool]]:
     return {
-        str(path.relative_to(folder)): (
+        str(path.relative_to(directory)): (
             path.read_bytes(),
             os.access(path, os.X_OK) and bool(path.stat().st_mode & 0o100),
         )
-        for path in sorted(folder.rglob("*"))
+        for path in sorted(directory.rglob("*"))
         if path.is_file()
     }
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+def names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
 
 
 async def error_of(awaitable: Any) -> CollaError:
@@ -56,29 +69,27 @@ async def error_of(awaitable: Any) -> CollaError:
     return caught.value
 
 
-async def test_a_folder_comes_back_as_it_was(stores: Any, site: Path, tmp_path: Path) -> None:
+async def test_directory_round_trips(stores: Any, site: Path, tmp_path: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     assert store.has(stored.object)
     assert stored.files == 5
     assert stored.size == sum(len(data) for data, _ in contents(site).values())
-    target = await store.materialise(stored.object, tmp_path / "out")
+    target = await store.materialize(stored.object, tmp_path / "out")
     assert contents(target) == contents(site)
     for path in [target, *target.rglob("*")]:
         assert not path.stat().st_mode & 0o222, path
-    await store.remove_materialised(target)
+    await store.remove_materialized(target)
     assert not target.exists()
 
 
-async def test_what_is_put_is_what_would_be_built_in_memory(stores: Any, site: Path) -> None:
+async def test_put_matches_in_memory_build(stores: Any, site: Path) -> None:
     store = await stores.open()
-    built, _ = build_folder(contents(site))
+    built, _ = build_directory(contents(site))
     assert (await store.put(site)).object == built.object
 
 
-async def test_putting_again_gives_the_same_object_and_takes_no_space(
-    stores: Any, site: Path, tmp_path: Path
-) -> None:
+async def test_repeated_put_is_deduplicated(stores: Any, site: Path, tmp_path: Path) -> None:
     store = await stores.open()
     first = await store.put(site)
     before = stores.files()
@@ -89,18 +100,18 @@ async def test_putting_again_gives_the_same_object_and_takes_no_space(
     assert stores.files() == before
 
 
-async def test_files_and_bytes(stores: Any, tmp_path: Path, noise: Any, write: Any) -> None:
+async def test_single_file_round_trips(stores: Any, tmp_path: Path, noise: Any, write: Any) -> None:
     store = await stores.open()
     data = noise(2_100_000)
     from_file = await store.put(write(tmp_path / "picture", data))
     assert b"".join([piece async for piece in store.read(from_file.object)]) == data
-    target = await store.materialise(from_file.object, tmp_path / "got")
+    target = await store.materialize(from_file.object, tmp_path / "got")
     assert target.read_bytes() == data
     empty = await put_bytes(store, b"")
     assert b"".join([piece async for piece in store.read(empty.object)]) == b""
 
 
-async def test_one_file_of_a_folder_can_be_read(stores: Any, site: Path) -> None:
+async def test_one_file_of_directory_can_be_read(stores: Any, site: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     for path, (data, _) in contents(site).items():
@@ -109,15 +120,15 @@ async def test_one_file_of_a_folder_can_be_read(stores: Any, site: Path) -> None
     assert error.code == "no_such_file"
 
 
-async def test_progress_ends_with_everything(stores: Any, site: Path) -> None:
+async def test_progress_is_monotonic_and_reaches_total(stores: Any, site: Path) -> None:
     store = await stores.open()
-    seen: list[Progress] = []
+    seen: list[TransferProgress] = []
     stored = await store.put(site, seen.append)
-    assert seen[-1] == Progress(stored.size, stored.size)
+    assert seen[-1] == TransferProgress(stored.size, stored.size)
     assert [step.done_bytes for step in seen] == sorted(step.done_bytes for step in seen)
 
 
-async def test_what_is_left_out_is_left_out(stores: Any, site: Path, write: Any) -> None:
+async def test_excluded_paths_are_not_stored(stores: Any, site: Path, write: Any) -> None:
     store = await stores.open()
     before = await store.put(site)
     write(site / ".git/HEAD", b"ref")
@@ -127,7 +138,7 @@ async def test_what_is_left_out_is_left_out(stores: Any, site: Path, write: Any)
 # Bad input
 
 
-async def test_what_is_missing_or_empty(stores: Any, tmp_path: Path) -> None:
+async def test_missing_or_empty_source_is_rejected(stores: Any, tmp_path: Path) -> None:
     store = await stores.open()
     (tmp_path / "empty/deep").mkdir(parents=True)
     assert (await error_of(store.put(tmp_path / "empty"))).code == "directory_empty"
@@ -135,7 +146,9 @@ async def test_what_is_missing_or_empty(stores: Any, tmp_path: Path) -> None:
     assert stores.files() == {}
 
 
-async def test_an_unreadable_file_or_folder(stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreadable_source_is_reported(
+    stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # The tests may run as root, which ignores file permissions.
     store = await stores.open()
     really_open, really_scan = os.open, os.scandir
@@ -160,7 +173,7 @@ async def test_an_unreadable_file_or_folder(stores: Any, site: Path, monkeypatch
     assert (await error_of(store.put(site))).code == "unreadable"
 
 
-async def test_links_inside_the_folder_are_followed_as_files(stores: Any, site: Path) -> None:
+async def test_internal_symlinks_are_stored_as_files(stores: Any, site: Path) -> None:
     store = await stores.open()
     (site / "deep/home.html").symlink_to("../index.html")
     stored = await store.put(site)
@@ -170,7 +183,7 @@ async def test_links_inside_the_folder_are_followed_as_files(stores: Any, site: 
 
 
 @pytest.mark.parametrize("target", ["/etc/passwd", "../outside", "nowhere", "deep", "link"])
-async def test_other_links_are_refused(stores: Any, site: Path, write: Any, target: str) -> None:
+async def test_other_symlinks_are_rejected(stores: Any, site: Path, write: Any, target: str) -> None:
     store = await stores.open()
     write(site.parent / "outside", b"secret")
     (site / "link").symlink_to(target)
@@ -180,7 +193,7 @@ async def test_other_links_are_refused(stores: Any, site: Path, write: Any, targ
     assert stores.files() == {}
 
 
-async def test_pipes_and_sockets_are_refused(
+async def test_pipes_and_sockets_are_rejected(
     stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
@@ -193,9 +206,7 @@ async def test_pipes_and_sockets_are_refused(
         assert (await error_of(store.put(site))).code == "not_a_file"
 
 
-async def test_names_that_other_computers_cannot_hold_are_refused(
-    stores: Any, site: Path, write: Any
-) -> None:
+async def test_non_portable_names_are_rejected(stores: Any, site: Path, write: Any) -> None:
     store = await stores.open()
     write(site / "INDEX.html", b"")
     assert (await error_of(store.put(site))).code == "bad_path"
@@ -206,7 +217,7 @@ async def test_names_that_other_computers_cannot_hold_are_refused(
 
 
 @pytest.mark.parametrize("new", [b"longer than it was before", b"x"])
-async def test_a_file_that_changes_meanwhile_is_an_error(
+async def test_file_changed_during_put_is_reported(
     stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch, new: bytes
 ) -> None:
     store = await stores.open()
@@ -227,53 +238,51 @@ async def test_a_file_that_changes_meanwhile_is_an_error(
 # Corruption
 
 
-async def test_a_corrupt_chunk_is_noticed_put_aside_and_healed_by_putting(stores: Any, site: Path) -> None:
+async def test_corrupt_chunk_is_quarantined_and_repaired_by_put(stores: Any, site: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     manifest = await store.manifest(stored.object)
-    assert isinstance(manifest, FolderManifest)
+    assert isinstance(manifest, DirectoryManifest)
     chunk = manifest.chunks[0].id
     path = stores.chunk_path(chunk)
     path.write_bytes(b"!" + path.read_bytes()[1:])
-    with pytest.raises(CorruptChunk):
+    with pytest.raises(CorruptChunkError):
         await store.read_chunk(chunk)
     await asyncio.sleep(0)
     assert [(damage.chunk, damage.objects) for damage in stores.damage] == [(chunk, (stored.object,))]
     assert not store.has(stored.object)
     assert f"quarantine/{chunk.hex()}" in stores.files()
-    with pytest.raises(ChunkNotHeld):
+    with pytest.raises(ChunkMissingError):
         await store.read_chunk(chunk)
     assert [missing.id for missing in await store.missing_chunks(stored.object)] == [chunk]
-    with pytest.raises(ObjectIncomplete):
+    with pytest.raises(ObjectIncompleteError):
         await store.finish_fetch(stored.object)
     await store.put(site)
     assert store.has(stored.object)
 
 
-async def test_putting_mends_a_chunk_whose_damage_nobody_noticed(
-    stores: Any, site: Path, tmp_path: Path
-) -> None:
+async def test_put_repairs_undetected_corruption(stores: Any, site: Path, tmp_path: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     for path in (tmp_path / "store/chunks").rglob("*"):
         if path.is_file():
             path.write_bytes(b"")
     assert await store.put(site) == stored
-    assert contents(await store.materialise(stored.object, tmp_path / "out")) == contents(site)
+    assert contents(await store.materialize(stored.object, tmp_path / "out")) == contents(site)
 
 
-async def test_a_chunk_file_that_vanished_is_noticed(stores: Any, site: Path) -> None:
+async def test_missing_chunk_file_is_detected(stores: Any, site: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     stores.chunk_path(stored.object).unlink()
-    with pytest.raises(ChunkNotHeld):
+    with pytest.raises(ChunkMissingError):
         await store.manifest(stored.object)
     await asyncio.sleep(0)
-    assert [damage.why for damage in stores.damage] == ["its file is gone"]
+    assert [damage.reason for damage in stores.damage] == ["its file is gone"]
     assert not store.has(stored.object)
 
 
-async def test_a_chunk_that_the_disk_cannot_read_is_damage(
+async def test_read_error_counts_as_corruption(
     stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
@@ -282,19 +291,19 @@ async def test_a_chunk_that_the_disk_cannot_read_is_damage(
     def fail(path: Path, *, from_disk: bool) -> bytes:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(chunk_store_module, "read_whole", fail)
-    with pytest.raises(CorruptChunk):
+    monkeypatch.setattr(chunk_store_module, "read_file_bytes", fail)
+    with pytest.raises(CorruptChunkError):
         await store.manifest(stored.object)
     assert not store.has(stored.object)
 
 
-async def test_the_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_store_module, "QUARANTINED_MAX", 2)
     store = await stores.open()
     for number in range(4):
         stored = await put_bytes(store, b"%d" % number)
         stores.chunk_path(stored.object).write_bytes(b"bad")
-        with pytest.raises(CorruptChunk):
+        with pytest.raises(CorruptChunkError):
             await store.manifest(stored.object)
     assert len([path for path in stores.files() if path.startswith("quarantine/")]) == 2
 
@@ -302,9 +311,7 @@ async def test_the_quarantine_is_bounded(stores: Any, monkeypatch: pytest.Monkey
 # Deduplication, quota and full disks
 
 
-async def test_deleting_one_object_keeps_what_the_other_needs(
-    stores: Any, tmp_path: Path, noise: Any, write: Any
-) -> None:
+async def test_delete_keeps_shared_chunks(stores: Any, tmp_path: Path, noise: Any, write: Any) -> None:
     store = await stores.open()
     shared, own = noise(3_000_000, 1), noise(1_500_000, 2)
     write(tmp_path / "one/video", shared)
@@ -317,20 +324,18 @@ async def test_deleting_one_object_keeps_what_the_other_needs(
     assert await store.delete(two.object)
     assert store.total_bytes() == only_one
     assert store.total_bytes() == sum(stores.files().values())
-    assert (await store.materialise(one.object, tmp_path / "out") / "video").read_bytes() == shared
+    assert (await store.materialize(one.object, tmp_path / "out") / "video").read_bytes() == shared
     assert not await store.delete(two.object)
     await store.delete(one.object)
     assert stores.files() == {}
     assert store.list_objects() == []
 
 
-async def test_more_than_the_quota_is_refused_and_nothing_stays(
-    stores: Any, tmp_path: Path, noise: Any
-) -> None:
+async def test_put_over_quota_is_rejected_and_cleaned_up(stores: Any, tmp_path: Path, noise: Any) -> None:
     store = await stores.open(quota_bytes=3_000_000)
     first = await put_bytes(store, noise(2_000_000, 1))
     before = stores.files()
-    with pytest.raises(QuotaExceeded):
+    with pytest.raises(QuotaExceededError):
         await put_bytes(store, noise(2_000_000, 2))
     assert stores.files() == before
     assert store.has(first.object)
@@ -339,13 +344,13 @@ async def test_more_than_the_quota_is_refused_and_nothing_stays(
     store.quota_bytes = 1_000
     assert store.has(second.object)
     assert await put_bytes(store, noise(2_000_000, 2)) == second
-    with pytest.raises(QuotaExceeded):
+    with pytest.raises(QuotaExceededError):
         await put_bytes(store, b"one more")
 
 
 @pytest.mark.parametrize("call", ["fsync", "write", "open"])
 @pytest.mark.parametrize("after", [0, 1, 3])
-async def test_a_full_disk_loses_nothing_and_leaves_nothing(
+async def test_full_disk_loses_nothing_and_leaves_no_partial_files(
     stores: Any, site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, after: int
 ) -> None:
     store = await stores.open()
@@ -371,14 +376,12 @@ async def test_a_full_disk_loses_nothing_and_leaves_nothing(
     stored = await store.put(site)
     monkeypatch.setattr(os, call, full)
     if call != "fsync":  # Materialized files are not synced.
-        assert (await error_of(store.materialise(stored.object, tmp_path / "out"))).code == "disk_full"
+        assert (await error_of(store.materialize(stored.object, tmp_path / "out"))).code == "disk_full"
         monkeypatch.undo()
         assert names(tmp_path) == ["site", "store"]
 
 
-async def test_puts_and_deletes_at_once_do_not_disturb_each_other(
-    stores: Any, tmp_path: Path, noise: Any
-) -> None:
+async def test_concurrent_puts_and_deletes_do_not_interfere(stores: Any, tmp_path: Path, noise: Any) -> None:
     store = await stores.open()
     data = noise(1_500_000)
 
@@ -392,18 +395,18 @@ async def test_puts_and_deletes_at_once_do_not_disturb_each_other(
     assert stores.files() == {}
 
 
-async def test_the_folder_is_for_its_owner_only(stores: Any, tmp_path: Path) -> None:
+async def test_store_directory_is_private(stores: Any, tmp_path: Path) -> None:
     await stores.open()
     assert stat.S_IMODE((tmp_path / "store").stat().st_mode) == 0o700
 
 
-async def test_a_store_that_cannot_be_opened_says_why(tmp_path: Path, write: Any) -> None:
+async def test_open_failure_is_reported(tmp_path: Path, write: Any) -> None:
     write(tmp_path / "file", b"")
     error = await error_of(ObjectStore.open(tmp_path / "file" / "store", 1, lambda damage: None))
     assert error.code == "disk_failed"
 
 
-async def test_an_object_counts_as_held_only_when_all_of_it_is_on_the_disk(
+async def test_object_is_marked_complete_only_after_sync(
     stores: Any, site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
@@ -430,7 +433,7 @@ async def test_an_object_counts_as_held_only_when_all_of_it_is_on_the_disk(
     assert (tmp_path / "store/held").stat().st_ino in synchronised
 
 
-async def test_everything_is_there_after_a_restart(stores: Any, site: Path) -> None:
+async def test_objects_survive_restart(stores: Any, site: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
     held, size = store.list_objects(), store.total_bytes()
@@ -442,12 +445,14 @@ async def test_everything_is_there_after_a_restart(stores: Any, site: Path) -> N
     assert again.total_bytes() == size
 
 
-async def test_what_a_crash_left_is_removed(stores: Any, site: Path, tmp_path: Path, write: Any) -> None:
+async def test_crash_leftovers_are_removed_at_startup(
+    stores: Any, site: Path, tmp_path: Path, write: Any
+) -> None:
     store = await stores.open()
     stored = await store.put(site)
     clean = stores.files()
     await store.close()
-    _, chunks = build_folder({"orphan": (b"of a put that did not finish", False)})
+    _, chunks = build_directory({"orphan": (b"of a put that did not finish", False)})
     for chunk, data in chunks.items():
         write(stores.chunk_path(chunk), data)
     (tmp_path / "store/temporary/7").write_bytes(b"half")
@@ -457,17 +462,17 @@ async def test_what_a_crash_left_is_removed(stores: Any, site: Path, tmp_path: P
     assert stores.damage == []
 
 
-async def test_a_partial_object_goes_on_after_a_restart(stores: Any, noise: Any) -> None:
+async def test_partial_fetch_resumes_after_restart(stores: Any, noise: Any) -> None:
     files = {"a": (noise(3_000_000), False)}
-    built, chunks = build_folder(files)
+    built, chunks = build_directory(files)
     store = await stores.open()
     assert await store.begin_fetch(built.object)
     assert [chunk.id for chunk in await store.missing_chunks(built.object)] == [built.object]
     manifest = ChunkId(built.object)
-    assert await store.add_chunk(Piece(manifest, chunks[manifest]))
+    assert await store.add_chunk(ChunkData(manifest, chunks[manifest]))
     missing = await store.missing_chunks(built.object)
     assert [chunk.size for chunk in missing] == [1 << 20, 1 << 20, 3_000_000 - (2 << 20)]
-    assert await store.add_chunk(Piece(missing[1].id, chunks[missing[1].id]))
+    assert await store.add_chunk(ChunkData(missing[1].id, chunks[missing[1].id]))
     await store.close()
     again = await stores.open()
     assert not again.has(built.object)
@@ -475,29 +480,29 @@ async def test_a_partial_object_goes_on_after_a_restart(stores: Any, noise: Any)
     left = await again.missing_chunks(built.object)
     assert left == [missing[0], missing[2]]
     for chunk in left:
-        assert await again.add_chunk(Piece(chunk.id, chunks[chunk.id]))
+        assert await again.add_chunk(ChunkData(chunk.id, chunks[chunk.id]))
     stored = await again.finish_fetch(built.object)
     assert (stored.size, stored.files) == (3_000_000, 1)
     assert again.has(built.object)
     assert stores.damage == []
 
 
-async def test_a_chunk_that_nobody_needs_is_not_kept(stores: Any) -> None:
+async def test_unrequested_chunk_is_not_stored(stores: Any) -> None:
     store = await stores.open()
-    built, chunks = build_folder({"a": (b"a", False)})
-    assert not await store.add_chunk(Piece(ChunkId(built.object), chunks[ChunkId(built.object)]))
+    built, chunks = build_directory({"a": (b"a", False)})
+    assert not await store.add_chunk(ChunkData(ChunkId(built.object), chunks[ChunkId(built.object)]))
     assert stores.files() == {}
 
 
 @pytest.mark.parametrize("harm", ["cut", "gone"])
 @pytest.mark.parametrize("which", ["manifest", "chunk"])
-async def test_damage_while_not_running_is_told_at_the_start(
+async def test_offline_corruption_is_reported_at_startup(
     stores: Any, site: Path, harm: str, which: str
 ) -> None:
     store = await stores.open()
     stored = await store.put(site)
     manifest = await store.manifest(stored.object)
-    assert isinstance(manifest, FolderManifest)
+    assert isinstance(manifest, DirectoryManifest)
     harmed = stored.object if which == "manifest" else manifest.chunks[0].id
     size = store.total_bytes()
     await store.close()
@@ -518,23 +523,23 @@ async def test_damage_while_not_running_is_told_at_the_start(
     assert again.has(stored.object)
 
 
-async def test_a_folder_of_several_manifests_survives(stores: Any, tmp_path: Path) -> None:
+async def test_multi_manifest_directory_survives_restart(stores: Any, tmp_path: Path) -> None:
     files = {f"{'long-name' * 20}/{number:05}-{'x' * 200}": (b"%d" % number, False) for number in range(4000)}
-    built, chunks = build_folder(files)
+    built, chunks = build_directory(files)
     store = await stores.open()
     await store.begin_fetch(built.object)
     stages = 0
     while missing := await store.missing_chunks(built.object):
         stages += 1
         for chunk in missing:
-            await store.add_chunk(Piece(chunk.id, chunks[chunk.id]))
+            await store.add_chunk(ChunkData(chunk.id, chunks[chunk.id]))
     assert stages == 3
     await store.finish_fetch(built.object)
     await store.close()
     again = await stores.open()
     assert isinstance(await again.manifest(built.object), PartsManifest)
     assert again.has(built.object)
-    out = await again.materialise(built.object, tmp_path / "out")
+    out = await again.materialize(built.object, tmp_path / "out")
     assert {path: (out / path).read_bytes() for path in files} == {
         path: data for path, (data, _) in files.items()
     }
@@ -542,21 +547,21 @@ async def test_a_folder_of_several_manifests_survives(stores: Any, tmp_path: Pat
     assert stores.files() == {}
 
 
-async def test_an_object_whose_manifest_lies_about_a_chunk_is_never_whole(stores: Any) -> None:
+async def test_manifest_with_wrong_chunk_size_never_completes(stores: Any) -> None:
     data = b"three"
     forged = msgspec.msgpack.encode(["file", 1, [[digest(data), 4]]])
     store = await stores.open()
     object_id = ObjectId(digest(forged))
     await store.begin_fetch(object_id)
-    await store.add_chunk(Piece(ChunkId(object_id), forged))
+    await store.add_chunk(ChunkData(ChunkId(object_id), forged))
     await store.missing_chunks(object_id)
-    await store.add_chunk(Piece(ChunkId(digest(data)), data))
-    with pytest.raises(BadManifest):
+    await store.add_chunk(ChunkData(ChunkId(digest(data)), data))
+    with pytest.raises(BadManifestError):
         await store.finish_fetch(object_id)
     assert not store.has(object_id)
 
 
-KILLED = """
+WRITER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from random import Random
@@ -578,9 +583,9 @@ asyncio.run(main())
 """
 
 
-def put_until_killed(folder: Path, acknowledged: int) -> list[str]:
+def put_until_killed(directory: Path, acknowledged: int) -> list[str]:
     """Kill a process in the middle of storing objects, and return the lines that it printed."""
-    command = [sys.executable, "-c", KILLED, str(folder), str(acknowledged)]
+    command = [sys.executable, "-c", WRITER_SCRIPT, str(directory), str(acknowledged)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -591,7 +596,7 @@ def put_until_killed(folder: Path, acknowledged: int) -> list[str]:
 
 
 @pytest.mark.parametrize("acknowledged", [1, 5, 12])
-async def test_a_killed_process_loses_nothing_acknowledged(
+async def test_killed_process_loses_no_acknowledged_object(
     stores: Any, tmp_path: Path, acknowledged: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = await asyncio.to_thread(put_until_killed, tmp_path / "store", acknowledged)
@@ -607,12 +612,12 @@ async def test_a_killed_process_loses_nothing_acknowledged(
     assert store.total_bytes() == sum(stores.files().values())
     for entry in store.list_objects():
         await store.delete(entry.object)
-    monkeypatch.setattr(store_module, "KEPT_S", -1.0)
+    monkeypatch.setattr(store_module, "JOURNAL_RETENTION_S", -1.0)
     await store.sweep()
     assert stores.files() == {}, "what was kept for the put to go on is gone as well"
 
 
-class Killed(BaseException):
+class SimulatedKill(BaseException):
     """Simulates the process being killed, so that no cleanup runs."""
 
 
@@ -626,7 +631,7 @@ def large(tmp_path: Path, noise: Any, write: Any) -> Path:
     return source
 
 
-async def interrupted(
+async def store_after_killed_put(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch, *, sealed: bool = False
 ) -> ObjectStore:
     """Kill a put of `large` halfway, and return the reopened store."""
@@ -638,42 +643,42 @@ async def interrupted(
         nonlocal added
         added += 1
         if added > 3:
-            raise Killed
+            raise SimulatedKill
         return real(self, chunk, data)
 
     with monkeypatch.context() as patch:
         patch.setattr(ChunkStore, "add", add)
         # A killed process neither releases chunks nor deletes journals.
         patch.setattr(ChunkStore, "release", lambda self, chunk: None)
-        patch.setattr(store_module.Unfinished, "end", lambda self, journal, goes_on: None)
-        with pytest.raises(Killed):
-            await store.put(large, sealed=sealed)
+        patch.setattr(store_module.PutJournals, "end", lambda self, journal, goes_on: None)
+        with pytest.raises(SimulatedKill):
+            await store.put(large, encrypted=sealed)
     await store.close()
-    stores.open_ones.remove(store)
+    stores.opened_stores.remove(store)
     again: ObjectStore = await stores.open()
     return again
 
 
 @pytest.mark.parametrize("sealed", [False, True])
-async def test_a_killed_put_goes_on_where_it_stopped(
+async def test_killed_put_resumes(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch, sealed: bool
 ) -> None:
-    store = await interrupted(stores, large, monkeypatch, sealed=sealed)
+    store = await store_after_killed_put(stores, large, monkeypatch, sealed=sealed)
     kept = {chunk: stores.chunk_path(chunk).stat().st_mtime_ns for chunk in chunks_of(store)}
     assert len(kept) == 3
-    stored = await store.put(large, sealed=sealed)
+    stored = await store.put(large, encrypted=sealed)
     assert store.has(stored.object)
     assert stored.content_bytes == 6_500_000
     now = {chunk: stores.chunk_path(chunk).stat().st_mtime_ns for chunk in chunks_of(store)}
     assert len(now) == 8, "seven chunks and the manifest"
     assert all(now[chunk] == at for chunk, at in kept.items())
-    assert list((stores.folder / "store" / "puts").iterdir()) == [], "neither journal nor key is left"
+    assert list((stores.directory / "store" / "puts").iterdir()) == [], "neither journal nor key is left"
 
 
-async def test_a_put_that_goes_on_after_its_file_changed_keeps_nothing_of_the_old(
+async def test_resumed_put_of_changed_file_drops_old_chunks(
     stores: Any, large: Path, noise: Any, write: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = await interrupted(stores, large, monkeypatch)
+    store = await store_after_killed_put(stores, large, monkeypatch)
     write(large, noise(2_000_000, 9))
     stored = await store.put(large)
     assert len(chunks_of(store)) == 3
@@ -681,61 +686,61 @@ async def test_a_put_that_goes_on_after_its_file_changed_keeps_nothing_of_the_ol
     assert chunks_of(store) == []
 
 
-async def test_what_nobody_comes_back_for_goes_after_a_day(
+async def test_abandoned_put_expires_after_one_day(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = await interrupted(stores, large, monkeypatch)
+    store = await store_after_killed_put(stores, large, monkeypatch)
     assert await store.sweep() == 0
     assert len(chunks_of(store)) == 3
-    (journal,) = (stores.folder / "store" / "puts").iterdir()
-    long_ago = time.time() - store_module.KEPT_S - 10
+    (journal,) = (stores.directory / "store" / "puts").iterdir()
+    long_ago = time.time() - store_module.JOURNAL_RETENTION_S - 10
     os.utime(journal, (long_ago, long_ago))
     await store.sweep()
     assert chunks_of(store) == []
     assert not journal.exists()
 
 
-async def test_of_too_many_the_oldest_go(stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = await interrupted(stores, large, monkeypatch)
+async def test_excess_journals_are_pruned(stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = await store_after_killed_put(stores, large, monkeypatch)
     monkeypatch.setattr(store_module, "JOURNALS_MAX", 0)
     await store.sweep()
     assert chunks_of(store) == []
 
 
-async def test_a_torn_journal_loses_its_end_only(
+async def test_torn_journal_loses_only_its_tail(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = await interrupted(stores, large, monkeypatch)
+    store = await store_after_killed_put(stores, large, monkeypatch)
     await store.close()
-    stores.open_ones.remove(store)
-    (journal,) = (stores.folder / "store" / "puts").iterdir()
+    stores.opened_stores.remove(store)
+    (journal,) = (stores.directory / "store" / "puts").iterdir()
     journal.write_bytes(journal.read_bytes()[:70])
     store = await stores.open()
     assert len(chunks_of(store)) == 2
     assert (await store.put(large)).size == 6_500_000
 
 
-async def test_a_put_that_cannot_be_leaves_nothing(stores: Any, large: Path) -> None:
+async def test_failed_put_leaves_nothing(stores: Any, large: Path) -> None:
     store = await stores.open()
-    journal_folder = stores.folder / "store" / "puts"
+    journal_directory = stores.directory / "store" / "puts"
     large_missing = large.with_name("missing")
     with pytest.raises(CollaError):
         await store.put(large_missing)
-    assert list(journal_folder.iterdir()) == []
+    assert list(journal_directory.iterdir()) == []
     store.quota_bytes = 3_000_000
     with pytest.raises(CollaError) as caught:
         await store.put(large)
     assert caught.value.code == "quota_exceeded"
-    assert list(journal_folder.iterdir()) == []
+    assert list(journal_directory.iterdir()) == []
     assert chunks_of(store) == []
 
 
-async def test_what_does_not_fit_the_disk_is_refused_before_it_is_stored(
+async def test_put_larger_than_free_space_is_rejected_early(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
     usage = type("Usage", (), {"free": 3_000_000 + 512 * 1024 * 1024})()
-    monkeypatch.setattr("colla.node.object_store.chunk_store.shutil.disk_usage", lambda folder: usage)
+    monkeypatch.setattr("colla.node.object_store.chunk_store.shutil.disk_usage", lambda directory: usage)
     with pytest.raises(CollaError) as caught:
         await store.put(large)
     assert caught.value.code == "disk_full"
@@ -743,7 +748,7 @@ async def test_what_does_not_fit_the_disk_is_refused_before_it_is_stored(
     assert chunks_of(store) == []
 
 
-async def test_the_same_put_twice_at_once_gives_the_same_object(stores: Any, large: Path) -> None:
+async def test_concurrent_identical_puts_yield_one_object(stores: Any, large: Path) -> None:
 
     store = await stores.open()
     one, two = await asyncio.gather(store.put(large), store.put(large))
@@ -753,7 +758,7 @@ async def test_the_same_put_twice_at_once_gives_the_same_object(stores: Any, lar
     assert chunks_of(store) == []
 
 
-async def test_a_put_that_was_cancelled_goes_on(stores: Any, large: Path, noise: Any, write: Any) -> None:
+async def test_cancelled_put_resumes(stores: Any, large: Path, noise: Any, write: Any) -> None:
     write(large, noise(30_000_000))
     store = await stores.open()
     putting = asyncio.create_task(store.put(large))
@@ -769,7 +774,7 @@ async def test_a_put_that_was_cancelled_goes_on(stores: Any, large: Path, noise:
     assert set(kept) < set(chunks_of(store))
 
 
-class Time:
+class FakeClock:
     """A clock that advances on `sleep` and cancels the scrubber at `end_s`."""
 
     def __init__(self) -> None:
@@ -787,11 +792,11 @@ class Time:
 
 
 @pytest.fixture
-def clock() -> Time:
-    return Time()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
-async def scrub(scrubber: Scrubber, clock: Time, seconds: float) -> None:
+async def scrub(scrubber: ChunkScrubber, clock: FakeClock, seconds: float) -> None:
     clock.end_s = clock.now_s + seconds
     with pytest.raises(asyncio.CancelledError):
         await scrubber.run()
@@ -803,10 +808,10 @@ def flip(path: Path) -> None:
     path.write_bytes(data)
 
 
-async def test_a_pass_finds_a_flipped_bit_in_any_chunk(stores: Any, site: Path, clock: Time) -> None:
+async def test_scrub_detects_bit_flip_in_every_chunk(stores: Any, site: Path, clock: FakeClock) -> None:
     store = await stores.open()
     stored = await store.put(site)
-    scrubber = Scrubber(store, stores.folder / "store", clock, clock.sleep)
+    scrubber = ChunkScrubber(store, stores.directory / "store", clock, clock.sleep)
     whole_s = store.total_bytes() / scrubber.rate_bytes_s() + store_module.EMPTY_PAUSE_S
     chunks = store.chunks()
     for chunk in chunks:
@@ -817,8 +822,8 @@ async def test_a_pass_finds_a_flipped_bit_in_any_chunk(stores: Any, site: Path, 
     assert not store.has(stored.object)
 
 
-async def test_a_pass_takes_a_week_and_begins_anew(
-    stores: Any, site: Path, clock: Time, monkeypatch: pytest.MonkeyPatch
+async def test_scrub_pass_takes_one_week_and_repeats(
+    stores: Any, site: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
     await store.put(site)
@@ -832,54 +837,54 @@ async def test_a_pass_takes_a_week_and_begins_anew(
         return size
 
     monkeypatch.setattr(store, "scrub_chunk", scrub_chunk)
-    scrubber = Scrubber(store, stores.folder / "store", clock, clock.sleep)
-    await scrub(scrubber, clock, 2.5 * PASS_S)
+    scrubber = ChunkScrubber(store, stores.directory / "store", clock, clock.sleep)
+    await scrub(scrubber, clock, 2.5 * SCRUB_PERIOD_S)
     chunks = store.chunks()
     assert read[: len(chunks)] == chunks
     assert read[len(chunks) : 2 * len(chunks)] == chunks
     assert 2 * len(chunks) < len(read) < 3 * len(chunks)
 
 
-async def test_the_rate_has_bounds(stores: Any, clock: Time, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrub_rate_is_bounded(stores: Any, clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> None:
     store = await stores.open()
-    scrubber = Scrubber(store, stores.folder / "store", clock, clock.sleep)
+    scrubber = ChunkScrubber(store, stores.directory / "store", clock, clock.sleep)
     assert scrubber.rate_bytes_s() == RATE_BYTES_S_MIN
     monkeypatch.setattr(type(store), "total_bytes", lambda self: 10**12)
-    assert scrubber.rate_bytes_s() == pytest.approx(10**12 / PASS_S)
+    assert scrubber.rate_bytes_s() == pytest.approx(10**12 / SCRUB_PERIOD_S)
     monkeypatch.setattr(type(store), "total_bytes", lambda self: 10**15)
     assert scrubber.rate_bytes_s() == RATE_BYTES_S_MAX
 
 
-async def test_a_node_that_is_on_for_short_times_gets_through_as_well(
-    stores: Any, site: Path, clock: Time, monkeypatch: pytest.MonkeyPatch
+async def test_scrub_progress_survives_restarts(
+    stores: Any, site: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_module, "NOTE_EVERY_S", 0.0)
+    monkeypatch.setattr(store_module, "CURSOR_SAVE_INTERVAL_S", 0.0)
     store = await stores.open()
     await store.put(site)
     last = store.chunks()[-1]
     flip(stores.chunk_path(last))
     part_s = 1.1 * max(stores.files().values()) / RATE_BYTES_S_MIN
     for _ in range(2 * len(store.chunks())):
-        await scrub(Scrubber(store, stores.folder / "store", clock, clock.sleep), clock, part_s)
+        await scrub(ChunkScrubber(store, stores.directory / "store", clock, clock.sleep), clock, part_s)
     assert [damage.chunk for damage in stores.damage] == [last]
 
 
-async def test_an_empty_store_costs_nothing(stores: Any, clock: Time) -> None:
+async def test_scrub_of_empty_store_does_nothing(stores: Any, clock: FakeClock) -> None:
     store = await stores.open()
-    await scrub(Scrubber(store, stores.folder / "store", clock, clock.sleep), clock, 1000.0)
-    assert await Scrubber(store, stores.folder / "store").check_all() == Checked(0, 0, 0)
+    await scrub(ChunkScrubber(store, stores.directory / "store", clock, clock.sleep), clock, 1000.0)
+    assert await ChunkScrubber(store, stores.directory / "store").check_all() == ScrubResult(0, 0, 0)
 
 
-async def test_a_check_reads_everything_at_once(stores: Any, site: Path) -> None:
+async def test_full_check_reads_all_chunks_immediately(stores: Any, site: Path) -> None:
     store = await stores.open()
     await store.put(site)
     chunks = store.chunks()
     flip(stores.chunk_path(chunks[0]))
-    seen: list[Progress] = []
-    checked = await Scrubber(store, stores.folder / "store").check_all(seen.append)
-    assert (checked.chunks, checked.damaged) == (len(chunks), 1)
+    seen: list[TransferProgress] = []
+    checked = await ChunkScrubber(store, stores.directory / "store").check_all(seen.append)
+    assert (checked.chunks, checked.corrupt_chunks) == (len(chunks), 1)
     assert len(seen) == len(chunks)
-    damaged = stores.folder / "store" / "quarantine" / chunks[0].hex()
-    assert seen[-1] == Progress(checked.size, checked.size + damaged.stat().st_size)
+    damaged = stores.directory / "store" / "quarantine" / chunks[0].hex()
+    assert seen[-1] == TransferProgress(checked.size, checked.size + damaged.stat().st_size)
     await asyncio.sleep(0)
     assert [damage.chunk for damage in stores.damage] == [chunks[0]]

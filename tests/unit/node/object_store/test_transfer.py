@@ -15,39 +15,41 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from stored import put_bytes
+from object_bytes import put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest
-from colla.model.manifest import BadManifest, ChunkId, Piece
+from colla.model.manifest import BadManifestError, ChunkData, ChunkId
 from colla.node.links import LinkError
 from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.object_store import (
-    FetchFailed,
+    FetchFailedError,
     ObjectStore,
-    Progress,
-    QuotaExceeded,
+    QuotaExceededError,
+    TransferProgress,
     fetch_object,
     serve_objects,
 )
 from colla.node.object_store import transfer as transfer_module
 from colla.node.object_store.transfer import (
     REQUEST_BYTES_MAX,
-    Fetches,
-    Found,
-    NotHeld,
-    Want,
+    ChunkFound,
+    ChunkNotFound,
+    ChunkRequest,
+    ObjectFetcher,
 )
 
 A, B, C = (NodeId(bytes([number]) * 32) for number in (1, 2, 3))
 
 
-async def read_response(reader: FrameReader) -> Found | NotHeld:
-    return await reader.read_frame(msgspec.msgpack.Decoder(Found | NotHeld), 4096)
+async def read_response(reader: FrameReader) -> ChunkFound | ChunkNotFound:
+    return await reader.read_frame(msgspec.msgpack.Decoder(ChunkFound | ChunkNotFound), 4096)
 
 
-def contents(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def contents(directory: Path) -> dict[str, bytes]:
+    return {
+        str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()
+    }
 
 
 @pytest.fixture
@@ -63,14 +65,16 @@ async def large(tmp_path: Path, noise: Any, write: Any) -> Path:
     return tmp_path / "large"
 
 
-async def test_an_object_arrives_whole(stores: Any, net: Any, here: Any, site: Path, tmp_path: Path) -> None:
+async def test_object_is_fetched_completely(
+    stores: Any, net: Any, here: Any, site: Path, tmp_path: Path
+) -> None:
     net.stores[A] = await stores.open("a")
     stored = await net.stores[A].put(site)
-    seen: list[Progress] = []
+    seen: list[TransferProgress] = []
     fetched = await fetch_object(stored.object, [A], net.open_stream, here, seen.append)
     assert (fetched.object, fetched.size, fetched.files) == (stored.object, stored.size, stored.files)
     assert here.has(stored.object)
-    assert contents(await here.materialise(stored.object, tmp_path / "out")) == contents(site)
+    assert contents(await here.materialize(stored.object, tmp_path / "out")) == contents(site)
     assert seen[-1].done_bytes == seen[-1].total_bytes
     assert fetched.received_bytes == here.total_bytes() == net.stores[A].total_bytes()
     await asyncio.gather(*net.tasks)
@@ -78,7 +82,7 @@ async def test_an_object_arrives_whole(stores: Any, net: Any, here: Any, site: P
     assert net.served[0][1].size == fetched.received_bytes
 
 
-async def test_what_is_here_is_not_fetched(stores: Any, net: Any, here: Any, site: Path) -> None:
+async def test_local_object_is_not_fetched(stores: Any, net: Any, here: Any, site: Path) -> None:
     stored = await here.put(site)
     fetched = await fetch_object(stored.object, [A], net.open_stream, here)
     assert fetched.received_bytes == 0
@@ -96,7 +100,7 @@ async def test_shared_chunks_are_not_fetched_again(
     assert fetched.received_bytes < 2_000
 
 
-async def test_a_folder_of_several_manifests_arrives(
+async def test_multi_manifest_directory_is_fetched(
     stores: Any, net: Any, here: Any, tmp_path: Path, write: Any
 ) -> None:
     net.stores[A] = await stores.open("a")
@@ -110,7 +114,7 @@ async def test_a_folder_of_several_manifests_arrives(
     assert fetched.files == 1500
 
 
-async def test_several_holders_share_the_work(stores: Any, net: Any, here: Any, large: Path) -> None:
+async def test_fetch_is_spread_over_holders(stores: Any, net: Any, here: Any, large: Path) -> None:
     for node in (A, B, C):
         net.stores[node] = await stores.open(node.hex())
         stored = await net.stores[node].put(large)
@@ -119,7 +123,7 @@ async def test_several_holders_share_the_work(stores: Any, net: Any, here: Any, 
     assert fetched.received_bytes == here.total_bytes()
 
 
-async def test_holders_that_cannot_be_reached_or_hold_nothing_are_passed_over(
+async def test_unreachable_and_empty_holders_are_skipped(
     stores: Any, net: Any, here: Any, site: Path
 ) -> None:
     net.stores[B] = await stores.open("b")
@@ -133,7 +137,7 @@ async def test_holders_that_cannot_be_reached_or_hold_nothing_are_passed_over(
     ]
 
 
-async def test_a_holder_that_dies_midway_is_replaced(
+async def test_holder_that_fails_midway_is_replaced(
     stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer_module, "HEDGE_AFTER_S", 1000.0)
@@ -153,11 +157,11 @@ async def test_a_holder_that_dies_midway_is_replaced(
     fetched = await fetch_object(stored.object, [A, B], net.open_stream, here)
     assert here.has(stored.object)
     first, second = fetched.holders
-    assert (first.node, bool(first.failure), first.lied) == (A, True, False)
+    assert (first.node, bool(first.failure), first.sent_wrong_data) == (A, True, False)
     assert second.size + first.size == here.total_bytes()
 
 
-async def test_a_holder_that_lies_is_dropped_and_counted(
+async def test_holder_sending_bad_data_is_dropped_and_reported(
     stores: Any, net: Any, here: Any, large: Path, tmp_path: Path
 ) -> None:
     for node in (A, B):
@@ -172,11 +176,11 @@ async def test_a_holder_that_lies_is_dropped_and_counted(
 
     net.faults[A] = lie
     fetched = await fetch_object(stored.object, [A, B], net.open_stream, here)
-    assert [holder.lied for holder in fetched.holders] == [True, False]
-    assert contents(await here.materialise(stored.object, tmp_path / "out")) == contents(large)
+    assert [holder.sent_wrong_data for holder in fetched.holders] == [True, False]
+    assert contents(await here.materialize(stored.object, tmp_path / "out")) == contents(large)
 
 
-async def test_only_liars_end_in_a_failure_and_nothing_wrong_is_kept(
+async def test_fetch_fails_and_stores_nothing_if_all_holders_send_bad_data(
     stores: Any, net: Any, here: Any, site: Path
 ) -> None:
     net.stores[A] = await stores.open("a")
@@ -186,30 +190,30 @@ async def test_only_liars_end_in_a_failure_and_nothing_wrong_is_kept(
         return data if len(data) < 100 else data[:-1] + bytes([data[-1] ^ 1])
 
     net.faults[A] = lie
-    with pytest.raises(FetchFailed) as caught:
+    with pytest.raises(FetchFailedError) as caught:
         await fetch_object(stored.object, [A], net.open_stream, here)
     assert [holder.node for holder in caught.value.holders] == [A]
-    assert caught.value.holders[0].lied
+    assert caught.value.holders[0].sent_wrong_data
     assert here.list_objects() == []
     assert stores.files("here") == {}
 
 
-async def test_nobody_to_ask(net: Any, here: Any) -> None:
-    with pytest.raises(FetchFailed, match="no computer is known"):
+async def test_fetch_fails_without_reachable_holder(net: Any, here: Any) -> None:
+    with pytest.raises(FetchFailedError, match="no computer is known"):
         await fetch_object(bytes(32), [], net.open_stream, here)
-    with pytest.raises(FetchFailed, match="nobody answers") as caught:
+    with pytest.raises(FetchFailedError, match="nobody answers") as caught:
         await fetch_object(bytes(32), [A, B], net.open_stream, here)
     assert [holder.node for holder in caught.value.holders] == [A, B]
     assert here.list_objects() == []
 
 
-async def test_an_object_that_no_holder_has(stores: Any, net: Any, here: Any) -> None:
+async def test_fetch_fails_if_no_holder_has_object(stores: Any, net: Any, here: Any) -> None:
     net.stores[A] = await stores.open("a")
-    with pytest.raises(FetchFailed, match="does not have all of it"):
+    with pytest.raises(FetchFailedError, match="does not have all of it"):
         await fetch_object(bytes(32), [A], net.open_stream, here)
 
 
-async def test_a_fetch_goes_on_after_a_failure_and_a_restart(
+async def test_fetch_resumes_after_failure_and_restart(
     stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net.stores[A] = await stores.open("a")
@@ -227,7 +231,7 @@ async def test_a_fetch_goes_on_after_a_failure_and_a_restart(
     begun, done = [], []
     really = ObjectStore.add_chunk
 
-    async def slowly(store: ObjectStore, piece: Piece) -> bool:
+    async def slowly(store: ObjectStore, piece: ChunkData) -> bool:
         begun.append(piece.id)
         for _ in range(100):
             await asyncio.sleep(0)
@@ -236,7 +240,7 @@ async def test_a_fetch_goes_on_after_a_failure_and_a_restart(
         return kept
 
     monkeypatch.setattr(ObjectStore, "add_chunk", slowly)
-    with pytest.raises(FetchFailed):
+    with pytest.raises(FetchFailedError):
         await fetch_object(stored.object, [A], net.open_stream, here)
     assert sorted(begun) == sorted(done)  # Every chunk that arrived is on disk by the time the fetch fails.
     kept = here.total_bytes()
@@ -249,7 +253,7 @@ async def test_a_fetch_goes_on_after_a_failure_and_a_restart(
     assert fetched.received_bytes + kept == again.total_bytes() == net.stores[A].total_bytes()
 
 
-async def test_partial_holders_together_have_it_all(stores: Any, net: Any, here: Any, large: Path) -> None:
+async def test_partial_holders_together_complete_fetch(stores: Any, net: Any, here: Any, large: Path) -> None:
     whole = await stores.open("whole")
     stored = await whole.put(large)
     await whole.missing_chunks(stored.object)
@@ -270,9 +274,7 @@ def _only(net: Any, store: Any, node: NodeId) -> Any:
     return net.open_stream
 
 
-async def test_a_corrupt_chunk_is_healed_by_fetching_again(
-    stores: Any, net: Any, here: Any, large: Path
-) -> None:
+async def test_corrupt_chunk_is_repaired_by_refetch(stores: Any, net: Any, here: Any, large: Path) -> None:
     there = net.stores[A] = await stores.open("a")
     stored = await there.put(large)
     await fetch_object(stored.object, [A], net.open_stream, here)
@@ -286,20 +288,18 @@ async def test_a_corrupt_chunk_is_healed_by_fetching_again(
     assert digest(await here.read_chunk(chunk.id)) == chunk.id
 
 
-async def test_a_holder_whose_disk_is_damaged_says_not_held_and_tells_its_owner(
-    stores: Any, net: Any, here: Any, large: Path
-) -> None:
+async def test_holder_with_corrupt_chunk_is_not_blamed(stores: Any, net: Any, here: Any, large: Path) -> None:
     for node in (A, B):
         net.stores[node] = await stores.open(node.hex())
         stored = await net.stores[node].put(large)
     chunk = (await net.stores[A].manifest(stored.object)).chunks[2]
     stores.chunk_path(chunk.id, A.hex()).write_bytes(b"rotten")
     fetched = await fetch_object(stored.object, [A, B], net.open_stream, here)
-    assert not any(holder.lied or holder.failure for holder in fetched.holders)
+    assert not any(holder.sent_wrong_data or holder.failure for holder in fetched.holders)
     assert here.has(stored.object)
 
 
-async def test_a_holder_that_hangs_does_not_hold_up_the_end(
+async def test_hung_holder_does_not_block_completion(
     stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer_module, "HEDGE_AFTER_S", 0.05)
@@ -323,7 +323,7 @@ async def test_a_holder_that_hangs_does_not_hold_up_the_end(
     assert fetched.received_bytes == here.total_bytes()
 
 
-async def test_a_holder_that_stalls_is_dropped(
+async def test_stalled_holder_is_dropped(
     stores: Any, net: Any, here: Any, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer_module, "STALL_TIMEOUT_S", 0.05)
@@ -334,23 +334,21 @@ async def test_a_holder_that_stalls_is_dropped(
         return await asyncio.Event().wait() or data  # type: ignore[return-value]
 
     net.faults[A] = hang
-    with pytest.raises(FetchFailed, match="it stalled"):
+    with pytest.raises(FetchFailedError, match="it stalled"):
         await fetch_object(stored.object, [A], net.open_stream, here)
 
 
-async def test_too_large_for_the_quota_is_said_before_it_is_fetched(
-    stores: Any, net: Any, large: Path
-) -> None:
+async def test_object_over_quota_is_rejected_before_download(stores: Any, net: Any, large: Path) -> None:
     net.stores[A] = await stores.open("a")
     stored = await net.stores[A].put(large)
     small = await stores.open("small", quota_bytes=5_000_000)
-    with pytest.raises(QuotaExceeded):
+    with pytest.raises(QuotaExceededError):
         await fetch_object(stored.object, [A], net.open_stream, small)
     assert small.total_bytes() < 10_000
     assert not small.has(stored.object)
 
 
-async def test_a_full_disk_while_fetching(
+async def test_fetch_reports_full_disk_and_can_be_retried(
     stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net.stores[A] = await stores.open("a")
@@ -375,31 +373,29 @@ async def test_a_full_disk_while_fetching(
     assert here.has(stored.object)
 
 
-async def test_an_object_that_breaks_the_rules_is_refused_and_forgotten(
-    stores: Any, net: Any, here: Any
-) -> None:
+async def test_invalid_object_is_rejected_and_discarded(stores: Any, net: Any, here: Any) -> None:
     store = net.stores[A] = await stores.open("a")
     chunks = []
     for data in (b"x", msgspec.msgpack.encode(["folder", 1, [["../evil", 1, False]], [[digest(b"x"), 1]]])):
         chunks.append(digest(data))
         await put_bytes(store, data)  # The object's only chunk is the forged manifest.
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         await fetch_object(chunks[1], [A], net.open_stream, here)
     assert here.list_objects() == []
     liar = msgspec.msgpack.encode(["file", 1, [[digest(b"x"), 2]]])
     await put_bytes(store, liar)
-    with pytest.raises(BadManifest):
+    with pytest.raises(BadManifestError):
         await fetch_object(digest(liar), [A], net.open_stream, here)
     assert here.list_objects() == []
     assert stores.files("here") == {}
 
 
-async def test_an_object_deleted_while_it_is_fetched(stores: Any, net: Any, here: Any, large: Path) -> None:
+async def test_delete_during_fetch_aborts_it(stores: Any, net: Any, here: Any, large: Path) -> None:
     net.stores[A] = await stores.open("a")
     stored = await net.stores[A].put(large)
     deleting: list[asyncio.Task[bool]] = []
 
-    def forget(progress: Progress) -> None:
+    def forget(progress: TransferProgress) -> None:
         if not deleting:
             deleting.append(asyncio.create_task(here.delete(stored.object)))
 
@@ -411,7 +407,7 @@ async def test_an_object_deleted_while_it_is_fetched(stores: Any, net: Any, here
     assert stores.files("here") == {}
 
 
-async def test_a_cancelled_fetch_can_be_taken_up(stores: Any, net: Any, here: Any, large: Path) -> None:
+async def test_cancelled_fetch_can_resume(stores: Any, net: Any, here: Any, large: Path) -> None:
     net.stores[A] = await stores.open("a")
     stored = await net.stores[A].put(large)
     begun = asyncio.Event()
@@ -435,12 +431,12 @@ def one_file(tmp_path: Path, noise: Any, write: Any) -> Path:
     return source
 
 
-async def test_two_share_one_fetch_and_see_its_progress(stores: Any, net: Any, one_file: Path) -> None:
+async def test_concurrent_callers_share_fetch_and_progress(stores: Any, net: Any, one_file: Path) -> None:
     net.stores[HOLDER] = await stores.open("holder")
     stored = await net.stores[HOLDER].put(one_file)
     here = await stores.open("here")
-    fetches = Fetches(ME, here, net.open_stream)
-    seen: tuple[list[Progress], list[Progress]] = ([], [])
+    fetches = ObjectFetcher(ME, here, net.open_stream)
+    seen: tuple[list[TransferProgress], list[TransferProgress]] = ([], [])
     one, two = await asyncio.gather(
         fetches.fetch(stored.object, [ME, HOLDER], seen[0].append),
         fetches.fetch(stored.object, [HOLDER], seen[1].append),
@@ -452,18 +448,16 @@ async def test_two_share_one_fetch_and_see_its_progress(stores: Any, net: Any, o
     assert one.received_bytes < 21_000_000
 
 
-async def test_a_fetch_lasts_while_anybody_waits_and_ends_with_the_last(
-    stores: Any, net: Any, one_file: Path
-) -> None:
+async def test_shared_fetch_is_cancelled_with_last_waiter(stores: Any, net: Any, one_file: Path) -> None:
     net.stores[HOLDER] = await stores.open("holder")
     stored = await net.stores[HOLDER].put(one_file)
     here = await stores.open("here")
-    fetches = Fetches(ME, here, net.open_stream)
+    fetches = ObjectFetcher(ME, here, net.open_stream)
     first = asyncio.create_task(fetches.fetch(stored.object, [HOLDER]))
     second = asyncio.create_task(fetches.fetch(stored.object, [HOLDER]))
     while not here.chunks():  # noqa: ASYNC110 (no event tells)
         await asyncio.sleep(0)
-    assert not await here.forget(stored.object), "what is being fetched is not forgotten"
+    assert not await here.delete_unless_pinned(stored.object), "what is being fetched is not forgotten"
     first.cancel()
     await asyncio.wait([first])
     assert not second.done()
@@ -478,38 +472,39 @@ async def test_a_fetch_lasts_while_anybody_waits_and_ends_with_the_last(
         await third
     assert not here.has(stored.object)
     assert here.chunks(), "what came stays for the next time"
-    assert await here.forget(stored.object)
+    assert await here.delete_unless_pinned(stored.object)
     assert here.chunks() == []
 
 
-async def test_a_fetch_that_fails_fails_for_all_and_may_be_tried_again(
+async def test_shared_fetch_fails_for_all_waiters_and_can_be_retried(
     stores: Any, net: Any, one_file: Path
 ) -> None:
     holder = await stores.open("holder")
     stored = await holder.put(one_file)
-    fetches = Fetches(ME, await stores.open("here"), net.open_stream)
+    fetches = ObjectFetcher(ME, await stores.open("here"), net.open_stream)
     both = [fetches.fetch(stored.object, [NOBODY]), fetches.fetch(stored.object, [NOBODY])]
     outcomes = await asyncio.gather(*both, return_exceptions=True)
-    assert [type(outcome) for outcome in outcomes] == [FetchFailed, FetchFailed]
+    assert [type(outcome) for outcome in outcomes] == [FetchFailedError, FetchFailedError]
     net.stores[HOLDER] = holder
     await fetches.fetch(stored.object, [HOLDER])
 
 
-async def test_what_is_wanted_comes_in_order(stores: Any, streams: Any) -> None:
+async def test_server_responds_in_request_order(stores: Any, streams: Any) -> None:
     store = await stores.open()
     one, two = await put_bytes(store, b"one"), await put_bytes(store, b"two")
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
     unknown = ChunkId(bytes(32))
     await near.write(
-        encode_frame(Want((ChunkId(digest(b"two")), unknown))) + encode_frame(Want((ChunkId(one.object),)))
+        encode_frame(ChunkRequest((ChunkId(digest(b"two")), unknown)))
+        + encode_frame(ChunkRequest((ChunkId(one.object),)))
     )
     reader = FrameReader(near, 5)
-    assert await read_response(reader) == Found(ChunkId(digest(b"two")), 3)
+    assert await read_response(reader) == ChunkFound(ChunkId(digest(b"two")), 3)
     assert await reader.read_exactly(3) == b"two"
-    assert await read_response(reader) == NotHeld(unknown)
+    assert await read_response(reader) == ChunkNotFound(unknown)
     found = await read_response(reader)
-    assert isinstance(found, Found)
+    assert isinstance(found, ChunkFound)
     assert digest(await reader.read_exactly(found.size)) == one.object != two.object
     await near.finish()
     assert not await reader.has_more(5)
@@ -524,11 +519,11 @@ async def test_what_is_wanted_comes_in_order(stores: Any, streams: Any) -> None:
         b"\0\0\0\0",
         b"\0\0\0\5half",
         b"\0\0\0\x03" + msgspec.msgpack.encode([1, 2]),
-        encode_frame(Found(ChunkId(bytes(32)), 1)),
+        encode_frame(ChunkFound(ChunkId(bytes(32)), 1)),
         b"\0\0\x08\x00" + b"\x91" * 2048,
     ],
 )
-async def test_a_peer_that_breaks_the_protocol_is_dropped(stores: Any, streams: Any, sent: bytes) -> None:
+async def test_server_drops_peer_on_protocol_violation(stores: Any, streams: Any, sent: bytes) -> None:
     store = await stores.open()
     near, far = streams()
     await near.write(sent)
@@ -540,7 +535,9 @@ async def test_a_peer_that_breaks_the_protocol_is_dropped(stores: Any, streams: 
 
 
 @pytest.mark.parametrize("length", [REQUEST_BYTES_MAX + 1, 0xFFFF_FFFF])
-async def test_a_frame_too_long_is_refused_before_it_comes(stores: Any, streams: Any, length: int) -> None:
+async def test_oversized_request_is_rejected_from_length_prefix(
+    stores: Any, streams: Any, length: int
+) -> None:
     near, far = streams()
     await near.write(length.to_bytes(4, "big"))
     served = await serve_objects(far, await stores.open())
@@ -549,7 +546,7 @@ async def test_a_frame_too_long_is_refused_before_it_comes(stores: Any, streams:
 
 @given(data=st.binary(max_size=200))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_any_bytes_end_the_serving_in_order(streams: Any, data: bytes) -> None:
+def test_server_handles_arbitrary_bytes(streams: Any, data: bytes) -> None:
     class Nothing:
         async def read_chunk(self, chunk: ChunkId) -> bytes:
             raise AssertionError("nothing was wanted")
@@ -564,7 +561,7 @@ def test_any_bytes_end_the_serving_in_order(streams: Any, data: bytes) -> None:
     asyncio.run(serve())
 
 
-async def test_a_peer_that_takes_nothing_or_wants_nothing_is_dropped(
+async def test_server_drops_stalled_or_idle_peer(
     stores: Any, streams: Any, noise: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer_module, "WRITE_TIMEOUT_S", 0.05)
@@ -573,13 +570,13 @@ async def test_a_peer_that_takes_nothing_or_wants_nothing_is_dropped(
     data = noise(1_000_000)
     await put_bytes(store, data)
     near, far = streams()
-    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
     assert (await serve_objects(far, store)).violation == "it stalled"
     _, far = streams()
     assert (await serve_objects(far, store)).violation == "it stalled"
 
 
-async def test_a_chunk_goes_out_in_pieces(stores: Any, streams: Any, noise: Any) -> None:
+async def test_chunk_is_written_in_bounded_pieces(stores: Any, streams: Any, noise: Any) -> None:
     store = await stores.open()
     written: list[int] = []
 
@@ -592,7 +589,7 @@ async def test_a_chunk_goes_out_in_pieces(stores: Any, streams: Any, noise: Any)
     near, far = streams()
     far.on_write = note
     serving = asyncio.create_task(serve_objects(far, store))
-    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
     await near.finish()
     reader = FrameReader(near, 5)
     await read_response(reader)
@@ -602,15 +599,15 @@ async def test_a_chunk_goes_out_in_pieces(stores: Any, streams: Any, noise: Any)
     assert max(written) <= transfer_module.WRITE_BYTES
 
 
-async def test_a_peer_may_leave_in_the_middle(stores: Any, streams: Any, noise: Any) -> None:
+async def test_peer_may_disconnect_mid_transfer(stores: Any, streams: Any, noise: Any) -> None:
     store = await stores.open()
     data = noise(1_000_000)
     await put_bytes(store, data)
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
-    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
     assert await near.read(10)
     await near.abort()
     served = await serving
-    assert served.lost
+    assert served.disconnect_reason
     assert (served.violation, served.chunks) == ("", 0)

@@ -1,0 +1,44 @@
+"""`python -m demo`: the command line of the demo, which `make demo` runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colla.cli.command import Here, command
+from colla.cli.up import ElectionName
+from demo.play import play
+
+
+async def demo(
+    here: Here,
+    site: Annotated[
+        Path | None,
+        typer.Option(
+            "--site", exists=True, file_okay=False, help="Deploy this website instead of the sample."
+        ),
+    ] = None,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave the group running at the end.")] = False,
+    election: Annotated[
+        ElectionName, typer.Option("--election", help="How masters are elected: hashing or contention.")
+    ] = ElectionName.HASHING,
+) -> None:
+    """Run six nodes and kill them in different patterns while two services stay available.
+
+    The nodes are real processes in a temporary directory. The demo fails if a service is lost, or if a
+    request
+    fails while a replica is running.
+
+    Examples:
+        python -m demo --keep
+        python -m demo --site ./site --election contention
+    """
+    await play(here.out, election.value, site, keep=keep)
+
+
+if __name__ == "__main__":
+    app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+    command(app, "Commands", shared=("json",))(demo)
+    app(prog_name="python -m demo")

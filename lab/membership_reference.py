@@ -1,0 +1,550 @@
+"""A naive reference implementation of the membership rules in `core/members/resolution.py`.
+
+It uses no indexes, bit sets or work ordering, and answers every question by scanning all facts. Simulations
+and tests compare its verdicts with those of the real implementation (differential testing).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, assert_never
+
+from colla.core.contract.roles import Role
+from colla.core.members.facts import (
+    AdmissionBody,
+    BootstrapBody,
+    JoinTokenBody,
+    MemberRemovalBody,
+    MembershipFact,
+    NodeRemovalBody,
+    RenameBody,
+    RoleChangeBody,
+    TokenHolderBody,
+    TokenRevocationBody,
+    required_inviter_role,
+    token_covers_admission,
+)
+from colla.model.ids import MemberId, NodeId
+
+Digest = bytes
+UNKNOWN_DEPTH = 10**6
+Requirement = tuple[NodeId, MemberId, Role, frozenset[Digest]]
+
+
+class _OwnershipClaim(NamedTuple):
+    """A valid claim that `node` belongs to `member`.
+
+    Among competing claims, the lowest `preference` wins. `role` is the role that the claim grants, if any.
+    """
+
+    preference: tuple[bool, tuple[Any, ...]]
+    age: tuple[Any, ...]
+    member: MemberId
+    node: NodeId
+    role: Role | None
+
+
+class _UndecidedError(Exception):
+    def __init__(self, on: Sequence[Digest]) -> None:
+        self.on = frozenset(on)
+
+
+class _InvalidFactError(Exception):
+    pass
+
+
+def compute_verdicts(facts: Sequence[MembershipFact]) -> dict[Digest, bool]:
+    """Return whether each membership fact is valid, keyed by its record's digest."""
+    resolver = _ReferenceResolver(facts)
+    resolver.resolve()
+    return {one: bool(verdict) for one, verdict in resolver.status.items()}
+
+
+class _ReferenceResolver:
+    def __init__(self, facts: Sequence[MembershipFact]) -> None:
+        self.facts = {fact.record.digest: fact for fact in facts}
+        self.status: dict[Digest, bool | None] = dict.fromkeys(self.facts)
+        self.ignored: frozenset[Digest] | None = None
+        self._known_depths: tuple[frozenset[Digest], dict[Digest, int]] = (frozenset(), {})
+        self.pasts = {one: self._compute_past(one) for one in self.facts}
+
+    def _compute_past(self, start: Digest) -> frozenset[Digest]:
+        found: dict[Digest, None] = {}
+        todo = list(self.facts[start].past)
+        while todo:
+            one = todo.pop()
+            if one in self.facts and self.facts[one].is_admin_action and one not in found:
+                found[one] = None
+                todo += self.facts[one].past
+        return frozenset(found)
+
+    def resolve(self) -> None:
+        while True:
+            while any(self._decide_if_clear(one) for one in self.facts):
+                pass
+            tentative = {
+                one: self._judge_tentatively(one) for one, verdict in self.status.items() if verdict is None
+            }
+            if not tentative:
+                return
+            alone = {one: verdict for one, (verdict, waits) in tentative.items() if not waits}
+            if alone:
+                self.status.update(alone)
+                continue
+            reach = {one: _get_dependency_closure(tentative, one) for one in tentative}
+            cycles = {
+                frozenset(reach[one]) for one in tentative if all(one in reach[other] for other in reach[one])
+            }
+            decisions = [self._break_cycle({one: tentative[one][0] for one in cycle}) for cycle in cycles]
+            for decision in decisions:
+                self.status.update(decision)
+
+    def _decide_if_clear(self, one: Digest) -> bool:
+        if self.status[one] is not None:
+            return False
+        self.ignored = None
+        try:
+            self.status[one] = self.judge(one)
+        except _UndecidedError:
+            return False
+        return True
+
+    def _judge_tentatively(self, one: Digest) -> tuple[bool, frozenset[Digest]]:
+        """Return the verdict that results from ignoring all undecided facts that this one waits for, and
+        those facts.
+        """
+        self.ignored = frozenset()
+        while True:
+            try:
+                return self.judge(one), self.ignored
+            except _UndecidedError as waits:
+                self.ignored |= waits.on
+
+    def _break_cycle(self, cycle: dict[Digest, bool]) -> dict[Digest, bool]:
+        good = [one for one, verdict in cycle.items() if verdict]
+        if not good:
+            return dict.fromkeys(cycle, False)
+        self.ignored = frozenset(self.facts)
+        chosen = min([one for one in good if not self._get_rivals(one)] or good, key=self._precedence)
+        invalidated = [
+            other_digest
+            for other_digest in self._get_invalidating_facts(chosen, self._get_requirements(chosen))
+            if self.status[other_digest] is None
+        ]
+        return {**dict.fromkeys([*invalidated, *self._get_rivals(chosen)], False), chosen: True}
+
+    def _get_rivals(self, one: Digest) -> list[Digest]:
+        """Return the undecided facts by which the join token's author gave the token to another node
+        first.
+        """
+        body = self.facts[one].body
+        if not isinstance(body, AdmissionBody):
+            return []
+        found = [other for other in self._settled_before(one, body) if self.status[other] is None]
+        return [other for other in found if _get_named_node(self.facts[other]) != body.claim.node]
+
+    def _precedence(self, one: Digest) -> tuple[Any, ...]:
+        record = self.facts[one].record
+        member = self.get_owner(record.log.node)
+        return (
+            self.seniority(member),
+            self.ages(record.log.node, member)[0],
+            (record.log, record.number, record.digest),
+        )
+
+    # Judging one fact.
+
+    def judge(self, one: Digest) -> bool:
+        """Return whether the fact with this digest is valid.
+
+        Raises `_UndecidedError` if that depends on undecided facts.
+        """
+        try:
+            self._wait_for(
+                [other_digest for other_digest in self.pasts[one] if self.status[other_digest] is None]
+            )
+            requirements = self._get_requirements(one)
+            for requirement in requirements:
+                self._check_requirement(requirement)
+            invalidating = self._get_invalidating_facts(one, requirements)
+            if any(self.status[other_digest] for other_digest in invalidating):
+                return False
+            self._wait_for(
+                [other_digest for other_digest in invalidating if self.status[other_digest] is None]
+            )
+            self._check_token_uses(one)
+        except _InvalidFactError:
+            return False
+        return True
+
+    def _wait_for(self, undecided: Sequence[Digest]) -> None:
+        waits = [one for one in undecided if self.ignored is None or one not in self.ignored]
+        if waits:
+            raise _UndecidedError(waits)
+
+    def _get_requirements(self, one: Digest) -> list[Requirement]:
+        fact = self.facts[one]
+        body, past = fact.body, self.pasts[one]
+        if isinstance(body, BootstrapBody):
+            return []
+        mine = self.get_owner(fact.author)
+        if isinstance(body, JoinTokenBody):
+            if body.inviter != mine or (body.member and not body.own_node):
+                raise _InvalidFactError
+            return [(fact.author, mine, required_inviter_role(body), past)]
+        if isinstance(body, AdmissionBody):
+            token_fact = self._find_join_token_fact(body)
+            join_token = self.facts[token_fact].body
+            assert isinstance(join_token, JoinTokenBody)
+            inviting = (
+                body.claim.author,
+                join_token.inviter,
+                required_inviter_role(join_token),
+                past | self.pasts[token_fact],
+            )
+            return [(fact.author, mine, Role.MEMBER, past), inviting]
+        if isinstance(body, TokenHolderBody):
+            return [(fact.author, mine, Role.GUEST, past)]
+        if isinstance(body, RoleChangeBody):
+            role = body.role if body.member == mine else Role.ADMINISTRATOR
+        else:
+            match body:
+                case MemberRemovalBody(member=member):
+                    own = member == mine
+                case NodeRemovalBody(node=node):
+                    own = self.get_owner(node) == mine
+                case TokenRevocationBody(author=author):
+                    own = self.get_owner(author) == mine
+                case RenameBody(subject=subject, is_member=is_member):
+                    own = (subject if is_member else self.get_owner(NodeId(subject))) == mine
+                case _:
+                    assert_never(body)
+            role = Role.GUEST if own else Role.ADMINISTRATOR
+        return [(fact.author, mine, role, past)]
+
+    def _check_requirement(self, requirement: Requirement) -> None:
+        node, member, role, past = requirement
+        if self.get_owner(node) != member:
+            raise _InvalidFactError
+        self._wait_for(
+            [
+                one
+                for one, fact in self.facts.items()
+                if self.status[one] is None and member == _get_admitted_pair(fact)[1]
+            ]
+        )
+        if self.role(member, past).rank >= role.rank:
+            return
+        if role is not Role.ADMINISTRATOR or self._is_founder_administrator(past):
+            raise _InvalidFactError
+        if self.ignored is None:
+            raise _UndecidedError(())
+        if self.get_successor(past) != member:
+            raise _InvalidFactError
+
+    def _get_invalidating_facts(self, one: Digest, requirements: Sequence[Requirement]) -> list[Digest]:
+        fact = self.facts[one]
+        found = []
+        for other_digest, other in self.facts.items():
+            if other_digest == one or self._had_seen(other_digest, one):
+                continue
+            body = other.body
+            for node, member, role, _ in requirements:
+                match body:
+                    case MemberRemovalBody(member=invalidated):
+                        invalidates = invalidated == member
+                    case NodeRemovalBody(node=invalidated_node):
+                        invalidates = invalidated_node == node
+                    case RoleChangeBody(member=invalidated, role=lesser):
+                        invalidates = (
+                            invalidated == member
+                            and lesser.rank < role.rank
+                            and other_digest not in self.pasts[one]
+                        )
+                    case _:
+                        invalidates = False
+                if invalidates:
+                    found.append(other_digest)
+            if isinstance(body, TokenRevocationBody) and _uses_revoked_token(fact, body):
+                found.append(other_digest)
+        return found
+
+    def _had_seen(self, other_digest: Digest, one: Digest) -> bool:
+        body, fact = self.facts[other_digest].body, self.facts[one]
+        if not isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody):
+            return True
+        if one in body.preserved_admissions:
+            return True
+        known = [self.facts[other] for other in self.pasts[other_digest]]
+        if not isinstance(body, TokenRevocationBody) and any(
+            other.log == fact.log and other.number >= fact.number for other in known
+        ):
+            return True
+        through = (
+            {}
+            if isinstance(body, TokenRevocationBody)
+            else {entry.log: entry.number for entry in body.log_positions}
+        )
+        return through.get(fact.log, 0) >= fact.number
+
+    # Join tokens.
+
+    def _find_join_token_fact(self, admitted: AdmissionBody) -> Digest:
+        claim = admitted.claim
+        token_facts = [
+            one
+            for one, fact in self.facts.items()
+            if isinstance(fact.body, JoinTokenBody)
+            and (fact.author, fact.body.join_token) == (claim.author, claim.join_token)
+        ]
+        self._wait_for([one for one in token_facts if self.status[one] is None])
+        good = [
+            one
+            for one in token_facts
+            if self.status[one] and token_covers_admission(_as_join_token(self.facts[one]), admitted)
+        ]
+        if not good:
+            raise _InvalidFactError
+        return min(good, key=lambda one: (self.facts[one].record.log, self.facts[one].number, one))
+
+    def _check_token_uses(self, one: Digest) -> None:
+        body = self.facts[one].body
+        if not isinstance(body, AdmissionBody):
+            return
+        uses = _as_join_token(self.facts[self._find_join_token_fact(body)]).uses
+        counting = self._settled_before(one, body)
+        self._wait_for([other for other in counting if self.status[other] is None])
+        holders: list[NodeId] = []
+        for other in counting:
+            node = _get_named_node(self.facts[other])
+            if self.status[other] and node not in holders:
+                holders.append(node)
+        if body.claim.node not in holders[:uses] and len(holders) >= uses:
+            raise _InvalidFactError
+
+    def _settled_before(self, one: Digest, body: AdmissionBody) -> list[Digest]:
+        counting = self._get_settling_facts(body)
+        return counting[: counting.index(one)] if one in counting else counting
+
+    def _get_settling_facts(self, admitted: AdmissionBody) -> list[Digest]:
+        claim = admitted.claim
+        join_token = (claim.author, claim.join_token)
+        of_author = [(one, fact) for one, fact in self.facts.items() if fact.author == claim.author]
+        token_positions = [
+            (fact.record.log, fact.number)
+            for _, fact in of_author
+            if isinstance(fact.body, JoinTokenBody) and fact.body.join_token == claim.join_token
+        ]
+        token_log = min(token_positions)[0] if token_positions else None
+        ranked = []
+        for one, fact in of_author:
+            rank = (fact.record.log != token_log, fact.record.log, fact.number, one)
+            if isinstance(fact.body, TokenHolderBody) and (fact.author, fact.body.join_token) == join_token:
+                ranked.append((rank, one))
+            elif isinstance(fact.body, AdmissionBody):
+                other = fact.body.claim
+                if (other.author, other.join_token) == join_token:
+                    ranked.append((rank, one))
+        return [one for _, one in sorted(ranked)]
+
+    # Ownership and roles, according to the facts found valid so far.
+
+    def get_owner(self, node: NodeId) -> MemberId:
+        claims = self._get_ownership_claims(node)
+        chosen = any(not one.preference[0] for one in claims)
+        undecided = [
+            one
+            for one, fact in self.facts.items()
+            if self.status[one] is None
+            and node == _get_admitted_pair(fact)[0]
+            and not (chosen and _lacks_consent(fact))
+        ]
+        self._wait_for(undecided)
+        if not claims:
+            raise _InvalidFactError
+        return self._pick_owner(claims)
+
+    def _get_ownership_claims(self, node: NodeId | None) -> list[_OwnershipClaim]:
+        """Return the best valid claim for each (node, member) pair, for one node or for all if `node` is
+        None.
+        """
+        found: dict[tuple[NodeId, MemberId], _OwnershipClaim] = {}
+        depths = self._get_depths()
+        for one, fact in self.facts.items():
+            if not self.status[one] or not isinstance(fact.body, BootstrapBody | AdmissionBody):
+                continue
+            subject = fact.body.node if isinstance(fact.body, BootstrapBody) else fact.body.claim.node
+            if node is not None and node != subject:
+                continue
+            member, role = self._get_member_and_role(fact)
+            age = (depths[one], fact.record.stamp, fact.record.digest)
+            ownership_claim = _OwnershipClaim((_lacks_consent(fact), age), age, member, subject, role)
+            other = found.get((subject, member))
+            if other is None or ownership_claim.preference < other.preference:
+                found[subject, member] = ownership_claim
+        return list(found.values())
+
+    def _pick_owner(self, claims: list[_OwnershipClaim]) -> MemberId:
+        return min(claims, key=lambda one: (one.preference, one.member)).member
+
+    def _get_member_and_role(self, fact: MembershipFact) -> tuple[MemberId, Role | None]:
+        """Return the member to whom a valid founding or admission assigns its node, and the role that it
+        grants.
+        """
+        body = fact.body
+        if isinstance(body, BootstrapBody):
+            return body.member, Role.ADMINISTRATOR
+        assert isinstance(body, AdmissionBody)
+        before, self.ignored = self.ignored, frozenset(self.facts)
+        join_token = _as_join_token(self.facts[self._find_join_token_fact(body)])
+        self.ignored = before
+        if body.claim.own_node:
+            return join_token.member or join_token.inviter, None
+        return body.claim.member, join_token.role
+
+    def _get_depths(self) -> dict[Digest, int]:
+        """Return the length of the admission chain from the founding to each valid founding or admission."""
+        valid = frozenset(
+            one
+            for one, fact in self.facts.items()
+            if self.status[one] and isinstance(fact.body, BootstrapBody | AdmissionBody)
+        )
+        if self._known_depths[0] != valid:
+            self._known_depths = (valid, self._compute_depths(valid))
+        return self._known_depths[1]
+
+    def _compute_depths(self, valid: frozenset[Digest]) -> dict[Digest, int]:
+        depths = dict.fromkeys(valid, UNKNOWN_DEPTH)
+
+        def of_node(node: NodeId) -> int:
+            claims = [
+                one
+                for one in valid
+                if _get_admitted_pair(self.facts[one])[0] == node and depths[one] < UNKNOWN_DEPTH
+            ]
+            records = {one: self.facts[one].record for one in claims}
+            rank = {
+                one: (_lacks_consent(self.facts[one]), depths[one], records[one].stamp, one) for one in claims
+            }
+            return depths[min(claims, key=lambda one: rank[one])] if claims else UNKNOWN_DEPTH
+
+        for _ in range(len(valid) + 1):
+            before = dict(depths)
+            for one in sorted(valid):
+                body = self.facts[one].body
+                if isinstance(body, BootstrapBody):
+                    depths[one] = 0
+                elif isinstance(body, AdmissionBody):
+                    depths[one] = 1 + max(of_node(body.claim.author), of_node(self.facts[one].author))
+            if depths == before:
+                break
+        return depths
+
+    def ages(self, node: NodeId, member: MemberId) -> list[tuple[Any, ...]]:
+        return sorted(one.age for one in self._get_ownership_claims(node) if one.member == member)
+
+    def seniority(self, member: MemberId) -> tuple[Any, ...]:
+        return min(one.age for one in self._get_ownership_claims(None) if one.member == member)
+
+    def role(self, member: MemberId, past: frozenset[Digest]) -> Role:
+        given = [
+            one
+            for one in past
+            if self.status[one]
+            and isinstance(body := self.facts[one].body, RoleChangeBody)
+            and body.member == member
+        ]
+        last = [one for one in given if not any(one in self.pasts[other] for other in given)]
+        if last:
+            return min((_as_appointment(self.facts[one]).role for one in last), key=lambda role: role.rank)
+        came_with = [
+            (one.age, one.role)
+            for one in self._get_ownership_claims(None)
+            if one.member == member and one.role is not None
+        ]
+        return min(came_with)[1] if came_with else Role.GUEST
+
+    def _is_still_member(self, node: NodeId, member: MemberId, past: frozenset[Digest]) -> bool:
+        for one in past:
+            body = self.facts[one].body
+            if self.status[one] and isinstance(body, MemberRemovalBody) and body.member == member:
+                return False
+            if self.status[one] and isinstance(body, NodeRemovalBody) and body.node == node:
+                return False
+        return True
+
+    def _is_founder_administrator(self, past: frozenset[Digest]) -> bool:
+        return any(
+            isinstance(body := fact.body, BootstrapBody)
+            and self.status[one]
+            and self._is_still_member(body.node, body.member, past)
+            and self.role(body.member, past) is Role.ADMINISTRATOR
+            for one, fact in self.facts.items()
+        )
+
+    def get_successor(self, past: frozenset[Digest]) -> MemberId | None:
+        current_members: dict[MemberId, None] = {}
+        for one in self._get_ownership_claims(None):
+            mine = self._pick_owner(self._get_ownership_claims(one.node)) == one.member
+            if mine and self._is_still_member(one.node, one.member, past):
+                current_members[one.member] = None
+        by_seniority = sorted(current_members, key=lambda one: (self.seniority(one), one))
+        if any(self.role(one, past) is Role.ADMINISTRATOR for one in by_seniority):
+            return None
+        no_guests = [one for one in by_seniority if self.role(one, past) is not Role.GUEST]
+        return next(iter(no_guests or by_seniority), None)
+
+
+def _get_dependency_closure(
+    tentative: dict[Digest, tuple[bool, frozenset[Digest]]], start: Digest
+) -> set[Digest]:
+    found = {start}
+    while True:
+        more = {other for one in found for other in tentative[one][1]} - found
+        if not more:
+            return found
+        found |= more
+
+
+def _as_join_token(fact: MembershipFact) -> JoinTokenBody:
+    assert isinstance(fact.body, JoinTokenBody)
+    return fact.body
+
+
+def _as_appointment(fact: MembershipFact) -> RoleChangeBody:
+    assert isinstance(fact.body, RoleChangeBody)
+    return fact.body
+
+
+def _lacks_consent(fact: MembershipFact) -> bool:
+    """Return whether the fact is an admission that the admitted node did not sign."""
+    return isinstance(fact.body, AdmissionBody) and not fact.body.claim.node_signature
+
+
+def _get_admitted_pair(fact: MembershipFact) -> tuple[bytes, ...]:
+    """Return the node and member that the fact admits, or two empty values if it admits nobody."""
+    match fact.body:
+        case BootstrapBody(node=node, member=member):
+            return (node, member)
+        case AdmissionBody(claim=claim):
+            return (claim.node, claim.member)
+        case _:
+            return (b"", b"")
+
+
+def _uses_revoked_token(fact: MembershipFact, revoked: TokenRevocationBody) -> bool:
+    body = fact.body
+    return isinstance(body, AdmissionBody) and (body.claim.author, body.claim.join_token) == (
+        revoked.author,
+        revoked.join_token,
+    )
+
+
+def _get_named_node(fact: MembershipFact) -> NodeId:
+    match fact.body:
+        case TokenHolderBody(node=node):
+            return node
+        case AdmissionBody(claim=claim):
+            return claim.node
+        case _:
+            raise AssertionError(fact)

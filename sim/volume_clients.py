@@ -1,0 +1,315 @@
+"""Simulated clients that append numbered notes to a stateful service and check the responses.
+
+A note is *confirmed* once any response, even to a read, has contained it. The invariants are:
+1. With `consistent` writes, a confirmed note is in every later response and in the final data.
+2. There is one confirmed history: of any two responses, one is a prefix of the other. Equal log positions
+   have equal contents.
+3. In both modes and after a forced failover, a confirmed note is always on some disk, and ends up in the
+   primary's data or in a branch.
+4. No response leaves without an acknowledged primary lease: two output gates are never open at once, and an
+   older ballot's gate never opens after a newer one's.
+5. After all faults end there is one primary, it confirms writes, and as many volume replicas as possible are
+   in sync.
+6. No program is frozen for more than a second.
+
+Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
+output gates, never a core's state.
+
+Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
+Each epoch started by a forced failover has its own history. Invariants 1, 2 and 4 are dropped once writes
+have been `available`, or after `allow_divergence` because a disk forgot its vote.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import NoReturn
+
+from colla.core.contract.effects import Effect, SetOutputGate
+from colla.model.contribution import AgentKind
+from colla.model.ids import ServiceId
+from colla.model.volume import NO_VOLUME_BALLOT, VolumeBallot, VolumePosition
+from sim.checkers import SafetyViolationError
+from sim.consistency import get_live_members, get_willing_hosts
+from sim.group import SimGroup
+from sim.host import HostObserver, SimHost
+from sim.volumes import Notes, SimVolumeState
+
+RECOVERY_TIMEOUT_S = 60.0
+FROZEN_S_MAX = 1.0
+POLL_INTERVAL_S = 0.25
+
+
+@dataclass(slots=True)
+class EpochHistory:
+    """The longest response seen in one epoch, and the highest ballot under which an output gate was open."""
+
+    notes: Notes = ()
+    ballot: VolumeBallot = NO_VOLUME_BALLOT
+
+
+class VolumeClients(HostObserver):
+    """The simulated clients of one stateful service, which also check the volume's safety invariants.
+
+    They read about four times a second. They write about every `write_interval_s` seconds, and once to each
+    new primary.
+    """
+
+    def __init__(
+        self, group: SimGroup, service: ServiceId, *, consistent: bool, write_interval_s: float = 0.5
+    ) -> None:
+        self.group = group
+        self.service = service
+        self.strict = consistent
+        """Whether invariants 1, 2 and 4 (a single confirmed history) are checked."""
+        self.write_interval_s: float | None = write_interval_s
+        """The mean seconds between writes, or None to only read."""
+        self.confirmed_notes: dict[int, None] = {}
+        self.excused_notes: dict[int, None] = {}
+        self._corrupted = False
+        self.writes: list[tuple[float, float, SimHost]] = []
+        """The request time, response time and host of each acknowledged write."""
+        self.primary: SimHost | None = None
+        """The host whose output gate most recently opened under a new ballot."""
+        self.primary_ballots: dict[VolumeBallot, None] = {}
+        """The ballots under which an output gate was open."""
+        self._rng = group.world.random(f"clients/{group.services[service]}")
+        self._histories: dict[int, EpochHistory] = {}
+        self._contents: dict[VolumePosition, Notes] = {}
+        self._written_under: dict[VolumeBallot, None] = {}
+        self._last: Notes = ()
+        self._number = 0
+        group.observers.append(self)
+        for host in group.hosts:
+            self._on_gate_set(host)
+        self._poll()
+
+    @property
+    def disk_lost(self) -> bool:
+        """Whether any disk has lost data that it had synced."""
+        return self._corrupted or any(host.disk_losses for host in self.group.hosts)
+
+    def allow_divergence(self) -> None:
+        """Stop requiring a single history. Diverged writes must still be preserved in a branch."""
+        self.strict = False
+
+    def _raise_violation(self, reason: str, *hosts: SimHost) -> NoReturn:
+        raise SafetyViolationError(
+            self.group.describe_failure(f"safety violated: {reason}\n{self.describe_disks()}", hosts)
+        )
+
+    def describe_disks(self) -> str:
+        """Return one line per host with its log position, last notes, branch count and output gate state."""
+        lines = []
+        for host in self.group.hosts:
+            state, gate = host.volumes.get_state(self.service), host.volumes.get_replica(self.service).gate
+            ballot = state.position.ballot
+            lines.append(
+                f"    {host.name} at {ballot.epoch}.{ballot.term}:{state.position.number}, ends with "
+                f"{state.notes[-4:]}, "
+                f"{len(state.branches)} branches; {gate.closed_reason(host.clock.boot_s()) or 'open'}"
+            )
+        return "\n".join(lines)
+
+    # -- requests -------------------------------------------------------------------------------------------
+
+    def _poll(self) -> None:
+        world = self.group.world
+        world.after(POLL_INTERVAL_S * (0.5 + self._rng.random()), self._poll)
+        for host in self.group.hosts:
+            program = host.volumes.programs.get(self.service)
+            if program is None:
+                continue
+            if program.frozen_s is not None and world.now_s - program.frozen_s > FROZEN_S_MAX:
+                self._raise_violation(
+                    f"(6) the program on {host.name} is frozen for more than a second", host
+                )
+            new = host.volumes.get_replica(self.service).gate.ballot not in self._written_under
+            is_write = self.write_interval_s is not None and (
+                new or self._rng.random() * self.write_interval_s < POLL_INTERVAL_S
+            )
+            self.send_request(host, is_write=is_write)
+
+    def send_request(self, host: SimHost, *, is_write: bool = True) -> bool:
+        """Send a write, or a read if `is_write` is False, to the host, and return whether a program received
+        it.
+        """
+        volume_replica = host.volumes.get_replica(self.service)
+        ballot, note = volume_replica.gate.ballot, self._number + 1 if is_write else None
+        known = self._get_history(ballot).notes
+        reached = volume_replica.handle_request(
+            note, partial(self._on_response, host, self.group.world.now_s, is_write, known)
+        )
+        if reached and is_write:
+            self._number += 1
+            self._written_under[ballot] = None
+        return reached
+
+    def write(self) -> None:
+        """Send a write to every host that runs the program."""
+        for host in self.group.hosts:
+            self.send_request(host)
+
+    def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
+        return self._histories.setdefault(ballot.epoch, EpochHistory())
+
+    def _on_response(self, host: SimHost, sent_s: float, wrote: bool, known: Notes, notes: Notes) -> None:
+        history = self._get_history(host.volumes.get_replica(self.service).gate.ballot)
+        if wrote:
+            self.writes.append((sent_s, self.group.world.now_s, host))
+        if self.strict and notes[: len(known)] != known:
+            self._raise_violation(f"(1) {host.name} answers without a note that was confirmed before", host)
+        if self.strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
+            self._raise_violation(f"(2) {host.name} confirms a second history", host)
+        history.notes = max(history.notes, notes, key=len)
+        if notes is not self._last:
+            self._last = notes
+            # Negative notes are written by the program at startup, not by a client.
+            new = [note for note in notes if note > 0 and note not in self.confirmed_notes]
+            self.confirmed_notes |= dict.fromkeys(new)
+            if self._find_unstored(new):
+                self._raise_violation(f"(3) {host.name} confirms a note that is on no disk", host)
+
+    # -- HostObserver ---------------------------------------------------------------------------------------
+
+    def on_effect(self, host: SimHost, effect: Effect) -> None:
+        if type(effect) is SetOutputGate and effect.service == self.service:
+            self.group.world.after(0.0, self._on_gate_set, host)
+
+    def _on_gate_set(self, host: SimHost) -> None:
+        volume_replica = host.volumes.get_replica(self.service)
+        if not volume_replica.is_gate_open:
+            return
+        ballot, history = volume_replica.gate.ballot, self._get_history(volume_replica.gate.ballot)
+        if ballot not in self.primary_ballots:
+            self.primary_ballots[ballot], self.primary = None, host
+        if not self.strict or ballot == history.ballot:
+            return
+        if ballot < history.ballot:
+            self._raise_violation(f"(4) the door of {host.name} opens after that of a later pen", host)
+        history.ballot = ballot
+        for other in self.group.hosts:
+            theirs = other.volumes.get_replica(self.service)
+            if other is not host and theirs.is_gate_open and theirs.gate.ballot.epoch == ballot.epoch:
+                self._raise_violation(f"(4) the doors of {host.name} and {other.name} are open", host, other)
+
+    def on_volume_changed(
+        self, host: SimHost, service: ServiceId, before: SimVolumeState, *, by_fault: bool
+    ) -> None:
+        if service != self.service:
+            return
+        state = host.volumes.get_state(service)
+        self._corrupted |= by_fault
+        if self._contents.setdefault(state.position, state.notes) != state.notes:
+            self._raise_violation(f"(2) {host.name} has other contents than were at that position", host)
+        if state.notes[: len(before.notes)] == before.notes and len(state.branches) >= len(before.branches):
+            return
+        lost = self._find_unstored(list(self.confirmed_notes))
+        if lost and not by_fault:
+            self._raise_violation(f"(3) {host.name} throws away the last copy of note {lost[0]}", host)
+        if lost:
+            self.excused_notes |= dict.fromkeys(lost)
+            self.allow_divergence()
+
+    def _find_unstored(self, notes: list[int]) -> list[int]:
+        states = [state.volumes.get_state(self.service) for state in self.group.hosts]
+        return [
+            note
+            for note in notes
+            if note not in self.excused_notes and not any(state.has_note(note) for state in states)
+        ]
+
+    # -- recovery -------------------------------------------------------------------------------------------
+
+    def get_open_hosts(self) -> list[SimHost]:
+        """Return the hosts that are up and whose output gate is open."""
+        return [
+            host for host in self.group.get_up_hosts() if host.volumes.get_replica(self.service).is_gate_open
+        ]
+
+    def rank_hosts(self) -> list[SimHost]:
+        """Return all hosts: the latest primary first, then the others from newest to oldest data."""
+        return sorted(
+            self.group.hosts,
+            key=lambda host: (host is self.primary, host.volumes.get_state(self.service).position),
+            reverse=True,
+        )
+
+    def get_in_sync_hosts(self, primary: SimHost) -> list[SimHost]:
+        """Return the hosts that are up and at the same log position as `primary`, including that host."""
+        position = primary.volumes.get_state(self.service).position
+        return [
+            host
+            for host in self.group.get_up_hosts()
+            if host.volumes.get_state(self.service).position == position
+        ]
+
+    def get_branches(self) -> list[Notes]:
+        """Return the notes of every branch on every disk."""
+        return [
+            notes for host in self.group.hosts for _, notes in host.volumes.get_state(self.service).branches
+        ]
+
+    def find_problem(self, since_s: float) -> str:
+        """Return why the volume has not recovered yet, or "" if it has.
+
+        Recovery requires a single primary, a write sent since `since_s` that it confirmed, enough volume
+        replicas in sync, and no lost note. This sends such a write if there is none.
+        """
+        members, open_hosts = get_live_members(self.group), self.get_open_hosts()
+        service = members[0].core.catalog.service(self.service) if members else None
+        if service is None or service.specification.volume is None:
+            return "(5) the service is not known"
+        running = [host for host in self.group.get_up_hosts() if host.environment.get_replicas(self.service)]
+        if len(open_hosts) != 1 or running != open_hosts:
+            return f"(5) {len(open_hosts)} open doors and {len(running)} programs"
+        primary = open_hosts[0]
+        if not self.writes or self.writes[-1][0] < since_s or self.writes[-1][2] is not primary:
+            self.send_request(primary)
+            return "(5) no write is confirmed"
+        eligible = [
+            host
+            for host in get_willing_hosts(self.group, members, service)
+            if host.contribution.has_agent(AgentKind.REPOSITORY)
+        ]
+        equal, wanted = (
+            len(self.get_in_sync_hosts(primary)),
+            min(service.specification.volume.replicas, len(eligible)),
+        )
+        if equal < wanted:
+            return f"(5) {equal} equal seats, {wanted} wanted"
+        primary_notes = primary.volumes.get_state(self.service).notes
+        stored_notes = (
+            dict.fromkeys(note for notes in (primary_notes, *self.get_branches()) for note in notes)
+            | self.excused_notes
+        )
+        missing = [note for note in self.confirmed_notes if note not in stored_notes]
+        if missing and len(members) == len(self.group.hosts):
+            return f"(3) note {missing[0]} is neither in the truth nor in a branch"
+        return ""
+
+    def try_settle(self, within_s: float) -> float | None:
+        """Run until the volume has recovered, and return the virtual seconds that took, or None on
+        timeout.
+        """
+        world = self.group.world
+        since_s, write_interval_s, self.write_interval_s = world.now_s, self.write_interval_s, None
+        took_s = world.run_until(lambda: not self.find_problem(since_s), within_s, POLL_INTERVAL_S)
+        self.write_interval_s = write_interval_s
+        return took_s
+
+    def settle(self, within_s: float = RECOVERY_TIMEOUT_S) -> float:
+        """Run until the volume has recovered, and return the virtual seconds that took.
+
+        Raises:
+            SimulationFailedError: The volume did not recover within `within_s` seconds.
+        """
+        since_s = self.group.world.now_s
+        took_s = self.try_settle(within_s)
+        if took_s is None:
+            self.group.fail(
+                f"not consistent within {within_s:g} s:\n  {self.find_problem(since_s)}\n"
+                f"{self.describe_disks()}"
+            )
+        return took_s

@@ -1,0 +1,677 @@
+"""Simulated volume replicas, and a program that appends numbered notes to its volume.
+
+This is the virtual-time counterpart of `node/volumes` and the capture sidecar. A volume's state is the tuple
+of its notes. A volume replica does exactly what the core's effects ask. It performs no check that the
+contract leaves to the core, so that the core's bugs become visible.
+
+Invariants:
+- Writes reach the disk one at a time, and the one in flight at a crash is applied completely or not at all.
+- A position is never reported before it is synced.
+- Volume replicas do nothing while the node process is paused, and are fenced after it dies.
+- Programs and their live directories survive the node process, but not a power loss.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.codec import PeerMessage
+from colla.core.contract.effects import (
+    BecomePrimary,
+    DropVolumeReplica,
+    FenceVolume,
+    FetchVolumeState,
+    LaunchReplica,
+    ReplicateFromPrimary,
+    ReplicateToStandbys,
+    SaveBranch,
+    SetOutputGate,
+    VolumeEffect,
+)
+from colla.core.contract.events import (
+    CoreEvent,
+    ReplicaExited,
+    ReplicaStopped,
+    SegmentStored,
+    VolumeContentsChanged,
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+    VolumeReplicaFailed,
+    WriteAcknowledged,
+)
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.volume import (
+    BRANCHES_REPORTED_MAX,
+    NO_POSITION,
+    GateState,
+    VolumeBallot,
+    VolumeBranch,
+    VolumeContents,
+    VolumePosition,
+)
+from sim.disk import SimDisk
+from sim.environment import SimEnvironment
+from sim.network import NetworkEndpoint, SimLinks, SimNetwork, SimPacket
+from sim.node_process import SimProcess
+from sim.world import SimClock, SimWorld
+
+NOTE_BYTES = 600
+"""The size of one note on the network."""
+CAPTURE_DELAY_S = 0.002
+"""The seconds that the capture sidecar takes to read a commit."""
+CAPTURE_GAP_FACTOR = 9
+FREEZE_TIMEOUT_S = 1.0
+"""The seconds after which the watchdog thaws a frozen program and the capture is abandoned."""
+RETRY_S = 0.5
+"""An unanswered message is sent again this many seconds after it should have arrived."""
+FETCH_TRIES = 10
+CHANGE_REPORT_INTERVAL_S = 1.0
+HELD_RESPONSES_MAX = 256
+"""The most responses that wait at one output gate. The oldest is dropped first."""
+DISK_FULL_MESSAGE = "the disk is full"
+
+Notes = tuple[int, ...]
+
+
+class VolumeWorkload(msgspec.Struct, frozen=True):
+    """The behavior of a simulated stateful program.
+
+    `size_bytes` is the size of its data apart from the notes, which an initial copy must transfer. `pause_s`
+    is how long each capture freezes the program; 0 means that changes are captured without freezing.
+    """
+
+    size_bytes: int = 20_000
+    pause_s: float = 0.0
+    writes_at_start: bool = False
+
+
+class SimVolumeState(msgspec.Struct, frozen=True):
+    """The contents of a simulated volume replica on disk."""
+
+    position: VolumePosition = NO_POSITION
+    notes: Notes = ()
+    written_ms: int = 0
+    branches: tuple[tuple[VolumeBranch, Notes], ...] = ()
+
+    def has_note(self, note: int) -> bool:
+        """Return whether the note is in the current state or in any branch."""
+        return note in self.notes or any(note in notes for _, notes in self.branches)
+
+
+EMPTY_STATE = SimVolumeState()
+
+
+class SimSegment(PeerMessage, frozen=True):
+    """A placeholder message that stands for all replication traffic, so that network rules can match it."""
+
+
+@dataclass(slots=True, eq=False)
+class SimProgram:
+    """The live data of a running stateful program.
+
+    `answered` counts the notes that a response has already covered, or that need none.
+    """
+
+    replica: ReplicaId
+    notes: Notes
+    answered: int
+    frozen_s: float | None = None
+    """The virtual time at which the program was frozen, or None while it runs."""
+
+
+@dataclass(slots=True, eq=False)
+class SimHeldResponse:
+    """A response that contains `notes` and waits at the output gate.
+
+    `number` is the segment that must be confirmed before the response leaves, or None until that is logged.
+    """
+
+    program: SimProgram
+    notes: Notes
+    respond: Callable[[Notes], None]
+    number: int | None = None
+
+
+@dataclass(slots=True, eq=False)
+class SimReplicationStream:
+    """The primary's replication stream to one standby.
+
+    `role` is the standby's role object at the time it acknowledged `acknowledged`. The acknowledgment is void
+    once that role is replaced.
+    """
+
+    node: NodeId
+    acknowledged: VolumePosition = NO_POSITION
+    role: SimReplicaRole | None = None
+    retry_at_s: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class SimReplicaRole:
+    """The role of a volume replica between two effects. With neither ballot set, the replica is fenced.
+
+    Work that was started under an earlier role object is discarded.
+    """
+
+    standby_ballot: VolumeBallot | None = None
+    primary_ballot: VolumeBallot | None = None
+    fetch: FetchVolumeState | None = None
+    streams: dict[NodeId, SimReplicationStream] = field(default_factory=dict)
+    capturing: bool = False
+    next_capture_s: float = 0.0
+
+
+class VolumeHost(NetworkEndpoint, Protocol):
+    """The part of a simulated host that its volume replicas use."""
+
+    name: str
+    node: NodeId
+    world: SimWorld
+    clock: SimClock
+    network: SimNetwork
+    links: SimLinks | None
+    disk: SimDisk
+    environment: SimEnvironment
+    process: SimProcess | None
+    volumes: SimVolumeStore
+
+    @property
+    def is_running(self) -> bool: ...
+    @property
+    def is_up(self) -> bool: ...
+    def is_serving(self, service: ServiceId) -> bool: ...
+    def post(self, event: CoreEvent) -> None: ...
+    def on_volume_changed(self, service: ServiceId, before: SimVolumeState, *, by_fault: bool) -> None: ...
+
+
+class SimVolumeStore:
+    """All simulated volume replicas and stateful programs of one host."""
+
+    def __init__(self, host: VolumeHost, find_host: Callable[[NodeId], VolumeHost | None]) -> None:
+        self.host = host
+        self.find_host = find_host
+        self.rng = host.world.random(f"seats/{host.name}")
+        self.disk: dict[ServiceId, SimVolumeState] = {}
+        self.programs: dict[ServiceId, SimProgram] = {}
+        self.workload = VolumeWorkload()
+        self.freezes_hang = False
+        self._replicas: dict[ServiceId, SimVolumeReplica] = {}
+
+    def get_replica(self, service: ServiceId) -> SimVolumeReplica:
+        """Return the service's volume replica in the current node process, creating it on first use."""
+        volume_replica = self._replicas.get(service)
+        if volume_replica is None:
+            volume_replica = self._replicas[service] = SimVolumeReplica(self, service)
+        return volume_replica
+
+    def get_state(self, service: ServiceId) -> SimVolumeState:
+        """Return the synced state of the service's volume replica, which is empty if there is none."""
+        return self.disk.get(service, EMPTY_STATE)
+
+    def set_state(self, service: ServiceId, state: SimVolumeState, *, by_fault: bool = False) -> None:
+        """Replace the synced state of the service's volume replica, and notify the observers.
+
+        `by_fault` marks a change that an injected fault caused, for which data loss is excused.
+        """
+        before, self.disk[service] = self.get_state(service), state
+        self.host.on_volume_changed(service, before, by_fault=by_fault)
+
+    def materialize(self, effect: LaunchReplica) -> bool:
+        """Give a program that is about to start its live data, and return False if this host is not the
+        primary.
+        """
+        volume_replica, program = self.get_replica(effect.service), self.programs.get(effect.service)
+        if program is not None and program.replica == effect.replica and volume_replica.is_running(program):
+            return True
+        if volume_replica.role.primary_ballot is None:
+            return False
+        notes = volume_replica.state.notes + (
+            (-1 - self.rng.getrandbits(40),) if self.workload.writes_at_start else ()
+        )
+        self.programs[effect.service] = SimProgram(effect.replica, notes, len(notes))
+        return True
+
+    def post_after_final_capture(self, post_event: Callable[[CoreEvent], None], event: CoreEvent) -> None:
+        """Forward an environment's event to `post_event`, delaying a program's exit until its writes are
+        logged.
+        """
+        if isinstance(event, ReplicaExited | ReplicaStopped):
+            for service, program in self.programs.items():
+                if program.replica == event.replica:
+                    del self.programs[service]
+                    if self.host.is_running:
+                        self.get_replica(service).append_segment(
+                            program, program.notes, partial(post_event, event)
+                        )
+                    return
+        post_event(event)
+
+    # -- faults ---------------------------------------------------------------------------------------------
+
+    def crash(self) -> None:
+        """Fence and discard all in-memory volume replicas, because the node process died."""
+        replicas, self._replicas = self._replicas, {}
+        for volume_replica in replicas.values():
+            volume_replica.crash()
+
+    def restore(self, disk: dict[ServiceId, SimVolumeState]) -> None:
+        """Replace all synced states with those of an older or empty disk. No node process may be running."""
+        for service in self.disk | disk:
+            self.set_state(service, disk.get(service, EMPTY_STATE), by_fault=True)
+
+
+class SimVolumeReplica:
+    """One service's simulated volume replica, for the lifetime of one node process."""
+
+    def __init__(self, volumes: SimVolumeStore, service: ServiceId) -> None:
+        self.role = SimReplicaRole()
+        self.gate = GateState()
+        self._volumes = volumes
+        self._service = service
+        self._host = volumes.host
+        self._world = volumes.host.world
+        self._reader = NodeId(b"")
+        self._held: deque[SimHeldResponse] = deque(maxlen=HELD_RESPONSES_MAX)
+        self._pending_writes: deque[
+            tuple[Callable[[SimVolumeState], SimVolumeState], Callable[[bool], None]]
+        ] = deque()
+        self._syncing: SimVolumeState | None = None
+        self._change_reported_s = float("-inf")
+
+    @property
+    def state(self) -> SimVolumeState:
+        return self._volumes.get_state(self._service)
+
+    @property
+    def is_gate_open(self) -> bool:
+        """Whether the output gate admits requests and releases responses now."""
+        return not self.gate.closed_reason(self._host.clock.boot_s())
+
+    def is_running(self, program: SimProgram) -> bool:
+        return program.replica in self._host.environment.replicas
+
+    def crash(self) -> None:
+        """Fence the replica after a process crash.
+
+        A write that was being synced survives with probability 0.5.
+        """
+        self.role = SimReplicaRole()
+        if self._syncing is not None and self._volumes.rng.random() < 0.5:
+            self._volumes.set_state(self._service, self._syncing)
+
+    def corrupt(self) -> None:
+        """Simulate the detection of corruption: drop the state, keep the branches, and tell the core."""
+
+        def on_detected(_: bool) -> None:
+            self._volumes.set_state(
+                self._service, SimVolumeState(branches=self.state.branches), by_fault=True
+            )
+            self._fail("a page is damaged", damaged=True)
+
+        self._write(lambda state: state, on_detected)
+
+    def _schedule(self, seconds: float, call: Callable[..., None], *arguments: Any) -> None:
+        if self._host.process is not None:
+            self._world.after(seconds, self._host.process.call_when_running, partial(call, *arguments))
+
+    def _post_event(self, event: CoreEvent) -> None:
+        """Post an event from a later callback, because the core may react by crashing or by calling
+        back in.
+        """
+        self._schedule(0.0, self._host.post, event)
+
+    # -- effects --------------------------------------------------------------------------------------------
+
+    def perform(self, effect: VolumeEffect) -> None:
+        match effect:
+            case SetOutputGate(gate=gate):
+                self.gate = gate
+                if gate.lost:
+                    self._held.clear()
+                self._release()
+            case ReplicateToStandbys(ballot=ballot, standbys=nodes):
+                role = self.role
+                if role.primary_ballot == ballot:
+                    role.streams = {
+                        node: role.streams.get(node) or SimReplicationStream(node) for node in nodes
+                    }
+                    self._replicate()
+            case FenceVolume(id=request, reader=reader):
+                self._set_role(SimReplicaRole())
+                self._reader = reader
+                self._write(lambda state: state, partial(self._report_outcome, request))
+            case ReplicateFromPrimary(id=request, ballot=ballot):
+                self._set_role(SimReplicaRole(standby_ballot=ballot))
+                self._write(lambda state: state, partial(self._report_outcome, request))
+            case BecomePrimary():
+                self._become_primary(effect)
+            case FetchVolumeState():
+                self._fetch(self._set_role(SimReplicaRole(fetch=effect)), FETCH_TRIES)
+            case SaveBranch():
+                self._write(partial(self._with_branch, effect), partial(self._report_outcome, effect.id))
+            case DropVolumeReplica(id=request, branches=drop_branches):
+                self._write(
+                    lambda state: SimVolumeState(branches=() if drop_branches else state.branches),
+                    partial(self._report_outcome, request),
+                )
+            case _:
+                raise TypeError(f"no performer for {effect!r}")
+
+    def _set_role(self, role: SimReplicaRole) -> SimReplicaRole:
+        if self.role.fetch is not None:
+            self._post_event(VolumeOperationFailed(self.role.fetch.id, "the state did not come"))
+        self.role = role
+        return role
+
+    def _report_outcome(self, request: int, written: bool) -> None:
+        self._post_event(
+            VolumeOperationSucceeded(request, self._get_contents())
+            if written
+            else VolumeOperationFailed(request, DISK_FULL_MESSAGE)
+        )
+
+    def _fail(self, reason: str, *, damaged: bool = False) -> None:
+        self._set_role(SimReplicaRole())
+        self._post_event(VolumeReplicaFailed(self._service, reason, damaged))
+
+    def _with_branch(self, effect: SaveBranch, state: SimVolumeState) -> SimVolumeState:
+        if any(branch.position == state.position for branch, _ in state.branches):
+            return state
+        name, size_bytes = f"branch{len(state.branches) + 1}", self._bytes_between((), state.notes)
+        branch = VolumeBranch(
+            name, state.position, self._now_ms(), effect.why, effect.answers, size_bytes, effect.until_ms
+        )
+        return replace(state, branches=(*state.branches, (branch, state.notes)))
+
+    def _become_primary(self, effect: BecomePrimary) -> None:
+        role = self._set_role(SimReplicaRole())
+
+        def on_position_written(written: bool) -> None:
+            self._report_outcome(effect.id, written)
+            if written and self.role is role:
+                role.primary_ballot = effect.ballot
+                self._run_replication_loop(role)
+
+        self._write(
+            lambda state: replace(state, position=VolumePosition(effect.ballot, state.position.number)),
+            on_position_written,
+        )
+
+    # -- the disk -------------------------------------------------------------------------------------------
+
+    def _write(
+        self, change: Callable[[SimVolumeState], SimVolumeState], then: Callable[[bool], None]
+    ) -> None:
+        """Queue a write of `change(state)`, and call `then` with True once it is synced, or False if the disk
+        is full.
+        """
+        self._pending_writes.append((change, then))
+        if len(self._pending_writes) == 1:
+            self._sync()
+
+    def _sync(self) -> None:
+        state, disk = self._pending_writes[0][0](self.state), self._host.disk
+        if state is self.state:
+            self._schedule(0.0, self._on_synced, True)
+        elif disk.free_bytes is not None and state.position != NO_POSITION:
+            self._schedule(disk.draw_flush_time_s(), self._on_synced, False)
+        else:
+            self._syncing = state
+            self._schedule(disk.draw_flush_time_s(), self._on_synced, True)
+
+    def _on_synced(self, written: bool) -> None:
+        state, self._syncing = self._syncing, None
+        if state is not None:
+            self._volumes.set_state(self._service, state)
+        self._pending_writes[0][1](written)
+        self._pending_writes.popleft()
+        if self._pending_writes:
+            self._sync()
+
+    def _report_change(self) -> None:
+        now_s = self._world.now_s
+        if self._change_reported_s < now_s:
+            self._change_reported_s = max(now_s, self._change_reported_s + CHANGE_REPORT_INTERVAL_S)
+            self._schedule(
+                self._change_reported_s - now_s,
+                lambda: self._post_event(VolumeContentsChanged(self._service, self._get_contents())),
+            )
+
+    def _get_contents(self) -> VolumeContents:
+        state = self.state
+        size_bytes = self._bytes_between((), state.notes)
+        branches = tuple(branch for branch, _ in state.branches)
+        disk_bytes = size_bytes + sum(branch.size_bytes for branch in branches)
+        return VolumeContents(
+            state.position, size_bytes, disk_bytes, state.written_ms, branches[-BRANCHES_REPORTED_MAX:]
+        )
+
+    def _bytes_between(self, old: Notes, new: Notes) -> int:
+        return NOTE_BYTES * abs(len(new) - len(old)) + (
+            self._volumes.workload.size_bytes if new and not old else 0
+        )
+
+    def _now_ms(self) -> int:
+        return int(self._host.clock.now().wall_s * 1000)
+
+    def _make_state(self, position: VolumePosition, notes: Notes, state: SimVolumeState) -> SimVolumeState:
+        return SimVolumeState(position, notes, self._now_ms(), state.branches)
+
+    # -- the program ----------------------------------------------------------------------------------------
+
+    def handle_request(self, note: int | None, respond: Callable[[Notes], None]) -> bool:
+        """Append `note` to the program's data, or only read if it is None, and return whether a program
+        received it.
+
+        `respond` is called with all notes if and when the output gate releases the response.
+        """
+        host, program = self._host, self._volumes.programs.get(self._service)
+        if program is None or program.frozen_s is not None:
+            return False
+        if not (host.is_up and host.is_serving(self._service) and self.is_gate_open):
+            return False
+        if note is not None:
+            program.notes += (note,)
+        self._held.append(SimHeldResponse(program, program.notes, respond))
+        self.capture()
+        return True
+
+    def capture(self) -> None:
+        """Start logging the program's latest writes, if this host is the primary and no capture is in
+        progress.
+        """
+        role, program = self.role, self._volumes.programs.get(self._service)
+        if role.primary_ballot is None or role.capturing or program is None or not self.is_running(program):
+            return
+        if program.notes == self.state.notes:
+            self._assign_segments(program)
+        else:
+            role.capturing = True
+            self._schedule(
+                max(CAPTURE_DELAY_S, role.next_capture_s - self._world.now_s),
+                self._run_capture,
+                role,
+                program,
+            )
+
+    def _run_capture(self, role: SimReplicaRole, program: SimProgram) -> None:
+        pause_s, notes = self._volumes.workload.pause_s, program.notes
+        hangs = pause_s > 0 and self._volumes.freezes_hang
+
+        def finish() -> None:
+            role.capturing = False
+            self.capture()
+
+        def on_copied() -> None:
+            if hangs or self.role is not role or self._volumes.programs.get(self._service) is not program:
+                finish()
+            else:
+                self.append_segment(program, notes, finish)
+
+        if pause_s and program.frozen_s is None:
+            program.frozen_s = self._world.now_s
+            self._world.after(FREEZE_TIMEOUT_S if hangs else pause_s, setattr, program, "frozen_s", None)
+        took_s = FREEZE_TIMEOUT_S if hangs else pause_s
+        role.next_capture_s = self._world.now_s + took_s + CAPTURE_GAP_FACTOR * pause_s
+        self._schedule(took_s, on_copied)
+
+    def append_segment(self, program: SimProgram, notes: Notes, then: Callable[[], None]) -> None:
+        """Log `notes` as the next segment if this host is the primary, and call `then` in any case."""
+        role = self.role
+
+        def change(state: SimVolumeState) -> SimVolumeState:
+            if self.role is not role or role.primary_ballot is None or notes == state.notes:
+                return state
+            return self._make_state(
+                VolumePosition(role.primary_ballot, state.position.number + 1), notes, state
+            )
+
+        def on_logged(written: bool) -> None:
+            if self.role is role and not written:
+                self._fail(DISK_FULL_MESSAGE)
+            elif self.role is role and role.primary_ballot is not None:
+                self._post_event(SegmentStored(self._service, self._host.node, self.state.position))
+                self._report_change()
+                self._assign_segments(program)
+                self._replicate()
+            self._schedule(0.0, then)
+
+        self._write(change, on_logged)
+
+    def _assign_segments(self, program: SimProgram) -> None:
+        state = self.state
+        for held in self._held:
+            if held.number is None and held.program is program and len(held.notes) <= len(state.notes):
+                held.number = state.position.number
+        self._release()
+
+    def _release(self) -> None:
+        if not self._held or not self.is_gate_open:
+            return
+        for held in [one for one in self._held if one.number is not None and self._is_confirmed(one.number)]:
+            self._held.remove(held)
+            if len(held.notes) > held.program.answered:
+                held.program.answered = len(held.notes)
+                self._post_event(WriteAcknowledged(self._service))
+            held.respond(held.notes)
+
+    def _is_confirmed(self, number: int) -> bool:
+        return number <= self.gate.confirmed
+
+    # -- replication ----------------------------------------------------------------------------------------
+
+    def _send(self, node: NodeId, size_bytes: int, arrive: Callable[[SimVolumeReplica], None]) -> float:
+        """Send data over the link to `node`, and return the seconds until it arrives unless a rule drops it.
+
+        Without a working link this sends nothing and returns 0, and dials if there is no link at all.
+        """
+        here, there, network = self._host, self._volumes.find_host(node), self._host.network
+        if here.links is None or there is None:
+            return 0.0
+        link = here.links.get_link(node)
+        if link is None:
+            here.links.dial(node, (), lambda up: None)
+            return 0.0
+        end = link.get_other_end(link.get_end(here.links))
+        if not (end.up and end.links.alive and link.can_receive(end)):
+            return 0.0
+        network.count_sent(size_bytes, datagram=False)
+        verdict = network.filter_packet(SimPacket(here.name, there.name, SimSegment(), size_bytes, False))
+        seconds, volume_replica = (
+            network.transmit_frame(here, there, size_bytes, link.via),
+            there.volumes.get_replica(self._service),
+        )
+        for _ in range(verdict.copies):
+            volume_replica._schedule(seconds + verdict.delay_s, arrive, volume_replica)
+        return seconds
+
+    def _run_replication_loop(self, role: SimReplicaRole) -> None:
+        if self.role is role:
+            self._replicate()
+            self.capture()
+            self._schedule(RETRY_S, self._run_replication_loop, role)
+
+    def _replicate(self) -> None:
+        state, now_s = self.state, self._world.now_s
+        for stream in self.role.streams.values():
+            there = self._volumes.find_host(stream.node)
+            if there is None or now_s < stream.retry_at_s:
+                continue
+            volume_replica = there.volumes.get_replica(self._service)
+            if stream.acknowledged != state.position or stream.role is not volume_replica.role:
+                size_bytes = self._bytes_between(volume_replica.state.notes, state.notes)
+                receive = partial(SimVolumeReplica._receive_state, sent=state, feed=stream)
+                stream.retry_at_s = now_s + self._send(stream.node, size_bytes, receive) + RETRY_S / 2
+
+    def _is_standby_of(self, role: SimReplicaRole, ballot: VolumeBallot) -> bool:
+        return self.role is role and role.standby_ballot == ballot
+
+    def _receive_state(self, sent: SimVolumeState, feed: SimReplicationStream) -> None:
+        role, ballot = self.role, sent.position.ballot
+
+        def change(state: SimVolumeState) -> SimVolumeState:
+            late = state.position.ballot == ballot and state.position.number >= sent.position.number
+            if late or not self._is_standby_of(role, ballot):
+                return state
+            return self._make_state(sent.position, sent.notes, state)
+
+        def on_logged(written: bool) -> None:
+            if not self._is_standby_of(role, ballot):
+                return
+            if not written:
+                self._fail(DISK_FULL_MESSAGE)
+                return
+            self._report_change()
+            position = self.state.position
+            self._send(ballot.node, 0, lambda primary: primary._on_acknowledged(feed, position, role))
+
+        if self._is_standby_of(role, ballot):
+            self._write(change, on_logged)
+
+    def _on_acknowledged(
+        self, stream: SimReplicationStream, position: VolumePosition, role: SimReplicaRole
+    ) -> None:
+        late = stream.role is role and position <= stream.acknowledged
+        if self.role.streams.get(stream.node) is stream and not late:
+            stream.acknowledged, stream.role, stream.retry_at_s = position, role, 0.0
+            self._post_event(SegmentStored(self._service, stream.node, position))
+            self._replicate()
+
+    def _fetch(self, role: SimReplicaRole, tries: int) -> None:
+        effect, me = role.fetch, self._host.node
+        if self.role is not role or effect is None:
+            return
+        if not tries:
+            self._set_role(SimReplicaRole())
+            return
+        transfer_s = 0.0
+
+        def on_request(source: SimVolumeReplica) -> None:
+            nonlocal transfer_s
+            sent = source.state if source._reader == me and source.state.position == effect.position else None
+            size_bytes = 0 if sent is None else self._bytes_between(self.state.notes, sent.notes)
+            transfer_s = source._send(
+                me, size_bytes, lambda volume_replica: volume_replica._on_fetched(role, sent)
+            )
+
+        self._send(effect.source, 0, on_request)
+        self._schedule(RETRY_S, lambda: self._schedule(transfer_s, self._fetch, role, tries - 1))
+
+    def _on_fetched(self, role: SimReplicaRole, sent: SimVolumeState | None) -> None:
+        effect = role.fetch
+        if self.role is not role or effect is None:
+            return
+        if sent is None:
+            self._set_role(SimReplicaRole())
+        else:
+            role.fetch = None
+            self._write(
+                partial(self._make_state, sent.position, sent.notes), partial(self._report_outcome, effect.id)
+            )

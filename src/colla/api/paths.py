@@ -1,0 +1,79 @@
+"""The layout of colla's data directory, which has one subdirectory for each group.
+
+The data directory is `$COLLA_HOME`, or else the platform's directory for user data. A group directory holds
+the node's keys, settings, database, objects, sockets and log. It is named after the group, with a number
+added if this machine joined two groups of the same name.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import platformdirs
+
+from colla.model.errors import CollaError
+
+DATA_DIRECTORY_VARIABLE = "COLLA_HOME"
+SETTINGS_NAME = "settings.toml"
+LOG_NAME = "node.log"
+PID_NAME = "node.pid"
+STOPPING_LOG_PREFIX = "stopping: "
+"""The prefix of the node's log messages that `colla down` and `colla group leave` show to the user."""
+ARCHIVE_DIRECTORY = "left"
+
+
+def find_data_directory(override: Path | None = None) -> Path:
+    """Return the data directory: `override`, else `$COLLA_HOME`, else the platform's user data directory."""
+    if override is not None:
+        return override
+    if os.environ.get(DATA_DIRECTORY_VARIABLE):
+        return Path(os.environ[DATA_DIRECTORY_VARIABLE])
+    return Path(platformdirs.user_data_dir("colla"))
+
+
+def list_group_directories(base: Path) -> list[Path]:
+    """Return the group directories in the data directory `base`, sorted by name."""
+    if not base.is_dir():
+        return []
+    # A directory whose name starts with a dot is still being created.
+    return sorted(path.parent for path in base.glob(f"[!.]*/{SETTINGS_NAME}"))
+
+
+def find_group(base: Path, name: str | None) -> Path:
+    """Return the directory of the group called `name`, or of the only group if `name` is None.
+
+    Args:
+        base: The data directory.
+    Raises:
+        CollaError: `no_group`, `unknown_group`, or `which_group` if there are several and `name` is None.
+    """
+    found = list_group_directories(base)
+    if name is not None:
+        for path in found:
+            if path.name == name:
+                return path
+        known = ", ".join(path.name for path in found) or "none"
+        raise CollaError(
+            "unknown_group", f"This machine is not in a group called {name!r} (its groups: {known})."
+        )
+    if not found:
+        raise CollaError(
+            "no_group",
+            "This machine is not in any group yet.",
+            "Create one with `colla group create NAME`, or join one with `colla join`.",
+        )
+    if len(found) > 1:
+        names = ", ".join(path.name for path in found)
+        raise CollaError(
+            "which_group", f"This machine is in several groups: {names}.", "Choose one with `--group NAME`."
+        )
+    return found[0]
+
+
+def archive_group_directory(directory: Path) -> Path:
+    """Move the directory of a group that this node has left into the archive, and return its new path."""
+    archived = directory.parent / ARCHIVE_DIRECTORY / f"{directory.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    archived.parent.mkdir(mode=0o700, exist_ok=True)
+    return directory.rename(archived)

@@ -1,0 +1,1527 @@
+"""Request and response types of the node's local HTTP API, shared by the node, the CLI and `colla.Client`.
+
+Bodies are JSON. IDs are hexadecimal strings, timestamps are Unix time in seconds, and a field's name ends in
+its unit. All types are frozen structs, so responses can be cached and compared. Later versions may add fields
+that have defaults.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from colla.model import legacy_names
+from colla.model.contribution import Contribution
+from colla.model.public_json import public_names
+from colla.model.service import SECRETS_MAX
+from colla.model.service import Specification as Specification
+
+TRASH_RETENTION_DAYS = 30
+"""The number of days for which a removed service's volume stays in the trash."""
+API_VERSION = "v1"
+SOCKET_NAME = "api.sock"
+TOKEN_FILE_NAME = "api.token"
+TOKEN_HEADER = "X-Colla-Token"
+
+
+class ApiError(msgspec.Struct, frozen=True):
+    """The body of an error response.
+
+    Attributes:
+        code: A stable identifier for programs, such as `not_found`.
+        message: What failed, for people to read.
+        hint: What to do about it. May be empty.
+    """
+
+    code: str
+    message: str
+    hint: str = ""
+
+
+class EmptyResponse(msgspec.Struct, frozen=True):
+    """The response to a successful request that returns no data."""
+
+
+# -- the local node
+
+
+class NodeResources(msgspec.Struct, frozen=True):
+    """The total hardware resources of the local machine. Its owner may contribute a part of them."""
+
+    cpus: int = 0
+    memory_bytes: int = 0
+    disk_free_bytes: int = 0
+
+
+class ConnectBackInfo(msgspec.Struct, frozen=True):
+    """Instructions for a joining node that could not reach any node of the group.
+
+    Attributes:
+        reason: Why no connection was made.
+        code: The connect-back code. The inviter enters it, so that the inviter's node dials the joining node.
+    """
+
+    reason: str
+    code: str
+
+
+class LocalNodeInfo(msgspec.Struct, frozen=True):
+    """The identity, configuration and current load of the local node.
+
+    Attributes:
+        joined: Whether the group has admitted this node.
+        join_error: Why the node has not been admitted yet, if `joined` is false.
+        join_retrying: Whether the node is still trying to join.
+        contribution: The resources that the owner offers to the group.
+        replicas: The number of replicas on this node.
+        objects: The number of objects stored on this node.
+        resident_bytes: The resident memory of the node's process.
+        connect_back: Set while a joining node cannot reach the group.
+    """
+
+    node: str
+    name: str
+    group: str
+    group_name: str
+    election: str
+    member: str
+    member_name: str
+    joined: bool
+    join_error: str
+    version: str
+    pid: int
+    port: int
+    gateway: str
+    addresses: tuple[str, ...]
+    contribution: Contribution
+    environments: tuple[str, ...]
+    replicas: int
+    objects: int
+    object_bytes: int
+    resident_bytes: int
+    uptime_s: float
+    join_retrying: bool = False
+    resources: NodeResources = NodeResources()
+    connect_back: ConnectBackInfo | None = None
+
+
+class ContributeRequest(msgspec.Struct, frozen=True):
+    """A request to replace this node's whole contribution (the resources that it offers to the group)."""
+
+    contribution: Contribution
+
+
+class ContributeResponse(msgspec.Struct, frozen=True):
+    """The contribution now in effect. `replicas_left` counts the replicas that must still move or stop."""
+
+    contribution: Contribution
+    replicas_left: int
+
+
+class ConnectRequest(msgspec.Struct, frozen=True):
+    """A request to dial `address` (`host:port`), where a node of the group may be listening."""
+
+    address: str
+
+
+class ConnectBackRequest(msgspec.Struct, frozen=True):
+    """A request to dial a joining node, using the connect-back code that its `colla join` printed."""
+
+    code: str
+
+
+class ConnectBackResponse(msgspec.Struct, frozen=True):
+    """The name of the node that joined the group after it was dialed back."""
+
+    node: str
+
+
+class LeaveRequest(msgspec.Struct, frozen=True):
+    """A request for this node to leave the group permanently.
+
+    Attributes:
+        skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
+        force: Leave even if this node's member is the only administrator.
+        archive_directory: After the node stops, move its group directory out of this machine's list of
+            groups.
+    """
+
+    skip_drain: bool = False
+    force: bool = False
+    archive_directory: bool = False
+
+
+class ShutdownRequest(msgspec.Struct, frozen=True):
+    """A request to stop the node. Its replicas stop too, unless `keep_replicas` is true."""
+
+    keep_replicas: bool = False
+
+
+class NodeEventsQuery(msgspec.Struct, frozen=True):
+    """A query for this node's events after `after_s` (Unix time).
+
+    With `follow`, new events are streamed too.
+    """
+
+    follow: bool = True
+    after_s: float = 0.0
+
+
+class NodeEventInfo(msgspec.Struct, frozen=True):
+    """An entry in the local node's event log. `kind` is a stable identifier, and `text` is for people."""
+
+    at_s: float
+    kind: str
+    text: str
+    service: str = ""
+    node: str = ""
+
+
+class DoctorCheck(msgspec.Struct, frozen=True):
+    """The result of one diagnostic check of `colla doctor`.
+
+    Attributes:
+        status: `ok`, `warning` or `problem`.
+        subject: What was checked.
+        text: What the check found.
+        hint: How to fix it. May be empty.
+    """
+
+    status: str
+    subject: str
+    text: str
+    hint: str = ""
+
+
+# -- services
+
+
+class ReplicaLocationInfo(msgspec.Struct, frozen=True):
+    """The ID of a running replica, and the ID and name of the node that runs it."""
+
+    replica: str
+    node: str
+    node_name: str
+
+
+class ServiceInfo(msgspec.Struct, frozen=True):
+    """A service's specification, desired state and running replicas.
+
+    Attributes:
+        name: The name that resolves to this service. It is `name--member` if another service holds the short
+            name.
+        object: The ID of the object that holds the service's files.
+        master: The node whose dispatcher places the service's replicas.
+        locations: The running replicas.
+    """
+
+    id: str
+    name: str
+    owner: str
+    active: bool
+    desired_replicas: int
+    version: int
+    object: str
+    object_bytes: int
+    specification: Specification
+    url: str
+    master: str = ""
+    locations: tuple[ReplicaLocationInfo, ...] = ()
+    conflicts: tuple[str, ...] = ()
+    secrets_missing: tuple[str, ...] = ()
+    """The names of required secrets that are not set. No replica starts until they are."""
+    can_modify: bool = True
+    """Whether this node's member is allowed to modify the service."""
+    orphaned: bool = False
+    """Whether the owner is no longer a member. The service keeps running if it is transferred to a member."""
+    runs_on: tuple[str, ...] = ("any",)
+    """The members and nodes allowed to run the service, as in `RunsOnRequest`.
+
+    The owner is listed by name.
+    """
+    dispatcher_missing: bool = False
+    """Whether no node that may be the service's master is online. No replica is started or replaced then."""
+    purge_at_s: float = 0.0
+    """When the service will be purged from the trash (Unix time), or 0 if it is not in the trash."""
+
+
+class NodePlacementInfo(msgspec.Struct, frozen=True):
+    """Why one node does or does not run a replica of a service.
+
+    Attributes:
+        status: A stable identifier, such as `running`, `unresponsive` or `ineligible`.
+        reason: The explanation, as a sentence.
+        score: The node's placement score.
+    """
+
+    node: str
+    status: str
+    reason: str
+    score: float
+
+
+class ReplicaFailureInfo(msgspec.Struct, frozen=True):
+    """The diagnosis of a replica that failed.
+
+    Attributes:
+        version: The version of the service that the replica ran.
+        age_s: The seconds since the failure.
+        exit_summary: How the replica ended, as its node observed it.
+        cause: The likely cause.
+        hint: How to fix it.
+        log_lines: The replica's last log lines. Empty unless the caller may read the service's logs.
+        node_specific: Whether the cause lies with this node, so that the service may run on another one.
+    """
+
+    node: str
+    version: int
+    age_s: float
+    exit_summary: str
+    cause: str
+    hint: str
+    log_lines: tuple[str, ...] = ()
+    node_specific: bool = False
+
+
+class PlacementCheckRequest(msgspec.Struct, frozen=True):
+    """A dry run that checks whether any node would accept a service whose files take `object_bytes`."""
+
+    specification: Specification
+    object_bytes: int = 0
+
+
+class WhyQuery(msgspec.Struct, frozen=True):
+    """Options for explaining a service's placement.
+
+    Attributes:
+        advice: Also fetch the service's front page, to check whether the service needs a domain of its own.
+    """
+
+    advice: bool = False
+
+
+class WhyResponse(msgspec.Struct, frozen=True):
+    """An explanation of why a service's replicas run where they do, and of why any are missing.
+
+    Attributes:
+        master: The node whose dispatcher places the service's replicas.
+        term: The master's election term.
+        nodes: The placement result for each node.
+        history: Recent events of the service, as sentences.
+    """
+
+    service: str
+    master: str
+    term: int
+    desired_replicas: int
+    running_replicas: int
+    nodes: tuple[NodePlacementInfo, ...]
+    history: tuple[str, ...]
+    volume_warnings: tuple[str, ...] = ()
+    """For a stateful service: why its volume is not writable, and other warnings for its owner."""
+    failures: tuple[ReplicaFailureInfo, ...] = ()
+    """For each node, the first and the last failure of the version that last failed there. Oldest first."""
+    serving_versions: tuple[int, ...] = ()
+    """The service version of each replica that is serving requests."""
+    advice: tuple[str, ...] = ()
+    """Suggestions for improving the service's configuration."""
+
+
+class FailureForecastInfo(msgspec.Struct, frozen=True):
+    """A forecast of what would happen to one service if a given node failed now.
+
+    Attributes:
+        remaining_nodes: The other nodes whose replicas would keep serving.
+        candidate_nodes: The nodes on which a replacement replica could start.
+        blocked_by: What would prevent a replacement: missing `capacity`, `files`, `secrets`, `master`, `data`
+            or `quorum`. It is `no_response` if the service's master did not respond.
+        capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
+            services that would move.
+    """
+
+    service: str
+    remaining_nodes: tuple[str, ...] = ()
+    candidate_nodes: tuple[str, ...] = ()
+    blocked_by: str = ""
+    capacity_contended: bool = False
+    data_loss: str = ""
+    """What the service's volume would lose: `none`, `last_writes` or `replication_lag`."""
+
+
+class LogsQuery(msgspec.Struct, frozen=True):
+    """A query for the last `tail` log lines of all replicas. With `follow`, new lines are streamed too."""
+
+    tail: Annotated[int, Meta(ge=0, le=1000)] = 200
+    follow: bool = False
+
+
+class ServiceExecRequest(msgspec.Struct, frozen=True):
+    """A request to run a command in the environment of a running replica, like `docker exec`.
+
+    Attributes:
+        node: The name of the node whose replica to use. If empty, any replica is used.
+    """
+
+    command: tuple[str, ...]
+    node: str = ""
+    timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 60.0
+    container: str = ""
+    """The container to run in, if the service has several. Defaults to the one that serves its main port."""
+
+
+@public_names(legacy_names.EXEC_OUTPUT_FIELDS)
+class ServiceExecOutput(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One chunk of the output of a command that runs in a replica's environment.
+
+    The last chunk sets either `exit_code` or `error`.
+
+    Attributes:
+        exit_code: The command's exit code. A value of -N means that signal N ended the command.
+        error: Why there is no exit code.
+    """
+
+    node: str
+    text: str = ""
+    exit_code: int | None = msgspec.field(name="code", default=None)
+    error: str = msgspec.field(name="problem", default="")
+
+
+class ServiceLogLine(msgspec.Struct, frozen=True):
+    """One log line of a replica.
+
+    Attributes:
+        number: A sequence number per replica. A gap means that lines were dropped to limit the log's size.
+        stream: The output stream. A line of the stream `note` comes from colla, and explains why a node's
+            lines are missing.
+    """
+
+    node: str
+    replica: str
+    number: int
+    at_s: float
+    stream: str
+    text: str
+
+
+@public_names(legacy_names.REPLICA_STATS_FIELDS)
+class ReplicaStatsInfo(msgspec.Struct, frozen=True):
+    """A replica's current resource usage. A value is None if the replica's node cannot measure it."""
+
+    node: str
+    replica: str
+    cpu_s: float | None
+    memory_bytes: int | None
+    processes: int | None
+    unpersisted_files: tuple[str, ...] = msgspec.field(name="unkept", default=())
+    """A sample of the files that the replica wrote outside a volume. They are lost when the replica stops."""
+
+
+class DeployRequest(msgspec.Struct, frozen=True):
+    """A request to create a service, or to update the member's service of the same name.
+
+    The service is also activated, unless `activate` is false.
+    """
+
+    specification: Specification
+    object: str
+    """The ID of the object that holds the service's files, from `ObjectPutResponse.object`."""
+    object_bytes: int
+    replicas: int | None = None
+    """The desired number of replicas. Defaults to 3 for a static site and to 1 for any other service."""
+    activate: bool = True
+    runs_on: tuple[str, ...] = ()
+    """The members and nodes allowed to run the service, as in `RunsOnRequest`.
+
+    If empty, the specification's list or else the current setting applies. By default, any member may run a
+    new service.
+    """
+    volume_unspecified: tuple[str, ...] = ()
+    """The volume settings that keep their current values: any of `consistency`, `replicas` and
+    `max_size_bytes`. For a new service, an unspecified `consistency` is chosen from the number of nodes that
+    can vote. Existing volume paths stay persistent even if the request omits them.
+    """
+    after_failure: bool = False
+    """Whether the version being replaced failed to start.
+
+    If so, the rollback target stays the version before that one, with its snapshot.
+    """
+
+
+class RunsOnRequest(msgspec.Struct, frozen=True):
+    """A request to restrict which nodes may run a service, in addition to its owner's nodes.
+
+    Attributes:
+        runs_on: Entries of the form `MEMBER`, `member:MEMBER` or `node:NODE`, by name or ID. Alternatively
+            `mine` (only the owner's nodes) or `any` (no restriction).
+    """
+
+    runs_on: tuple[str, ...]
+
+
+class ServiceChangeResponse(msgspec.Struct, frozen=True):
+    """The result of a change to a service.
+
+    Attributes:
+        service: The service's ID.
+        durable_nodes: The number of nodes that have stored the change durably.
+        created: Whether the change created the service.
+    """
+
+    service: str
+    name: str
+    durable_nodes: int
+    created: bool = False
+    warning: str = ""
+
+
+@public_names(legacy_names.APP_VARIABLE_FIELDS)
+class AppVariable(msgspec.Struct, frozen=True):
+    """A variable of a Compose file that the user can set when deploying.
+
+    Attributes:
+        required: Whether the deployment fails without a value.
+        no_default: Whether the file gives no default value. If false, `default` holds it.
+        secret: Whether the value looks like a password or a key.
+    """
+
+    name: str
+    required: bool
+    no_default: bool = msgspec.field(name="lacking")
+    default: str
+    description: str = msgspec.field(name="about")
+    secret: bool = msgspec.field(name="private")
+
+
+class DashboardDeployRequest(msgspec.Struct, frozen=True):
+    """A request to deploy files that were uploaded through the dashboard.
+
+    Attributes:
+        name: The service's name. Defaults to the name of the uploaded directory.
+        replace: Whether to update an existing service of that name.
+        values: For a Compose file, the values of its variables.
+        internet: For a Compose file, whether the service may connect to the Internet.
+    """
+
+    name: str = ""
+    replace: bool = False
+    values: dict[str, str] = {}
+    internet: bool = False
+    memory_bytes: int = 0
+    """For a Compose file, the service's memory limit."""
+
+
+class ScaleRequest(msgspec.Struct, frozen=True):
+    """A request to change a service's desired number of replicas."""
+
+    replicas: int
+
+
+class RemoveServiceQuery(msgspec.Struct, frozen=True):
+    """Options for removing a service.
+
+    `purge` deletes its volume and snapshots at once, skipping the trash.
+    """
+
+    purge: bool = False
+
+
+class TrashEntryInfo(msgspec.Struct, frozen=True):
+    """A removed service whose volume stays in the trash until `purge_at_s` (Unix time)."""
+
+    name: str
+    owner: str
+    purge_at_s: float
+
+
+class VolumeReplicaInfo(msgspec.Struct, frozen=True):
+    """The state of one node's stored copy of a service's volume.
+
+    Attributes:
+        role: `voter`, `non_voter`, `witness` (votes, but stores no data) or `former` (no longer receives
+            writes).
+        online: Whether the node is online. If not, the remaining fields are unknown.
+        newest: Whether no other online volume replica has more recent data.
+        lag_writes: The number of writes by which this volume replica is behind.
+        lag_s: The same lag in seconds.
+    """
+
+    node: str
+    role: str
+    online: bool
+    has_data: bool = False
+    newest: bool = False
+    critical: bool = False
+    """Whether the service would become unavailable without this volume replica."""
+    lag_writes: int = 0
+    lag_s: float = 0.0
+    written_at_s: float = 0.0
+    disk_bytes: int = 0
+    error: str = ""
+
+
+class SnapshotInfo(msgspec.Struct, frozen=True):
+    """A point-in-time snapshot of a service's volume.
+
+    Attributes:
+        trigger: Why it was taken: `hourly`, `manual`, or before an `update`, a `restore` or an `import` (a
+            restore that changed secrets).
+        version: The version of the service at that time.
+        writes_since: The number of writes since the snapshot. Writes that were replicated together count as
+            one.
+    """
+
+    name: str
+    at_s: float
+    trigger: str
+    version: int
+    size_bytes: int
+    writes_since: int
+
+
+class SnapshotCreatedResponse(msgspec.Struct, frozen=True):
+    """The result of creating a snapshot. `snapshot` is its ID, or empty while it is still being stored."""
+
+    service: str
+    snapshot: str
+
+
+class BranchInfo(msgspec.Struct, frozen=True):
+    """A state of a volume that diverged from the current one and was saved instead of being discarded.
+
+    Attributes:
+        nodes: The nodes that store the branch.
+        acknowledged_writes: The number of acknowledged writes that exist only in this branch.
+        expires_at_s: When the branch is deleted (Unix time), or 0 if it is kept until it is removed by hand.
+    """
+
+    name: str
+    nodes: tuple[str, ...]
+    at_s: float
+    reason: str
+    acknowledged_writes: int
+    size_bytes: int
+    expires_at_s: float
+
+
+class VolumeStatusResponse(msgspec.Struct, frozen=True):
+    """The status of a service's volume: its primary, volume replicas, snapshots and branches.
+
+    Attributes:
+        consistency: `consistent` or `available`.
+        paths: The persistent directories, as the service sees them.
+        primary: The node that holds the primary lease, and so may write.
+        snapshots: The snapshots, newest first.
+        branches: The branches, newest first.
+        error: Why the volume is not writable. Empty if it is.
+        purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
+    """
+
+    service: str
+    consistency: str
+    paths: tuple[str, ...]
+    primary: str
+    size_bytes: int
+    max_size_bytes: int
+    replicas: tuple[VolumeReplicaInfo, ...] = ()
+    snapshots: tuple[SnapshotInfo, ...] = ()
+    snapshots_bytes: int = 0
+    branches: tuple[BranchInfo, ...] = ()
+    capture_mode: str = ""
+    """How changes are captured: `sqlite` or `freeze`. Reported only to members who may modify the service."""
+    capture_reason: str = ""
+    error: str = ""
+    advice: tuple[str, ...] = ()
+    rollback_version: int = 0
+    """The service version that a rollback would restore. `rollback_snapshot` holds that version's data."""
+    rollback_snapshot: str = ""
+    purge_at_s: float = 0.0
+
+
+class VolumeRestoreRequest(msgspec.Struct, frozen=True):
+    """A request to restore a volume from the snapshot or branch with the given name."""
+
+    snapshot: Annotated[str, Meta(min_length=1)]
+
+
+class VolumeImportRequest(msgspec.Struct, frozen=True):
+    """A request to replace a volume's content with the tar archive at `path` (absolute, on this machine)."""
+
+    path: str
+
+
+class VolumeRestoreResponse(msgspec.Struct, frozen=True):
+    """The result of restoring or importing a volume.
+
+    Attributes:
+        undo_snapshot: The snapshot or branch that holds the previous content. Restore it to undo the change.
+        secrets: The names of the secrets whose values changed.
+    """
+
+    service: str
+    undo_snapshot: str
+    secrets: tuple[str, ...] = ()
+    warning: str = ""
+
+
+class VolumeExportRequest(msgspec.Struct, frozen=True):
+    """A request to export a volume as a tar archive.
+
+    Attributes:
+        path: The absolute path of the new file on this machine.
+        snapshot: The snapshot or branch to export. If empty, the current content is exported.
+    """
+
+    path: str
+    snapshot: str = ""
+
+
+class VolumeExportResponse(msgspec.Struct, frozen=True):
+    """The tar archive that a volume export wrote.
+
+    Attributes:
+        secrets: The names of the secrets included in the archive.
+        secrets_missing: The names of the secrets that were omitted because this node cannot decrypt them.
+    """
+
+    path: str
+    files: int
+    size_bytes: int
+    secrets: tuple[str, ...] = ()
+    secrets_missing: tuple[str, ...] = ()
+
+
+class VolumeCloneRequest(msgspec.Struct, frozen=True):
+    """A request to run a copy of a stateful service as a new service.
+
+    Attributes:
+        snapshot: The snapshot or branch to start from. If empty, the volume's current content is copied.
+        name: The new service's name. Defaults to `SERVICE-old`.
+    """
+
+    snapshot: str = ""
+    name: str = ""
+
+
+class VolumeFailoverRequest(msgspec.Struct, frozen=True):
+    """A request for a forced failover: the volume continues from the data that `node` has."""
+
+    node: str
+
+
+class RollbackRequest(msgspec.Struct, frozen=True):
+    """A request to roll a service back to its previous version.
+
+    Attributes:
+        restore_volume: Also restore the volume to its state before the update.
+    """
+
+    restore_volume: bool = False
+
+
+class RollbackResponse(msgspec.Struct, frozen=True):
+    """The result of a rollback.
+
+    Attributes:
+        version: The earlier version that was restored. It is published under a new version number.
+        branch: The branch that holds the replaced content, if the volume was restored too.
+    """
+
+    service: str
+    version: int
+    branch: str = ""
+    warning: str = ""
+
+
+class PortForwardRequest(msgspec.Struct, frozen=True):
+    """A request to forward a local port to a service's running replicas. Port 0 selects a free port."""
+
+    service: str
+    port: int = 0
+    to: str = ""
+    """The container port to forward to, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port."""
+
+
+class PortForwardResponse(msgspec.Struct, frozen=True):
+    """An open port forward. The local `port` stays open until it is closed or the node stops."""
+
+    service: str
+    port: int
+    udp: bool = False
+
+
+class LoginLinkResponse(msgspec.Struct, frozen=True):
+    """A one-time URL that logs a browser in and opens a service or the dashboard. It expires in 5 minutes."""
+
+    service: str
+    url: str
+    required: bool
+    """Whether even the member's own browser needs the link, because this operating system does not report
+    which user opened a connection.
+    """
+
+
+class QrCodeRequest(msgspec.Struct, frozen=True):
+    """A request to encode `text` as a QR code."""
+
+    text: str
+
+
+class QrCodeResponse(msgspec.Struct, frozen=True):
+    """A QR code as vector graphics.
+
+    Attributes:
+        size: The width and height in modules (squares), including the margin.
+        path: SVG path data that draws the dark modules.
+    """
+
+    size: int
+    path: str
+
+
+# -- the group
+
+
+class MemberSummary(msgspec.Struct, frozen=True):
+    """A member of the group, with their role and nodes. `me` is true for the local node's member."""
+
+    id: str
+    name: str
+    role: str
+    nodes: tuple[str, ...]
+    online: bool
+    me: bool = False
+
+
+class NodeSummary(msgspec.Struct, frozen=True):
+    """A node of the group, as the local node sees it.
+
+    Attributes:
+        status: `online`, `suspected`, `offline` or `left`.
+        me: Whether this is the local node.
+        cpus: The CPUs that the node contributes. `memory_bytes` and `disk_bytes` are contributed amounts too.
+        path: How the local node is connected to it.
+        rtt_ms: The round-trip time from the local node.
+    """
+
+    node: str
+    name: str
+    member: str
+    status: str
+    me: bool
+    since_s: float
+    agents: tuple[str, ...]
+    environments: tuple[str, ...]
+    draining: bool
+    paused: bool
+    cpus: float
+    memory_bytes: int
+    disk_bytes: int
+    labels: dict[str, str]
+    path: str = ""
+    rtt_ms: float = 0.0
+    version: str = ""
+
+
+class GroupStatusResponse(msgspec.Struct, frozen=True):
+    """An overview of the group: the local node, all nodes, all services, and current warnings."""
+
+    node: LocalNodeInfo
+    nodes: tuple[NodeSummary, ...]
+    services: tuple[ServiceInfo, ...]
+    warnings: tuple[str, ...] = ()
+
+
+class InviteRequest(msgspec.Struct, frozen=True):
+    """A request to create an invite, either for new members or for more nodes of an existing member.
+
+    Attributes:
+        own_node: Invite another node of the calling member, instead of a new member.
+        expiry_s: The invite's lifetime in seconds.
+        role: The role that new members get.
+        uses: How many times the invite can be used.
+        member: Invite a node for the member of this name, for example one who lost their only node.
+        external_relay: The URL of a relay outside the group. From now on this node listens there and names it
+            in its invites. The value `none` turns that off.
+    """
+
+    own_node: bool = False
+    expiry_s: float = 7 * 24 * 3600.0
+    role: str = "member"
+    uses: int = 1
+    member: str = ""
+    external_relay: str = ""
+
+
+class InstallCommandInfo(msgspec.Struct, frozen=True):
+    """A shell command that installs colla and joins the group in one step.
+
+    Attributes:
+        command: The command. Empty if no node can serve the installer.
+        works_outside_lan: Whether it works from anywhere. If false, it is only certain to work in this node's
+            LAN.
+        requirements: The systems on which the installer runs, in words.
+        error: Why this node cannot serve the installer.
+    """
+
+    command: str
+    works_outside_lan: bool
+    requirements: str
+    error: str = ""
+
+
+class InviteResponse(msgspec.Struct, frozen=True):
+    """A new invite.
+
+    Attributes:
+        join_token: The text to pass to `colla join`.
+        durable_nodes: The number of nodes that have stored the invite durably.
+        install: A command that also installs colla. None if this node has no installer bundle.
+    """
+
+    join_token: str
+    group_name: str
+    expires_at_s: float
+    durable_nodes: int
+    install: InstallCommandInfo | None = None
+    connectivity_warning: str = ""
+    """What may prevent nodes outside this LAN from connecting. Empty if no obstacle is known."""
+
+
+# -- membership: roles, removals, names, invites and service ownership
+
+
+class RoleRequest(msgspec.Struct, frozen=True):
+    """A request to set a member's role to `administrator`, `member` or `guest`."""
+
+    role: str
+
+
+class RenameRequest(msgspec.Struct, frozen=True):
+    """A request to rename a member, a node or a service."""
+
+    name: str
+
+
+class ReasonRequest(msgspec.Struct, frozen=True):
+    """The reason for a removal. All members can read it, including the one who is removed."""
+
+    reason: str = ""
+
+
+class RemoveMemberRequest(ReasonRequest, frozen=True):
+    """A request to remove a member. `with_invited` also removes everyone they invited, transitively."""
+
+    with_invited: bool = False
+
+
+class TransferServiceRequest(msgspec.Struct, frozen=True):
+    """A request to transfer a service to the member of this name, or to the caller if `member` is empty."""
+
+    member: str = ""
+
+
+class DelegatesRequest(msgspec.Struct, frozen=True):
+    """A request to replace a service's delegates: the members, by name, who may modify it like its owner."""
+
+    members: tuple[str, ...]
+
+
+class GroupChangeResponse(msgspec.Struct, frozen=True):
+    """The result of a change to the group.
+
+    Attributes:
+        durable_nodes: The number of nodes that have stored the change durably.
+        warnings: Follow-up actions that the caller should take.
+    """
+
+    durable_nodes: int
+    warnings: tuple[str, ...] = ()
+
+
+class AuditEntry(msgspec.Struct, frozen=True):
+    """An entry in the group's audit log.
+
+    Attributes:
+        at_s: When it happened (Unix time), by the clock of `node`.
+        kind: `group_created`, `joined`, `role_changed`, `member_removed`, `left`, `node_removed`,
+            `invite_revoked`, `token_created`, `token_revoked`, `exec` or `secret_keys_shared`.
+        node: The node that recorded the entry. The entry is that node's claim.
+    """
+
+    at_s: float
+    kind: str
+    text: str
+    node: str
+
+
+class TokenCreateRequest(msgspec.Struct, frozen=True):
+    """A request to create an access token, which lets a device without a node use services.
+
+    Attributes:
+        name: A label for the token's holder.
+        services: The services that the token may access. If empty, it may access all, including future ones.
+        ttl_s: The token's lifetime in seconds.
+    """
+
+    name: str
+    services: tuple[str, ...] = ()
+    ttl_s: float = 90 * 24 * 3600.0
+
+
+class AccessTokenInfo(msgspec.Struct, frozen=True):
+    """An access token, without its password.
+
+    Attributes:
+        member: The member who created the token.
+        status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
+            longer in the group, or if two nodes claim to have created it.
+    """
+
+    id: str
+    name: str
+    member: str
+    services: tuple[str, ...]
+    expires_at_s: float
+    status: str
+
+
+class TokenCreateResponse(msgspec.Struct, frozen=True):
+    """A newly created access token. This is the only response that contains its password.
+
+    `link` and `addresses` are empty unless this node runs a LAN gateway.
+
+    Attributes:
+        link: A URL that logs a browser in with the token.
+        addresses: The URL of each accessible service, by service name.
+    """
+
+    token: AccessTokenInfo
+    password: str
+    link: str
+    addresses: dict[str, str]
+
+
+class TokenRevokeResponse(msgspec.Struct, frozen=True):
+    """The name of a revoked access token, and the number of nodes that have stored the revocation durably."""
+
+    name: str
+    durable_nodes: int
+
+
+class InviteInfo(msgspec.Struct, frozen=True):
+    """An invite and its usage, without its join token.
+
+    Attributes:
+        uses: How many times the invite can be used in total.
+        status: `open`, `used`, `expired`, `revoked`, or `void` if its creator is not allowed to invite (any
+            longer).
+    """
+
+    id: str
+    inviter: str
+    node: str
+    """The node on which the invite was created."""
+    role: str
+    """The role that new members get. Empty if the invite is for nodes of an existing member."""
+    member: str
+    """The existing member whose nodes the invite admits. Empty if the invite is for new members."""
+    uses: int
+    used_by: tuple[str, ...]
+    expires_at_s: float
+    status: str
+    mine: bool
+
+
+class FormerMemberInfo(msgspec.Struct, frozen=True):
+    """A person who is no longer a member of the group. `status` is `removed` or `left`."""
+
+    id: str
+    name: str
+    status: str
+    text: str
+    at_s: float
+
+
+# -- messages, events and presence
+
+
+class SendMessageRequest(msgspec.Struct, frozen=True):
+    """A request to send a text message to members.
+
+    Attributes:
+        to: The recipients, by name or ID.
+        to_all: Send the message to all other members.
+        reply_to: The ID of the message that this one replies to, or empty.
+    """
+
+    text: str
+    to: tuple[str, ...] = ()
+    to_all: bool = False
+    reply_to: str = ""
+
+
+class SendMessageResponse(msgspec.Struct, frozen=True):
+    """The result of sending a message.
+
+    Attributes:
+        message: The new message's ID.
+        recipient_nodes: The number of the recipients' nodes that can decrypt the message.
+        durable_nodes: The number of nodes that have stored the message durably.
+    """
+
+    message: str
+    recipient_nodes: int
+    durable_nodes: int
+
+
+class MessageInfo(msgspec.Struct, frozen=True):
+    """A text message between members.
+
+    Attributes:
+        cursor: The message's position in the local mailbox. Pass it as `after` to get later messages.
+        to: The recipients. Empty for a message to all members.
+        readable: False if the message was sent before this node was added, so that the node cannot decrypt
+            it.
+        delivered_s: For a sent message, when it reached each recipient (Unix time).
+        read_s: For a sent message, when each recipient read it (Unix time).
+    """
+
+    id: str
+    cursor: int
+    sender: str
+    node: str
+    to: tuple[str, ...]
+    at_s: float
+    text: str
+    reply_to: str = ""
+    read: bool = False
+    readable: bool = True
+    delivered_s: dict[str, float] = {}
+    read_s: dict[str, float] = {}
+
+
+class MessagesQuery(msgspec.Struct, frozen=True):
+    """A query for received messages after the cursor `after`.
+
+    With `sent`, it returns sent messages instead.
+    """
+
+    after: int = 0
+    sent: bool = False
+    unread: bool = False
+    limit: int = 64
+
+
+class MessagesResponse(msgspec.Struct, frozen=True):
+    """One page of messages, oldest first.
+
+    Attributes:
+        cursor: The value to pass as `after` to get the next page.
+        at_end: Whether there are no further messages at present.
+    """
+
+    messages: tuple[MessageInfo, ...]
+    cursor: int
+    at_end: bool
+
+
+class MarkReadRequest(msgspec.Struct, frozen=True):
+    """A request to mark the messages with these IDs as read."""
+
+    messages: tuple[str, ...]
+
+
+class MarkReadResponse(msgspec.Struct, frozen=True):
+    """The number of messages that were unread before they were marked as read."""
+
+    count: int
+
+
+class PublishEventRequest(msgspec.Struct, frozen=True):
+    """A request to publish an application event to `topic`. `data` is any JSON value of at most 16 KiB."""
+
+    topic: str
+    data: Any = None
+
+
+class PublishEventResponse(msgspec.Struct, frozen=True):
+    """The ID of a published event, and the number of nodes that have stored it durably."""
+
+    event: str
+    durable_nodes: int
+
+
+class GroupEventInfo(msgspec.Struct, frozen=True):
+    """An event in the group's publish-subscribe log.
+
+    An application's event carries `data`. An event of colla itself has the topic `group`, and carries `kind`,
+    `text` and its subject (`service`, `about_node` or `about_member`).
+
+    Attributes:
+        cursor: The event's position in the local log. Pass it as `after` to get later events.
+    """
+
+    id: str
+    cursor: int
+    topic: str
+    at_s: float
+    member: str
+    node: str
+    data: Any = None
+    kind: str = ""
+    text: str = ""
+    service: str = ""
+    about_node: str = ""
+    about_member: str = ""
+
+
+class EventsQuery(msgspec.Struct, frozen=True):
+    """A query for group events after a cursor.
+
+    Attributes:
+        after: The cursor to start after.
+        subscriber: Start after this subscriber's stored cursor instead.
+        topics: Topics separated by commas. If empty, all topics match.
+        past: Start a new subscriber at the oldest retained event. By default it receives only future events.
+    """
+
+    after: int = 0
+    subscriber: str = ""
+    topics: str = ""
+    past: bool = False
+    limit: int = 256
+
+
+class EventsResponse(msgspec.Struct, frozen=True):
+    """One page of group events, oldest first.
+
+    Attributes:
+        cursor: The value to pass as `after` to get the next page.
+        at_end: Whether there are no further events at present.
+    """
+
+    events: tuple[GroupEventInfo, ...]
+    cursor: int
+    at_end: bool
+
+
+class SubscriberAckRequest(msgspec.Struct, frozen=True):
+    """An acknowledgment that a subscriber has processed all events up to and including `cursor`."""
+
+    cursor: int
+
+
+class SubscriberInfo(msgspec.Struct, frozen=True):
+    """A named event subscriber on this node, and the cursor up to which it has acknowledged events."""
+
+    name: str
+    cursor: int
+
+
+class MemberPresenceInfo(msgspec.Struct, frozen=True):
+    """Whether a member is online, on which nodes, and with which resources.
+
+    Attributes:
+        since_s: When the member's current state began.
+        last_seen_s: When the local node last saw one of the member's nodes online (Unix time), or 0.0 if it
+            never did.
+        cpus: The CPUs that the member's online nodes contribute together. `memory_bytes` and `disk_bytes` are
+            totals too.
+    """
+
+    member: str
+    role: str
+    online: bool
+    me: bool
+    since_s: float
+    last_seen_s: float
+    online_nodes: tuple[str, ...]
+    offline_nodes: tuple[str, ...]
+    cpus: float
+    memory_bytes: int
+    disk_bytes: int
+    environments: tuple[str, ...]
+
+
+# -- execution environments
+
+
+class EnvironmentSummary(msgspec.Struct, frozen=True):
+    """The status of an execution environment (a runtime for replicas) on this node.
+
+    Attributes:
+        command: The command that starts a custom environment. Empty for a built-in one.
+        contributed: Whether the node's contribution offers this environment to the group.
+        attached: Whether the environment's process is running and working.
+        error: Why it is not attached.
+        not_contained: The gaps in its isolation, as sentence fragments that say what a replica can still do.
+        secrets_on_disk: The third-party software that writes services' secrets to this machine's disk, if
+            any.
+        refuses_untrusted: Whether it refuses untrusted services because it cannot limit their memory or
+            processes.
+    """
+
+    kind: str
+    command: tuple[str, ...]
+    contributed: bool
+    attached: bool
+    error: str
+    replicas: int
+    version: str
+    isolation: str
+    limits_enforced: tuple[str, ...]
+    capabilities: tuple[str, ...]
+    needs_consent: str
+    not_contained: tuple[str, ...] = ()
+    secrets_on_disk: str = ""
+    refuses_untrusted: bool = False
+
+
+class AddEnvironmentRequest(msgspec.Struct, frozen=True):
+    """A request to add a custom execution environment that `command` starts.
+
+    `command[0]` is an absolute path.
+    """
+
+    command: tuple[str, ...]
+
+
+# -- objects: named files and directories that the group stores
+
+OBJECTS_PER_PAGE_MAX = 1000
+"""The most objects in one response. Use `after` to request the next page."""
+
+
+class ObjectPutRequest(msgspec.Struct, frozen=True):
+    """A request to store a local file or directory in the group as an object.
+
+    Attributes:
+        path: The absolute path on this machine.
+        name: The name under which the object is listed. If empty, the object is only stored, for use by a
+            service.
+        encrypted: Whether to encrypt the object.
+        encrypted_for: The members who can decrypt it. If empty, all members can.
+        replace: Overwrite the name even if another member owns it.
+        expected: Compare-and-swap: write only if the name now refers to this object ID. An empty string
+            requires that the name is unused, and None skips the check.
+        transfer: An ID of the caller's choice, under which the list of transfers reports the progress.
+    """
+
+    path: str
+    name: str = ""
+    encrypted: bool = False
+    encrypted_for: tuple[str, ...] = ()
+    replace: bool = False
+    expected: str | None = None
+    transfer: str = ""
+
+
+class ObjectPutResponse(msgspec.Struct, frozen=True):
+    """The result of storing an object.
+
+    Attributes:
+        object: The object's ID.
+        copies: The number of repository agents that have stored the content durably.
+        desired_copies: The number of copies that the group aims for.
+        durable_nodes: The number of nodes that have stored the object's name durably.
+    """
+
+    object: str
+    size_bytes: int
+    copies: int
+    desired_copies: int
+    reasons: tuple[str, ...] = ()
+    name: str = ""
+    files: int = 0
+    durable_nodes: int = 0
+
+
+class ObjectGetRequest(msgspec.Struct, frozen=True):
+    """A request to download a named object to this machine.
+
+    Attributes:
+        target: The absolute path of the file or directory to create.
+        object: The object ID of an earlier version of the name. If empty, the current version is downloaded.
+        replace: Overwrite `target` if it exists.
+        transfer: An ID of the caller's choice, under which the list of transfers reports the progress.
+    """
+
+    name: str
+    target: str
+    object: str = ""
+    replace: bool = False
+    transfer: str = ""
+
+
+class ObjectGetResponse(msgspec.Struct, frozen=True):
+    """A description of the object that was downloaded to `target`."""
+
+    name: str
+    object: str
+    target: str
+    size_bytes: int
+    files: int
+    is_directory: bool
+    owner: str
+    written_at_s: float
+
+
+class ObjectListQuery(msgspec.Struct, frozen=True):
+    """A query for the objects whose names start with `prefix` and sort after `after`, ordered by name."""
+
+    prefix: str = ""
+    after: str = ""
+    limit: Annotated[int, Meta(ge=1, le=OBJECTS_PER_PAGE_MAX)] = OBJECTS_PER_PAGE_MAX
+
+
+class NamedObjectInfo(msgspec.Struct, frozen=True):
+    """A named object and its replication status.
+
+    Attributes:
+        object: The ID of the object that the name refers to.
+        copies: The number of online repository agents that store the object.
+        desired_copies: The number of copies that the group aims for, limited by the agents that could store
+            one.
+        encrypted_for: The members who can decrypt it.
+        readable: Whether this node can decrypt it.
+        conflicts: The number of concurrently written versions that lost to this one and are retained.
+    """
+
+    name: str
+    object: str
+    size_bytes: int
+    files: int
+    is_directory: bool
+    owner: str
+    written_at_s: float
+    copies: int
+    desired_copies: int
+    encrypted: bool = False
+    encrypted_for: tuple[str, ...] = ()
+    readable: bool = True
+    conflicts: int = 0
+
+
+class ObjectVersionsQuery(msgspec.Struct, frozen=True):
+    """A query for all known versions of the object name `name`."""
+
+    name: str
+
+
+class ObjectVersionInfo(msgspec.Struct, frozen=True):
+    """One version of a named object.
+
+    Attributes:
+        status: `current`, `conflict` (written concurrently, and lost) or `earlier`.
+        object: The object's ID. Empty if this version removed the name.
+    """
+
+    status: str
+    object: str
+    owner: str
+    node: str
+    written_at_s: float
+    size_bytes: int = 0
+    files: int = 0
+    is_directory: bool = False
+    encrypted: bool = False
+    readable: bool = True
+    copies: int = 0
+
+
+class ObjectRemoveQuery(msgspec.Struct, frozen=True):
+    """A request to remove an object's name. `replace` and `expected` work as in `ObjectPutRequest`."""
+
+    name: str
+    replace: bool = False
+    expected: str | None = None
+
+
+class ObjectChangeResponse(msgspec.Struct, frozen=True):
+    """The object name that changed, and the number of nodes that have stored the change durably."""
+
+    name: str
+    durable_nodes: int
+
+
+class ObjectShareRequest(msgspec.Struct, frozen=True):
+    """A request to let more members decrypt an encrypted object. Empty `members` means the whole group."""
+
+    name: str
+    members: tuple[str, ...] = ()
+
+
+class ObjectCheckRequest(msgspec.Struct, frozen=True):
+    """A request to verify all object data stored on this node. `transfer` is an ID for tracking progress."""
+
+    transfer: str = ""
+
+
+class ObjectCheckResponse(msgspec.Struct, frozen=True):
+    """The amount of object data that was verified. Corrupt chunks are fetched again from other nodes."""
+
+    chunks: int
+    size_bytes: int
+    corrupt_chunks: int
+
+
+class TransferInfo(msgspec.Struct, frozen=True):
+    """The progress of a running upload, download or integrity check of objects.
+
+    A transfer that several callers requested is listed once for each of their IDs.
+
+    Attributes:
+        phase: `storing`, `copying`, `fetching`, `writing` or `checking`.
+        done_bytes: The progress within the current phase, out of `total_bytes`.
+        copies: In the phase `copying`, the number of durable copies so far, out of `desired_copies`.
+    """
+
+    id: str
+    kind: str
+    name: str
+    phase: str
+    done_bytes: int
+    total_bytes: int
+    copies: int = 0
+    desired_copies: int = 0
+
+
+# -- secrets of services. Only `SecretValuesResponse` returns their values
+
+
+class SetSecretsRequest(msgspec.Struct, frozen=True):
+    """A request to set a service's secrets (name -> value). Its replicas are then replaced one at a time."""
+
+    secrets: Annotated[dict[str, str], Meta(min_length=1, max_length=SECRETS_MAX)]
+
+    def __repr__(self) -> str:
+        return f"SecretsRequest({', '.join(sorted(self.secrets))})"
+
+
+class SecretValuesResponse(msgspec.Struct, frozen=True):
+    """The decrypted secrets of a service (name -> value)."""
+
+    secrets: dict[str, str]
+
+    def __repr__(self) -> str:
+        return f"SecretValues({', '.join(sorted(self.secrets))})"
+
+
+class SecretInfo(msgspec.Struct, frozen=True):
+    """A secret of a service that is set, or that is required and not yet set. It never includes the value.
+
+    Attributes:
+        required: Whether replicas cannot start without the secret.
+        set_at_s: When it was set (Unix time), or 0 if it is not set.
+        nodes: The nodes for which it was originally encrypted: those of the owner and of the member who set
+            it.
+    """
+
+    name: str
+    is_set: bool
+    required: bool
+    set_at_s: float = 0.0
+    set_by: str = ""
+    nodes: tuple[str, ...] = ()

@@ -1,0 +1,605 @@
+"""Change capture: turns a running workload's file writes into batches of changes.
+
+Invariant: at each `ConsistencyPoint`, the node holds the state that `kill -9` of the whole workload would
+have left at a single instant, except that the WAL of each tailed SQLite database is already applied. Between
+consistency points the engine may send torn data. The ledger records what the node has, and a file that is
+modified after it was read is read again.
+
+Commits of tailed databases need no freeze. Other files are handled like pre-copy live migration: send changes
+while the workload runs, freeze it, stage the few files that changed since and note each database's WAL
+position, thaw it, and send the staged data. Nothing is hashed or sent during a freeze. This module uses only
+the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import heapq
+import json
+import os
+import stat
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from typing import Final
+
+from .file_tree import (
+    MISSING_ERRNOS,
+    SQLITE_MAGIC,
+    CaptureLedger,
+    FileTree,
+    LedgerEntry,
+    VolumeScope,
+    format_path,
+    ignore_missing,
+    is_racy,
+    make_stamp,
+    parent_path,
+    strip_sqlite_suffix,
+)
+from .inotify import MAPPED, OPEN, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
+from .materialize import APP_PREFIX, mark_for_wal_switch
+from .protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    ENTRIES_MAX,
+    FILE,
+    HASH_BYTES,
+    PAGE_BYTES,
+    CaptureMessage,
+    CaptureStatus,
+    ConsistencyPoint,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+    count_blocks,
+    hash_block,
+    is_valid_path,
+)
+from .sqlite_wal import (
+    JOURNAL_MODE_BYTES,
+    LONG_WAL_FRAMES,
+    WAL,
+    WalIndexHeader,
+    WalPositionLostError,
+    WalTailer,
+    page_bytes,
+)
+from .supervisor import FREEZE_S_MAX
+
+DATABASE_POLL_S, LONG_WAL_POLL_S = 0.05, 0.01
+"""The interval between polls of databases that are being written, and when a WAL is about to restart."""
+PASSES_MAX: Final = 4
+SHORT_PASS_S: Final = 0.1
+"""A pre-copy pass is repeated only if it took longer than this, since much may have changed meanwhile."""
+DIRTY_PATHS_MAX: Final = 100_000
+DATABASES_MAX: Final = 128
+"""The most databases to tail. Further databases are captured like ordinary files."""
+RECENT_OPEN_S: Final = 2.0
+"""The engine reads /proc until it finds no writable open file this long after the last open event."""
+LARGE_BYTES: Final = 4 << 20
+"""A memory-mapped file of at least this size is synced if that avoids rereading it while it is idle."""
+STAGING_STEP_BYTES, STAGING_RETAINED_BYTES = 8 << 20, 64 << 20
+FREEZE_TIMEOUTS_MAX, FAILED_FREEZES_MAX = 5, 100
+"""How many consecutive freezes may time out, and may fail for any reason, before barriers fail."""
+ZEROS: Final = bytes(BLOCK_BYTES)
+
+
+@dataclasses.dataclass
+class FreezeWindow:
+    """The deadline of one freeze, and the work that is deferred until the workload is thawed."""
+
+    deadline_s: float
+    deferred: list[Callable[[], None]] = dataclasses.field(default_factory=list)
+    staged_bytes: int = 0
+
+
+class CaptureEngine:
+    """Captures the changes of a volume for one connection to the node.
+
+    All methods raise `OSError` on disk errors, and propagate what `send` raises.
+    """
+
+    def __init__(
+        self,
+        tree: FileTree,
+        scope: VolumeScope,
+        ledger: CaptureLedger,
+        bytes_max: int,
+        send: Callable[[CaptureMessage], None],
+        call_supervisor: Callable[[str], str],
+    ) -> None:
+        """Create an engine. `call_supervisor` sends a command to the capture supervisor and returns its
+        reply.
+        """
+        self._tree, self._scope, self._ledger, self._bytes_max = tree, scope, ledger, bytes_max
+        self._send, self._call_supervisor = send, call_supervisor
+        self.watcher = InotifyWatcher()
+        self.dirty = {b"": SUSPECT}
+        self._open_inodes: dict[int, int] = {}
+        self._open_inodes_read_s = 0.0
+        self._journaled: set[bytes] = set()
+        self.databases: dict[bytes, WalTailer] = {}
+        self._staging = tempfile.TemporaryFile(dir=tree.root)  # noqa: SIM115
+        self._pause: FreezeWindow | None = None
+        self._batch_open = True
+        """Whether a batch has started and still needs its consistency point."""
+        self._needs_freeze = False
+        self._polled_at = self.last_write_at = time.monotonic()
+        self.pause_s = self.paused_at = 0.0
+        """The duration and the monotonic end time of the last freeze, in seconds."""
+        self._freeze_timeouts = self._failed_freezes = 0
+        self._largest_staged = FileEntry(b"", FILE)
+        """The largest file that was staged during the last freeze."""
+        self._over_quota: set[bytes] = set()
+        self._unreadable: set[bytes] = set()
+        self._written_outside = b""
+        """A file that the workload wrote in its application directory but outside the volume."""
+        self._untailed_reasons: dict[bytes, str] = {}
+
+    def close(self) -> None:
+        """Close all tailed databases, the inotify watcher and the staging file."""
+        for database in self.databases.values():
+            database.close()
+        self.watcher.close()
+        self._staging.close()
+
+    # --- status reporting ---
+
+    @property
+    def error(self) -> str:
+        """A user-facing message that says why no consistency point can be reached, or "" if one can."""
+        if self._over_quota:
+            return (
+                f"The volume exceeds its limit ({self._bytes_max:,} bytes or {ENTRIES_MAX:,} files), so new "
+                "writes are not saved. Raise `size` in [volume], or list unneeded files in `exclude`."
+            )
+        if self._freeze_timeouts >= FREEZE_TIMEOUTS_MAX or self._failed_freezes >= FAILED_FREEZES_MAX:
+            most = (
+                f" (the largest is {format_path(self._largest_staged.path)})"
+                if self._largest_staged.size
+                else ""
+            )
+            return (
+                f"The files that the service writes continuously cannot be copied within a {FREEZE_S_MAX:g} "
+                f"s freeze{most}, so new writes are not saved. List them in `exclude` in [volume] if they "
+                "are not needed, or run the service on a faster node."
+            )
+        return ""
+
+    @property
+    def status(self) -> CaptureStatus:
+        """The capture mode, the reason for it, and any error, for display to users."""
+        others = [
+            f"{format_path(path)} {why}"
+            for path, why in self._untailed_reasons.items()
+            if path in self._ledger.entries and path not in self.databases
+        ]
+        reasons = [f"{format_path(path)} is captured commit by commit" for path in self.databases][
+            :3
+        ] + others[:3]
+        if self.watcher.incomplete:
+            reasons.append("every batch scans all files because this node's fs.inotify limits are too low")
+        trouble = self.error
+        if self._unreadable and not trouble:
+            trouble = (
+                f"{format_path(min(self._unreadable))} is not saved because it is unreadable or its path is "
+                "too long. Make the program change its permissions or shorten the path."
+            )
+        if self._written_outside and not trouble:
+            trouble = (
+                f"The service writes {format_path(self._written_outside)}, which is outside its volume. To "
+                "persist it, deploy with `--volume .`"
+            )
+        return CaptureStatus(
+            "sqlite" if self.databases else "cuts",
+            "; ".join(reasons) or "the service has not written to a SQLite database",
+            trouble,
+        )
+
+    def _record_untailed_reason(self, path: bytes, header: bytes) -> None:
+        """Record why a SQLite database that changed is not being tailed."""
+        why = "is not held open by the program, or is locked exclusively"
+        if page_bytes(header) < PAGE_BYTES:
+            why = "has a page size below 4 KiB"
+        elif header[JOURNAL_MODE_BYTES] != WAL:
+            why = (
+                "uses a rollback journal: the program requests one, or has not restarted since "
+                "its first write"
+            )
+            if path in self._journaled:
+                self._journaled.remove(path)
+                mark_for_wal_switch(self._tree, path)
+        if len(self._untailed_reasons) < DATABASES_MAX:
+            self._untailed_reasons[path] = why
+
+    # --- consistency points ---
+
+    def capture_batch(self, pause_from: float = 0.0, *, workload_exited: bool = False) -> bool:
+        """Send everything written so far, and try to end the batch with a consistency point.
+
+        Args:
+            pause_from: The earliest `time.monotonic()` at which the workload may be frozen.
+            workload_exited: Whether all processes have exited, so that no freeze is needed.
+        Returns:
+            True if a consistency point was reached or nothing had changed.
+        """
+        self._detect_all_writes()
+        for number in range(PASSES_MAX):
+            began, touched = time.monotonic(), set(self.dirty)
+            self._scan_dirty()
+            at_one_moment = not self.poll_databases() or len(self.databases) <= 1 or not self.poll_databases()
+            if at_one_moment and not self.dirty and not self._over_quota:
+                unseen = self.watcher.incomplete or MAPPED in self._open_inodes.values()
+                if workload_exited or not self._batch_open or not (self._needs_freeze or unseen):
+                    return self._end_batch(0.0)
+                break
+            # Files that were modified again during this pass would also be modified during another one.
+            worth_it = time.monotonic() - began > SHORT_PASS_S and not self.dirty.keys() <= touched
+            if not (workload_exited or worth_it or (self._over_quota and not number)):
+                break
+        return not self._over_quota and time.monotonic() >= pause_from and self._capture_while_frozen()
+
+    def _capture_while_frozen(self) -> bool:
+        began = time.monotonic()
+        pause = self._pause = FreezeWindow(began + FREEZE_S_MAX)
+        self._largest_staged = FileEntry(b"", FILE)
+        heads = {}
+        try:
+            if self._call_supervisor("freeze"):
+                for database in list(self.databases.values()):
+                    with self._untail_on_error(database):
+                        heads[database] = database.poll()
+                self._detect_all_writes()
+                self._scan_dirty()
+                self._drain_inotify()
+                complete = not self.dirty
+            else:
+                complete = False
+        finally:
+            self._pause = None
+            stayed_frozen = self._call_supervisor("thaw")
+            self.paused_at = time.monotonic()
+            self.pause_s = self.paused_at - began
+        for database in [each for each in self.databases.values() if each in heads]:
+            with self._untail_on_error(database):
+                self._send_commits(database, heads[database])
+        for step in pause.deferred:
+            step()
+        if os.fstat(self._staging.fileno()).st_size > max(STAGING_RETAINED_BYTES, 4 * pause.staged_bytes):
+            self._staging.truncate(STAGING_RETAINED_BYTES)
+        if complete and stayed_frozen and len(heads) == len(self.databases) and not self._over_quota:
+            return self._end_batch(self.pause_s)
+        self._failed_freezes += 1
+        self._freeze_timeouts += self.pause_s >= FREEZE_S_MAX or not stayed_frozen
+        return False
+
+    def _end_batch(self, pause_s: float) -> bool:
+        if self._tree.is_deleted():
+            raise FileNotFoundError("the volume directory was deleted")
+        if self._batch_open:
+            self._send(ConsistencyPoint(round(pause_s * 1e6)))
+        self._batch_open = self._needs_freeze = False
+        self._freeze_timeouts = self._failed_freezes = 0
+        return True
+
+    def _emit_change(self, change: FileChange) -> None:
+        self._batch_open = self._needs_freeze = True
+        if self._pause is None:
+            self._send(change)
+        else:
+            self._pause.deferred.append(partial(self._send, change))
+
+    # --- dirty paths ---
+
+    def _mark_dirty(self, path: bytes, suspicion: int) -> None:
+        if len(self.dirty) >= DIRTY_PATHS_MAX:
+            path, suspicion = b"", SUSPECT
+        self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
+
+    def _drain_inotify(self) -> None:
+        for path, suspicion in self.watcher.read_changes():
+            if not path or self._scope.includes(path):
+                self.last_write_at = time.monotonic()
+                if path.endswith(b"-journal") and len(self._journaled) < DATABASES_MAX:
+                    self._journaled.add(strip_sqlite_suffix(path))
+                if strip_sqlite_suffix(path) not in self.databases:
+                    self._mark_dirty(path, suspicion)
+            elif path.startswith(APP_PREFIX) and not self._written_outside and not self._scope.covers(path):
+                found = self._tree.stat(path)
+                self._written_outside = (
+                    strip_sqlite_suffix(path)
+                    if found and found.st_size and stat.S_ISREG(found.st_mode) and suspicion == WRITTEN
+                    else b""
+                )
+
+    def _detect_all_writes(self) -> None:
+        """Drain inotify, and also mark files that may have changed without an event (mmap, direct I/O)."""
+        self._drain_inotify()
+        if self.watcher.incomplete:
+            self._mark_dirty(b"", SUSPECT)
+        elif (
+            not (self._open_inodes or self._pause)
+            and self._open_inodes_read_s - self.watcher.opened_at > RECENT_OPEN_S
+        ):
+            return
+        before, self._open_inodes_read_s = self._open_inodes, time.monotonic()
+        self._open_inodes = {
+            inode: suspicion
+            for inode, suspicion in json.loads(self._call_supervisor("open"))
+            if inode in self._ledger.paths_by_inode
+        }
+        for inode, suspicion in (*before.items(), *self._open_inodes.items()):
+            for path in self._ledger.paths_by_inode.get(inode, ()):
+                self._mark_dirty(
+                    path, SUSPECT if suspicion == MAPPED and self._ledger.entries[path].synced else suspicion
+                )
+        self._drain_inotify()  # Catch files that were closed in the meantime.
+
+    def _scan_dirty(self) -> None:
+        """Process all dirty paths, directories before their contents."""
+        due, self.dirty = dict.fromkeys(self._over_quota, WRITTEN) | self.dirty, {}
+        self._over_quota = set()
+        order, seen = sorted(due), set()
+        while order:
+            seen.add(path := heapq.heappop(order))
+            new_suspicion = self.dirty.pop(path, 0)
+            suspicion = due[path] = max(due[path], new_suspicion)
+            if self._pause is not None and time.monotonic() > self._pause.deadline_s:
+                self._mark_dirty(path, suspicion)
+                continue
+            for other, more in self._sync_path(path, suspicion):
+                # A hard link to the same file may have been checked before this write, or less thoroughly.
+                if other in seen and new_suspicion:
+                    self._mark_dirty(other, more)
+                elif other not in due or (other in seen and more > due[other]):
+                    seen.discard(other)
+                    heapq.heappush(order, other)
+                due[other] = max(more, due.get(other, 0))
+            self._poll_databases_if_due()
+
+    def _sync_path(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
+        """Send the changes that bring `path` up to date on the node, and return further paths to check."""
+        if path in self._unreadable:
+            self._unreadable.remove(path)
+            suspicion = WRITTEN
+        if not path:
+            return self._scan_directory(path)
+        # If the node does not have the parent directory yet, this path is handled when the parent is.
+        if (
+            self._ledger.get_kind(parent_path(path)) != DIRECTORY
+            or strip_sqlite_suffix(path) in self.databases
+        ):
+            return []
+        try:
+            return self._compare(path, suspicion)
+        except PermissionError:
+            if len(self._unreadable) < DIRTY_PATHS_MAX:
+                self._unreadable.add(path)
+        except OSError as error:
+            if error.errno not in MISSING_ERRNOS:
+                raise
+            self._mark_dirty(path, WRITTEN)
+        return []
+
+    def _scan_directory(self, path: bytes) -> list[tuple[bytes, int]]:
+        with self._tree.open(path, os.O_DIRECTORY) as directory:
+            self.watcher.add(path, directory)
+        return [
+            (each, SUSPECT)
+            for each in (*self._tree.list_directory(path), *self._ledger.children.get(path, ()))
+        ]
+
+    def _compare(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
+        found = self._tree.stat(path) if self._scope.includes(path) else None
+        entry, known = self._tree.make_entry(path, found), self._ledger.entries.get(path)
+        if entry is not None and not is_valid_path(path):
+            raise PermissionError
+        if entry is not None and entry.kind == FILE and self._can_skip_sqlite_file(entry):
+            entry = None
+        # The file may have been written through this path and have other hard links.
+        inodes = {known.stamp[0] if known and known.stamp else 0, found.st_ino if found else 0}
+        others = [
+            (name, suspicion)
+            for inode in inodes
+            for name in self._ledger.paths_by_inode.get(inode, ())
+            if name != path
+        ]
+        if known is not None and (entry is None or entry.kind != known.entry.kind):
+            self._drop(path)
+            known = None
+        if entry is None or found is None or not self._check_quota(entry):
+            return others
+        if entry.kind == FILE:
+            if (
+                known is None
+                or known.stamp != make_stamp(found)
+                or suspicion > (OPEN if known.racy else SUSPECT)
+            ):
+                self._read(path)
+            return others
+        if known is None or known.entry != entry:
+            self._ledger.put(LedgerEntry(entry))
+            self._emit_change(entry)
+            suspicion = WRITTEN
+        return others + (self._scan_directory(path) if entry.kind == DIRECTORY and suspicion > OPEN else [])
+
+    def _drop(self, path: bytes) -> None:
+        for database in [each for name, each in self.databases.items() if name.startswith(path + b"/")]:
+            self._stop_tailing(database)
+        self._unreadable -= {name for name in self._unreadable if name.startswith(path + b"/")}
+        self._ledger.drop(path)
+        self._emit_change(PathDeletion(path))
+
+    def _check_quota(self, entry: FileEntry) -> bool:
+        known = self._ledger.entries.get(entry.path)
+        more_bytes = entry.size - (known.entry.size if known else 0)
+        full = known is None and len(self._ledger.entries) >= ENTRIES_MAX
+        if full or (more_bytes > 0 and self._ledger.size_bytes + more_bytes > self._bytes_max):
+            self._over_quota.add(entry.path if len(self._over_quota) < DIRTY_PATHS_MAX else b"")
+            return False
+        return True
+
+    # --- files -------------------------------------------------------------------------------------------
+
+    @cached_property
+    def _mmap_updates_ctime(self) -> bool:
+        with tempfile.TemporaryFile(dir=self._tree.root) as file:
+            return probe_mmap_updates_ctime(file.fileno())
+
+    def _read(self, path: bytes) -> None:
+        with self._tree.open(path) as file:
+            found = os.fstat(file)
+            entry = self._tree.make_entry(path, found)
+            assert entry is not None
+            new = LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found))
+            if self._pause is not None:
+                self._stage_file(new, file, self._pause)
+                return
+            if (
+                self._open_inodes.get(found.st_ino) == MAPPED
+                and entry.size >= LARGE_BYTES
+                and self._mmap_updates_ctime
+            ):
+                os.fdatasync(file)
+                new.synced = True
+            self._send_file(new, file, 0, self._poll_databases_if_due)
+
+    def _stage_file(self, new: LedgerEntry, file: int, pause: FreezeWindow) -> None:
+        """Copy a file into the staging file, which is reused because overwriting beats allocating pages."""
+        staging, size, done = self._staging.fileno(), new.entry.size, 0
+        self._largest_staged = max(self._largest_staged, new.entry, key=lambda entry: entry.size)
+        os.lseek(staging, pause.staged_bytes, os.SEEK_SET)
+        while done < size:
+            count = os.sendfile(staging, file, done, min(STAGING_STEP_BYTES, size - done))
+            if not count or time.monotonic() > pause.deadline_s:
+                self._mark_dirty(new.entry.path, WRITTEN)
+                return
+            done += count
+        pause.deferred.append(partial(self._send_file, new, staging, pause.staged_bytes, lambda: None))
+        pause.staged_bytes += -(-size // PAGE_BYTES) * PAGE_BYTES
+
+    def _send_file(self, new: LedgerEntry, file: int, start: int, after_block: Callable[[], None]) -> None:
+        """Send the blocks of a file whose hashes differ from those that the node has."""
+        entry, old = new.entry, self._ledger.entries.get(new.entry.path)
+        if not self._check_quota(entry):
+            return
+        old_hashes, old_bytes = (old.hashes, old.entry.size) if old else (bytearray(), 0)
+        self._ledger.put(new)
+        if entry_sent := old is None or old.entry != entry:
+            self._emit_change(entry)
+        for block in range(count_blocks(entry.size)):
+            offset = block * BLOCK_BYTES
+            count = min(BLOCK_BYTES, entry.size - offset)
+            data = os.pread(file, count, start + offset).ljust(count, b"\0")
+            new.hashes += (found := hash_block(data))
+            if found != old_hashes[block * HASH_BYTES : (block + 1) * HASH_BYTES] and (
+                offset < old_bytes or data != ZEROS
+            ):
+                if not entry_sent:
+                    entry_sent = True
+                    self._emit_change(entry)
+                self._emit_change(PageWrite(entry.path, offset // PAGE_BYTES, data))
+            if entry_sent and not block and data.startswith(SQLITE_MAGIC):
+                self._record_untailed_reason(entry.path, data)
+            after_block()
+
+    # --- databases ---------------------------------------------------------------------------------------
+
+    def _can_skip_sqlite_file(self, entry: FileEntry) -> bool:
+        """Return whether `entry` is a SQLite `-shm` file, an empty WAL, or a WAL that is now being tailed."""
+        path = strip_sqlite_suffix(entry.path)
+        if (
+            not entry.path.endswith((b"-wal", b"-shm"))
+            or path == entry.path
+            or not self._tree.read_sqlite_header(path)
+        ):
+            return False
+        return entry.path.endswith(b"-shm") or not entry.size or self._start_tailing(path)
+
+    def _start_tailing(self, path: bytes) -> bool:
+        if self._pause is not None or len(self.databases) >= DATABASES_MAX or self._over_quota:
+            return False
+        with contextlib.suppress(WalPositionLostError), ignore_missing(), contextlib.ExitStack() as cleanup:
+            database = WalTailer(self._tree, path)
+            cleanup.callback(database.close)
+            self._drain_inotify()
+            self._sync_path(path, self.dirty.pop(path, SUSPECT))
+            known, found = self._ledger.entries.get(path), os.fstat(database.file)
+            if known and known.stamp and known.stamp[0] == found.st_ino and not self._over_quota:
+                for stale in self._ledger.entries.keys() & {path + b"-journal", path + b"-shm"}:
+                    self._drop(stale)
+                self.databases[path] = database
+                cleanup.pop_all()
+        return path in self.databases
+
+    @property
+    def poll_interval_s(self) -> float:
+        """The seconds until `poll_databases` should be called again while the workload is writing."""
+        return (
+            LONG_WAL_POLL_S
+            if any(each.sent_frames >= LONG_WAL_FRAMES for each in self.databases.values())
+            else DATABASE_POLL_S
+        )
+
+    def _poll_databases_if_due(self) -> None:
+        if self._pause is None and time.monotonic() - self._polled_at > DATABASE_POLL_S:
+            self.poll_databases()
+
+    def poll_databases(self) -> bool:
+        """Send new commits of tailed databases and let their checkpoints proceed.
+
+        Returns:
+            Whether anything was sent.
+        """
+        sent = False
+        for database in list(self.databases.values()):
+            with self._untail_on_error(database):
+                sent |= self._send_commits(database, database.poll())
+                if missed := database.yield_to_checkpoint():
+                    sent, size = True, os.fstat(database.file).st_size
+                    self._send_pages(database, size, database.read_database_pages(missed, size))
+                    self._send_commits(database, database.poll())
+        self._drain_inotify()
+        self._polled_at = time.monotonic()
+        return sent
+
+    def _send_commits(self, database: WalTailer, head: WalIndexHeader) -> bool:
+        if head.last_frame == database.sent_frames:
+            return False
+        self._send_pages(database, head.page_count * database.page_bytes, database.read_committed_pages(head))
+        return True
+
+    def _send_pages(self, database: WalTailer, size: int, pages: Iterator[tuple[int, bytes]]) -> None:
+        entry = self._tree.make_entry(database.path, os.fstat(database.file))
+        assert entry is not None
+        entry = dataclasses.replace(entry, size=size)
+        if not self._check_quota(entry):
+            raise WalPositionLostError
+        known = self._ledger.entries[database.path]
+        hashes = known.hashes
+        del hashes[min(size, known.entry.size) // BLOCK_BYTES * HASH_BYTES :]
+        self._ledger.put(LedgerEntry(entry, hashes))
+        self._batch_open = True
+        self._send(entry)
+        for offset, page in pages:
+            if (at := offset // BLOCK_BYTES * HASH_BYTES) < len(hashes):
+                hashes[at : at + HASH_BYTES] = bytes(HASH_BYTES)
+            self._send(PageWrite(entry.path, offset // PAGE_BYTES, page))
+
+    @contextlib.contextmanager
+    def _untail_on_error(self, database: WalTailer) -> Iterator[None]:
+        try:
+            yield
+        except (WalPositionLostError, PermissionError):
+            self._stop_tailing(database)
+
+    def _stop_tailing(self, database: WalTailer) -> None:
+        """Stop tailing a database and treat its files as ordinary files until tailing can resume."""
+        del self.databases[database.path]
+        database.close()
+        for end in (b"", b"-wal", b"-journal"):
+            self._mark_dirty(database.path + end, WRITTEN)

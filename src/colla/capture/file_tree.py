@@ -1,0 +1,285 @@
+"""Safe access to a volume's files for the capture sidecar, and a ledger of what the node has of them.
+
+Invariant: no symbolic link is ever followed, wherever it is in a path and whenever it was created. Each path
+is resolved from the root's descriptor one component at a time, and only regular files are read. This module
+uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fnmatch
+import os
+import re
+import stat
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from .protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    FILE,
+    METADATA_DIR,
+    SYMLINK,
+    FileEntry,
+    hash_block,
+    is_valid_path,
+)
+
+MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
+"""The errors that mean that a path was removed or replaced since it was last seen."""
+KINDS: Final = {stat.S_IFREG: FILE, stat.S_IFDIR: DIRECTORY, stat.S_IFLNK: SYMLINK}
+SQLITE_SUFFIX: Final = re.compile(rb"(?<=[^/])-(wal|shm|journal)\Z")
+SQLITE_MAGIC: Final = b"SQLite format 3\0"
+RACY_WINDOW_NS: Final = 100_000_000
+"""File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
+
+FileStamp = tuple[int, int, int, int]
+
+
+def make_stamp(stat_result: os.stat_result) -> FileStamp:
+    """Return the inode, size, mtime and ctime, which stay the same as long as a file is not modified."""
+    return stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns, stat_result.st_ctime_ns
+
+
+def is_racy(stat_result: os.stat_result) -> bool:
+    """Return whether the file changed too recently for its timestamps to be trusted (as in "racy Git")."""
+    return abs(time.time_ns() - stat_result.st_ctime_ns) < RACY_WINDOW_NS
+
+
+def parent_path(path: bytes) -> bytes:
+    """Return the parent directory of `path`. The root is the empty path."""
+    return path.rpartition(b"/")[0]
+
+
+def strip_sqlite_suffix(path: bytes) -> bytes:
+    """Return the database's path for a `-wal`, `-shm` or `-journal` file, and any other path unchanged."""
+    return SQLITE_SUFFIX.sub(b"", path)
+
+
+def format_path(path: bytes) -> str:
+    """Format a volume path for a user-facing message, truncated to 200 bytes."""
+    return "/" + path[:200].decode(errors="replace")
+
+
+@contextlib.contextmanager
+def ignore_missing() -> Iterator[None]:
+    """Suppress the `OSError` that is raised when a path is missing or has changed its type."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in MISSING_ERRNOS:
+            raise
+
+
+class FileTree:
+    """A local directory tree that is accessed without following symlinks. All methods raise `OSError`."""
+
+    def __init__(self, root: str, preserve_owners: bool = False) -> None:
+        self.root, self.preserve_owners = root, preserve_owners
+        self._root = os.open(root, os.O_PATH | os.O_DIRECTORY)
+
+    def close(self) -> None:
+        os.close(self._root)
+
+    def is_deleted(self) -> bool:
+        """Return whether the root directory was deleted, which only the node's owner can do."""
+        return not os.fstat(self._root).st_nlink
+
+    @contextlib.contextmanager
+    def open_parent(self, path: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield a descriptor of the parent directory of `path`, and the last component of `path`."""
+        *above, name = path.split(b"/")
+        directory = os.dup(self._root)
+        try:
+            for step in above:
+                outer, directory = (
+                    directory,
+                    os.open(step, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory),
+                )
+                os.close(outer)
+            yield directory, name or b"."
+        finally:
+            os.close(directory)
+
+    @contextlib.contextmanager
+    def open(self, path: bytes, flags: int = os.O_RDONLY) -> Iterator[int]:
+        """Yield a descriptor of the regular file at `path`, or of the directory if `O_DIRECTORY` is set."""
+        with self.open_parent(path) as (directory, name):
+            file = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600, dir_fd=directory)
+        try:
+            if not flags & os.O_DIRECTORY and not stat.S_ISREG(os.fstat(file).st_mode):
+                raise OSError(errno.ENXIO, f"{format_path(path)} is not a regular file")
+            yield file
+        finally:
+            os.close(file)
+
+    def stat(self, path: bytes) -> os.stat_result | None:
+        """Return the status of `path` without following symlinks, or None if it does not exist."""
+        with ignore_missing(), self.open_parent(path) as (directory, name):
+            return os.stat(name, dir_fd=directory, follow_symlinks=False)
+        return None
+
+    def make_entry(self, path: bytes, stat_result: os.stat_result | None) -> FileEntry | None:
+        """Convert a stat result to a `FileEntry`. Return None for a missing path, socket, pipe or device."""
+        if stat_result is None or (kind := KINDS.get(stat.S_IFMT(stat_result.st_mode))) is None:
+            return None
+        uid, gid = (stat_result.st_uid, stat_result.st_gid) if self.preserve_owners else (0, 0)
+        mode = stat.S_IMODE(stat_result.st_mode)
+        if kind == FILE:
+            return FileEntry(
+                path,
+                FILE,
+                mode,
+                uid,
+                gid,
+                max(0, min(stat_result.st_mtime_ns, 2**63 - 1)),
+                stat_result.st_size,
+            )
+        if kind == DIRECTORY:
+            return FileEntry(path, DIRECTORY, mode, uid, gid)
+        with self.open_parent(path) as (directory, name):
+            try:
+                return FileEntry(path, SYMLINK, mode, uid, gid, target=os.readlink(name, dir_fd=directory))
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+                return None  # The symlink was replaced meanwhile.
+
+    def list_directory(self, path: bytes) -> list[bytes]:
+        """Return the paths of a directory's direct children, relative to the root."""
+        with self.open(path, os.O_DIRECTORY) as directory:
+            names = map(os.fsencode, os.listdir(directory))  # noqa: PTH208 - a descriptor
+        return [path + b"/" + name if path else name for name in names]
+
+    def walk(
+        self, path: bytes = b"", enter: Callable[[bytes], bool] = is_valid_path
+    ) -> Iterator[tuple[bytes, os.stat_result]]:
+        """Yield `path` and everything below it with its status, depth first and sorted by name.
+
+        A directory is listed only after it was yielded, and only if it still exists and `enter` accepts it.
+        """
+        pending = [path]
+        while pending:
+            if (stat_result := self.stat(path := pending.pop())) is None:
+                continue
+            if path:
+                yield path, stat_result
+            if stat.S_ISDIR(stat_result.st_mode) and (not path or enter(path)):
+                with ignore_missing():
+                    pending += sorted(self.list_directory(path), reverse=True)
+
+    def hash_blocks(self, path: bytes) -> bytearray:
+        """Return the concatenated hashes of a file's blocks."""
+        with self.open(path) as file:
+            return bytearray().join(map(hash_block, iter(lambda: os.read(file, BLOCK_BYTES), b"")))
+
+    def read_sqlite_header(self, path: bytes) -> bytes:
+        """Return the 100-byte header of a SQLite database, or empty bytes if `path` is not one."""
+        with ignore_missing(), self.open(path) as file:
+            header = os.read(file, 100)
+            return header if len(header) == 100 and header.startswith(SQLITE_MAGIC) else b""
+        return b""
+
+
+class VolumeScope:
+    """Decides which paths of a file tree belong to the volume."""
+
+    def __init__(self, directories: Sequence[str], ignore: Sequence[str]) -> None:
+        """Create the scope from the persistent directories and the exclude patterns.
+
+        `ignore` holds shell patterns in which `*` also matches `/`. A pattern is relative to each persistent
+        directory, or to the root if it starts with `/`.
+        """
+        self.directories = [os.fsencode(directory) for directory in directories]
+        self._prefixes = tuple(directory + b"/" for directory in (*self.directories, METADATA_DIR))
+        names = [directory.split(b"/") for directory in self.directories]
+        self.mount_paths = {b"/".join(each[:count]) for each in names for count in range(1, len(each) + 1)}
+        """The persistent directories and their ancestors.
+
+        They may be mount points, so they are never replaced.
+        """
+        whole = {
+            pattern.strip("/") if pattern.startswith("/") else f"{directory}/{pattern.rstrip('/')}"
+            for pattern in ignore
+            for directory in directories
+        }
+        patterns = [fnmatch.translate(pattern + below) for pattern in whole for below in ("", "/*")]
+        self._ignored = re.compile(os.fsencode("|".join(patterns) or "(?!)"))
+
+    def covers(self, path: bytes) -> bool:
+        """Return whether `path` is in a persistent directory, regardless of exclude patterns.
+
+        Other paths stay unchanged in the node's state, because another version of the service may persist
+        them.
+        """
+        return path in self.mount_paths or (path + b"/").startswith(self._prefixes)
+
+    def includes(self, path: bytes) -> bool:
+        """Return whether `path` is covered and not excluded.
+
+        A SQLite journal is treated like its database.
+        """
+        return path in self.mount_paths or (
+            self.covers(path) and not self._ignored.match(strip_sqlite_suffix(path))
+        )
+
+
+@dataclass(slots=True)
+class LedgerEntry:
+    """The metadata and block hashes that the node has for one path."""
+
+    entry: FileEntry
+    hashes: bytearray = field(default_factory=bytearray)
+    stamp: FileStamp | None = None
+    """The stamp of the local file when it matched this entry."""
+    racy: bool = False
+    """Whether the file had changed too recently at that time for the stamp to be trusted."""
+    synced: bool = False
+    """Whether the file was synced to disk at that time, so that a later mmap write changes the stamp."""
+
+
+class CaptureLedger:
+    """The sidecar's record of the files that the node has, against which changes are computed."""
+
+    def __init__(self) -> None:
+        self.entries: dict[bytes, LedgerEntry] = {}
+        self.children: dict[bytes, set[bytes]] = {}
+        self.paths_by_inode: dict[int, list[bytes]] = {}
+        """The paths (hard links) of each inode."""
+        self.size_bytes = 0
+
+    def put(self, ledger_entry: LedgerEntry) -> None:
+        """Add or replace the entry for a path."""
+        path = ledger_entry.entry.path
+        self._forget(path)
+        self.entries[path] = ledger_entry
+        self.children.setdefault(parent_path(path), set()).add(path)
+        self.size_bytes += ledger_entry.entry.size
+        if ledger_entry.stamp is not None:
+            self.paths_by_inode.setdefault(ledger_entry.stamp[0], []).append(path)
+
+    def drop(self, path: bytes) -> None:
+        """Remove a path and everything below it from the ledger."""
+        self.children.get(parent_path(path), set()).discard(path)
+        pending = [path]
+        while pending:
+            self._forget(path := pending.pop())
+            pending += self.children.pop(path, ())
+
+    def get_kind(self, path: bytes) -> int | None:
+        """Return the kind of the entry at `path`, or None if there is none. The root is a directory."""
+        ledger_entry = self.entries.get(path)
+        return ledger_entry.entry.kind if ledger_entry else None if path else DIRECTORY
+
+    def _forget(self, path: bytes) -> None:
+        if (old := self.entries.pop(path, None)) is None:
+            return
+        self.size_bytes -= old.entry.size
+        if old.stamp is not None:
+            self.paths_by_inode[old.stamp[0]].remove(path)
+            if not self.paths_by_inode[old.stamp[0]]:
+                del self.paths_by_inode[old.stamp[0]]

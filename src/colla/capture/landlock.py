@@ -1,0 +1,115 @@
+"""Confines a process with Landlock, dropped capabilities and seccomp where bubblewrap is unavailable.
+
+The restrictions apply to the program and all its descendants, and can only be tightened. They are weaker than
+the bubblewrap sandbox: the program shares the host's processes, network and clock, and is only denied their
+use. Landlock does not hide the names, sizes or times of files.
+
+Source: landlock(7), include/uapi/linux/landlock.h, capabilities(7), seccomp(2).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import stat
+import struct
+import sys
+from typing import Any
+
+ABI_MIN = 6
+"""The oldest usable Landlock ABI. Version 6 (Linux 6.12) scopes signals and abstract sockets; 4 added TCP."""
+CREATE, ADD_RULE, RESTRICT = 444, 445, 446  # These system call numbers are the same on every architecture.
+VERSION_FLAG, BENEATH, PORT = 1, 1, 2
+EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1, 2, 4, 8
+TRUNCATE, ALL_FILE_ACCESS = 1 << 14, (1 << 16) - 1
+BIND, CONNECT = 1, 2
+ABSTRACT_SOCKETS, SIGNALS = 1, 2
+PR_SET_SECCOMP, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT = 22, 24, 38, 47
+MODE_FILTER, AMBIENT_CLEAR = 2, 4
+CAPABILITY_VERSION_3 = 0x20080522
+CAPABILITIES_MAX = 64
+INSTRUCTION_BYTES = 8
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def get_landlock_abi() -> int:
+    """Return the kernel's Landlock ABI version, or 0 if Landlock is unavailable."""
+    if sys.platform != "linux":
+        return 0
+    abi: int = _libc.syscall(CREATE, None, 0, VERSION_FLAG)
+    return max(0, abi)
+
+
+def apply_landlock(policy: dict[str, Any], port: int) -> None:
+    """Irreversibly confine this process with Landlock and seccomp, and drop its capabilities.
+
+    Args:
+        policy: `read` and `write` list the allowed paths; missing paths are skipped. `connect` says whether
+            the program may connect to its own port, and `ways` lists other ports that it may connect to.
+            `filter` is the seccomp program in hexadecimal.
+        port: The only TCP port that the program may bind.
+    Raises:
+        OSError: A restriction could not be applied. The program must not be started.
+    """
+    rules = _check_result(
+        _libc.syscall(
+            CREATE, struct.pack("QQQ", ALL_FILE_ACCESS, BIND | CONNECT, ABSTRACT_SOCKETS | SIGNALS), 24, 0
+        )
+    )
+    for path in policy["read"]:
+        _allow_path(rules, path, EXECUTE | READ_FILE | READ_DIR)
+    for path in policy["write"]:
+        _allow_path(rules, path, ALL_FILE_ACCESS)
+    _check_result(_libc.syscall(ADD_RULE, rules, PORT, struct.pack("QQ", BIND, port), 0))
+    for connect_port in [*policy["ways"], *([port] if policy["connect"] else [])]:
+        _check_result(_libc.syscall(ADD_RULE, rules, PORT, struct.pack("QQ", CONNECT, connect_port), 0))
+    _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _check_result(_libc.syscall(RESTRICT, rules, 0))
+    os.close(rules)
+    _drop_capabilities()
+    _load_seccomp_program(bytes.fromhex(policy["filter"]))
+
+
+def apply_seccomp(filter_hex: str) -> None:
+    """Apply only the seccomp filter, for a process that needs its capabilities. Raises `OSError`."""
+    _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _load_seccomp_program(bytes.fromhex(filter_hex))
+
+
+def _allow_path(rules: int, path: str, rights: int) -> None:
+    try:
+        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return
+    try:
+        if not stat.S_ISDIR(os.fstat(fd).st_mode):
+            rights &= EXECUTE | READ_FILE | WRITE_FILE | TRUNCATE
+        _check_result(_libc.syscall(ADD_RULE, rules, BENEATH, struct.pack("=Qi", rights, fd), 0))
+    finally:
+        os.close(fd)
+
+
+def _drop_capabilities() -> None:
+    """Drop all capabilities, including those that a root process would regain on its next exec."""
+    for number in range(CAPABILITIES_MAX):
+        if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
+            break  # The kernel has no more capabilities, or this process cannot drop any.
+    _check_result(_libc.prctl(PR_CAP_AMBIENT, AMBIENT_CLEAR, 0, 0, 0))
+    _check_result(_libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24)))
+
+
+def _load_seccomp_program(program: bytes) -> None:
+    code = ctypes.create_string_buffer(program, len(program))
+    count = len(program) // INSTRUCTION_BYTES
+    described = struct.pack(
+        "HP" if ctypes.sizeof(ctypes.c_void_p) == 8 else "HI", count, ctypes.addressof(code)
+    )
+    _check_result(_libc.prctl(PR_SET_SECCOMP, MODE_FILTER, described, 0, 0))
+
+
+def _check_result(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"cannot apply the Landlock sandbox: {os.strerror(number)}")
+    return result

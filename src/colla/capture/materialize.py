@@ -1,0 +1,430 @@
+"""Writes a volume's state into the workload's directories before it starts, then adds the deployed files.
+
+Nothing else runs at the same time, and nothing is synced: whatever a crash leaves behind is compared by hash
+at the next start. This module uses only the standard library.
+
+If a program persists data inside its own directory, code and data are mixed. `DEPLOY_MANIFEST`, which is part
+of the volume, records the files that deployments installed. Each file is then merged the way dpkg treats
+configuration files:
+
+| in the volume | in the deployment | result |
+| --- | --- | --- |
+| absent, or as deployed | new or changed | installed |
+| as deployed | removed | deleted if the whole directory is persistent, else kept |
+| created, changed or removed by the program; any SQLite database | anything | left as it is |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import stat
+import time
+from typing import Final
+
+from .file_tree import (
+    RACY_WINDOW_NS,
+    CaptureLedger,
+    FileTree,
+    LedgerEntry,
+    VolumeScope,
+    ignore_missing,
+    is_racy,
+    make_stamp,
+    parent_path,
+    strip_sqlite_suffix,
+)
+from .protocol import (
+    APP,
+    BLOCK_BYTES,
+    DIRECTORY,
+    FILE,
+    METADATA_DIR,
+    PAGE_BYTES,
+    READY_DIR,
+    SYMLINK,
+    BlockHashes,
+    FileChange,
+    FileEntry,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    VolumeInventory,
+    is_valid_path,
+    ready_file_name,
+)
+from .sqlite_wal import JOURNAL_MODE_BYTES, ROLLBACK, WAL, page_bytes
+
+DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
+JOURNAL_MARKER_PREFIX: Final = METADATA_DIR + b"/journalled-"
+"""The prefix of empty marker files, one for each database that the program wrote through SQLite."""
+DEPLOY_MANIFEST_VERSION: Final = 1
+DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
+RACY_WAIT_BYTES_MIN: Final = 64 << 20
+APP_PREFIX: Final = APP.encode() + b"/"
+
+
+class VolumeMaterializer:
+    """One attempt to bring the directories on disk to the volume's state. All methods raise `OSError`."""
+
+    def __init__(self, tree: FileTree, scope: VolumeScope) -> None:
+        self._tree, self._scope = tree, scope
+        self.ledger = CaptureLedger()
+        self._pending_metadata: dict[bytes, FileEntry] = {}
+        """Entries whose mode, owner and time are set at the end.
+
+        Until then they stay writable by their owner.
+        """
+        self._untracked: list[bytes] = []
+        """Paths that exist on disk but are not part of the volume."""
+        self._copied: list[FileEntry] = []
+        """Entries that were just copied from the deployment or from a seed directory."""
+        self._changed = False
+
+    # --- the volume's state ---
+
+    def scan(self) -> VolumeInventory:
+        """Return an inventory of the volume's files on disk, and delete entries that cannot be captured."""
+        inventory = VolumeInventory()
+        for path, found in self._tree.walk(enter=self._scope.includes):
+            entry = self._tree.make_entry(path, found)
+            # A write would change all hard links at once, so remove them. The node resends each as its own
+            # file.
+            if entry is None or not is_valid_path(path) or (entry.kind == FILE and found.st_nlink > 1):
+                self._remove(path)
+            elif not self._scope.includes(path):
+                self._untracked.append(path)
+            else:
+                self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o400)
+                hashes = self._tree.hash_blocks(path) if entry.kind == FILE else bytearray()
+                self.ledger.put(LedgerEntry(entry, hashes, make_stamp(found), is_racy(found)))
+                inventory.entries[path], inventory.hashes[path] = entry, bytes(hashes)
+        return inventory
+
+    def apply(self, change: FileChange | BlockHashes) -> None:
+        """Apply one change from the node to the disk. Raises `MalformedMessageError` if it does not fit."""
+        path = change.path
+        if not self._scope.covers(path):
+            return
+        if isinstance(change, PathDeletion):
+            self._changed |= path == strip_sqlite_suffix(path)
+            self.ledger.drop(path)
+            self._remove(path)
+        elif isinstance(change, BlockHashes):
+            self._adopt_ready_file(change)
+        elif isinstance(change, PageWrite):
+            if self.ledger.get_kind(path) != FILE:
+                raise MalformedMessageError("received pages for a path that is not a file")
+            self._changed = True
+            self.ledger.entries[path].hashes.clear()
+            with self._tree.open(path, os.O_WRONLY) as file:
+                _write(file, change.data, change.first_page * PAGE_BYTES)
+        else:
+            if self.ledger.get_kind(path) != change.kind:
+                self.ledger.drop(path)
+            if path in self._scope.mount_paths and change.kind != DIRECTORY:
+                raise OSError(
+                    f"/{os.fsdecode(path)} is not a directory in the volume; persist its parent "
+                    "directory instead"
+                )
+            self._create_entry(change)
+            self.ledger.put(LedgerEntry(change))
+
+    def _adopt_ready_file(self, hashes: BlockHashes) -> None:
+        if self.ledger.get_kind(hashes.path) != FILE:
+            raise MalformedMessageError("received hashes for a path that is not a file")
+        known, self._changed = self.ledger.entries[hashes.path], True
+        if not known.hashes:
+            ready = READY_DIR + b"/" + ready_file_name(hashes.path).encode()
+            with (
+                self._tree.open_parent(ready) as (source, old),
+                self._tree.open_parent(hashes.path) as (directory, name),
+            ):
+                os.rename(old, name, src_dir_fd=source, dst_dir_fd=directory)
+        known.hashes += hashes.data
+
+    def clear(self) -> None:
+        """Delete all of the volume's files on disk, because the node has no state for it yet."""
+        for path in list(self.ledger.children.get(b"", ())):
+            self.apply(PathDeletion(path))
+
+    def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
+        """Add seed and deployed files and set all metadata, after the node's last change was applied.
+
+        Args:
+            seeds: Maps a persistent directory to the host directory that initializes it if it is new.
+            artifact: The deployed directory to merge into the volume, if any.
+        Returns:
+            The deployed paths that were not installed because the program has changed them.
+        """
+        for path, known in self.ledger.entries.items():
+            if known.stamp is None and known.entry.kind == FILE and not known.hashes:
+                known.hashes = self._tree.hash_blocks(path)
+        materialized = dict(self._pending_metadata)
+        for path in self._untracked:
+            # Excluded files (an index, a cache) may describe another state. Deployed files are handled below.
+            stays = (
+                not self._changed if self._scope.covers(path) else artifact and path.startswith(APP_PREFIX)
+            )
+            if not stays:
+                self._remove(path)
+        for path in sorted(self._scope.mount_paths - self.ledger.entries.keys()):
+            self._create_entry(FileEntry(path, DIRECTORY, 0o755 if self._tree.preserve_owners else 0o700))
+            if (seed := seeds.get(os.fsdecode(path))) is not None:
+                self._seed(seed, path)
+        conflicts = []
+        if artifact is not None:
+            with contextlib.closing(FileTree(artifact)) as deployed:
+                conflicts = self._merge_deployed(deployed)
+        for path, entry in sorted(self._pending_metadata.items(), reverse=True):
+            found = self._apply_metadata(entry)
+            if materialized.get(path) is entry and path in self.ledger.entries and found is not None:
+                self.ledger.put(
+                    LedgerEntry(entry, self.ledger.entries[path].hashes, make_stamp(found), is_racy(found))
+                )
+        self._wait_out_racy_stamps()
+        # Any other database may be a user's upload, which must not be modified.
+        for entry in [*self._find_journaled_databases(), *self._copied]:
+            self._switch_to_wal(entry)
+        return conflicts
+
+    def _find_journaled_databases(self) -> list[FileEntry]:
+        """Return the databases that have a journal marker, and delete the markers of missing databases."""
+        markers, found = (
+            {
+                path
+                for path in self.ledger.children.get(METADATA_DIR, ())
+                if path.startswith(JOURNAL_MARKER_PREFIX)
+            },
+            [],
+        )
+        for path, known in self.ledger.entries.items():
+            if markers and (marker := _journal_marker_path(path)) in markers:
+                markers.remove(marker)
+                found.append(known.entry)
+        for marker in markers:
+            self._remove(marker)
+        return found
+
+    def _wait_out_racy_stamps(self) -> None:
+        """Wait until fresh timestamps are reliable, if that is faster than rereading those files later."""
+        racy = [known for known in self.ledger.entries.values() if known.racy]
+        if sum(known.entry.size + BLOCK_BYTES for known in racy) > RACY_WAIT_BYTES_MIN:
+            time.sleep(RACY_WINDOW_NS / 1e9)
+            for known in racy:
+                known.racy = False
+
+    def _switch_to_wal(self, entry: FileEntry) -> None:
+        """Switch a database to WAL mode by setting the two header bytes that `PRAGMA journal_mode` sets.
+
+        Source: sqlite.org/fileformat2.html.
+        """
+        if (
+            not entry.size
+            or entry.size % PAGE_BYTES
+            or not entry.mode & stat.S_IWUSR
+            or not self._scope.includes(entry.path)
+        ):
+            return
+        # A database that the program made inaccessible is captured as an ordinary file.
+        with contextlib.suppress(PermissionError):
+            header = self._tree.read_sqlite_header(entry.path)
+            if header[JOURNAL_MODE_BYTES] != ROLLBACK or page_bytes(header) < PAGE_BYTES:
+                return
+            if not any(self._tree.stat(entry.path + end) for end in (b"-journal", b"-wal")):
+                with self._tree.open(entry.path, os.O_WRONLY) as file:
+                    _write(file, WAL, JOURNAL_MODE_BYTES.start)
+
+    # --- deployed files ---
+
+    def _seed(self, seed: str, directory: bytes) -> None:
+        with ignore_missing(), contextlib.closing(FileTree(seed, self._tree.preserve_owners)) as source:
+            if self._tree.preserve_owners:
+                self._copy(source, b"", directory)
+            for path, _ in source.walk():
+                self._copy(source, path, directory + b"/" + path)
+
+    def _merge_deployed(self, deployed: FileTree) -> list[bytes]:
+        manifest = self._read_deploy_manifest()
+        installed, conflicts, copied = dict(manifest or {}), [], set()
+        wanted = {APP_PREFIX + path: _fingerprint(deployed, path) for path, _ in deployed.walk()}
+        self._remove_obsolete(wanted, installed)
+        for path, new in wanted.items():
+            included, previous = self._scope.includes(path), installed.get(path)
+            if (
+                path in self._scope.mount_paths
+                or (included and new == previous)
+                or _fingerprint(self._tree, parent_path(path)) != "/"
+            ):
+                continue
+            existing, database = _fingerprint(self._tree, path), strip_sqlite_suffix(path)
+            if existing == new:
+                if included and manifest is None:  # The state was imported and has no deploy manifest.
+                    installed[path] = new
+            elif included and database not in copied and self._tree.read_sqlite_header(database):
+                conflicts += [path] if path == database else []
+            elif included and (existing != (previous or "") or existing == "/"):
+                conflicts.append(path)
+            else:
+                self._copy(deployed, path.removeprefix(APP_PREFIX), path)
+                copied.add(path)
+                installed |= {path: new} if included else {}
+        if installed != manifest:
+            fingerprints = {os.fsdecode(path): installed[path] for path in sorted(installed)}
+            text = json.dumps({"format_version": DEPLOY_MANIFEST_VERSION, **fingerprints}, indent=0).encode()
+            self._create_entry(FileEntry(METADATA_DIR, DIRECTORY, 0o700))
+            self._create_entry(FileEntry(DEPLOY_MANIFEST, FILE, mtime_ns=time.time_ns(), size=len(text)))
+            with self._tree.open(DEPLOY_MANIFEST, os.O_WRONLY) as file:
+                _write(file, text, 0)
+        return conflicts
+
+    def _remove_obsolete(self, wanted: dict[bytes, str], installed: dict[bytes, str]) -> None:
+        """Remove files that are no longer deployed, and files that the program left outside the volume."""
+        for stray in self._untracked:
+            for path, found in () if self._scope.covers(stray) else self._tree.walk(stray):
+                if path not in wanted or ~found.st_mode & (0o700 if stat.S_ISDIR(found.st_mode) else 0o600):
+                    self._remove(path)
+        if APP.encode() not in self._scope.directories:
+            return
+        for path in sorted(installed.keys() - wanted.keys(), reverse=True):
+            existing = _fingerprint(self._tree, path)
+            in_use = (
+                self._tree.list_directory(path)
+                if existing == "/"
+                else self._tree.read_sqlite_header(strip_sqlite_suffix(path))
+            )
+            if existing == installed[path] and not in_use:
+                self._remove(path)
+                del installed[path]
+
+    def _read_deploy_manifest(self) -> dict[bytes, str] | None:
+        """Return the deploy manifest, or None if it is missing or invalid. The program can overwrite it."""
+        with (
+            ignore_missing(),
+            contextlib.suppress(ValueError, AttributeError),
+            self._tree.open(DEPLOY_MANIFEST) as file,
+        ):
+            manifest = json.loads(os.read(file, min(os.fstat(file).st_size, DEPLOY_MANIFEST_BYTES_MAX)))
+            version = manifest.get("format_version", 1)
+            # This package runs without the rest of colla, so it cannot call `check_format_version`.
+            if isinstance(version, int) and version > DEPLOY_MANIFEST_VERSION:
+                raise OSError(
+                    f"{DEPLOY_MANIFEST.decode()} was written by a newer colla (format version {version}). "
+                    "Upgrade colla on this node"
+                )
+            found = {os.fsencode(path): str(fingerprint) for path, fingerprint in manifest.items()}
+            return {
+                path: found[path] for path in found if is_valid_path(path) and path.startswith(APP_PREFIX)
+            }
+        return None
+
+    def _copy(self, source: FileTree, source_path: bytes, path: bytes) -> None:
+        if (entry := source.make_entry(source_path, source.stat(source_path))) is None:
+            return
+        if (
+            not source.preserve_owners
+        ):  # Deployed files are read-only and have no meaningful modification time.
+            entry = dataclasses.replace(entry, mode=entry.mode | stat.S_IWUSR, mtime_ns=time.time_ns())
+        self._copied.append(entry := dataclasses.replace(entry, path=path))
+        self._create_entry(entry)
+        if entry.kind == FILE:
+            with source.open(source_path) as read, self._tree.open(path, os.O_WRONLY) as file:
+                for offset in range(0, entry.size, BLOCK_BYTES):
+                    _write(file, os.pread(read, BLOCK_BYTES, offset), offset)
+
+    # --- files -------------------------------------------------------------------------------------------
+
+    def _create_entry(self, entry: FileEntry) -> None:
+        existing = self._tree.make_entry(entry.path, self._tree.stat(entry.path))
+        if existing is not None and existing.kind == entry.kind != SYMLINK:
+            self._grant_owner_access(existing, 0o700 if existing.kind == DIRECTORY else 0o600)
+        else:
+            self._remove(entry.path)
+            with self._tree.open_parent(entry.path) as (directory, name):
+                if entry.kind == DIRECTORY:
+                    os.mkdir(name, 0o700, dir_fd=directory)
+                elif entry.kind == SYMLINK:
+                    os.symlink(entry.target, name, dir_fd=directory)
+        if entry.kind == FILE:
+            with self._tree.open(entry.path, os.O_WRONLY | os.O_CREAT) as file:
+                os.ftruncate(file, entry.size)
+        self._pending_metadata[entry.path] = entry
+
+    def _grant_owner_access(self, entry: FileEntry, rights: int) -> None:
+        if entry.kind == SYMLINK or entry.mode & rights == rights:
+            return
+        self._pending_metadata.setdefault(entry.path, entry)
+        try:  # Under Landlock, modes can be changed only through file descriptors.
+            with self._tree.open(
+                entry.path, os.O_DIRECTORY if entry.kind == DIRECTORY else os.O_RDONLY
+            ) as file:
+                os.fchmod(file, entry.mode | rights)
+        except PermissionError:
+            with self._tree.open_parent(entry.path) as (directory, name):
+                os.chmod(name, entry.mode | rights, dir_fd=directory)
+
+    def _apply_metadata(self, entry: FileEntry) -> os.stat_result | None:
+        if self._tree.preserve_owners:
+            with self._tree.open_parent(entry.path) as (directory, name):
+                os.chown(name, entry.uid, entry.gid, dir_fd=directory, follow_symlinks=False)
+        if entry.kind == SYMLINK:
+            return None
+        with self._tree.open(entry.path, os.O_DIRECTORY if entry.kind == DIRECTORY else os.O_RDONLY) as file:
+            if entry.kind == FILE:
+                os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
+            # Clear setuid and setgid, so that an untrusted file never runs with the rights of the node's
+            # owner.
+            os.fchmod(file, entry.mode & (0o1777 if entry.kind == FILE else 0o7777))
+            return os.fstat(file)
+
+    def _remove(self, top: bytes) -> None:
+        """Remove a path recursively. The volume's top-level directories are only emptied."""
+        doomed = []
+        for path, found in self._tree.walk(top, enter=bool):
+            if is_directory := stat.S_ISDIR(found.st_mode):
+                self._grant_owner_access(FileEntry(path, DIRECTORY, stat.S_IMODE(found.st_mode)), 0o700)
+            doomed.append((path, is_directory))
+        for path, is_directory in reversed(doomed):
+            self._pending_metadata.pop(path, None)
+            if not (is_directory and path in self._scope.mount_paths):
+                with self._tree.open_parent(path) as (directory, name):
+                    (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
+
+
+def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
+    """Mark a SQLite database so that it is switched to WAL mode at the workload's next start.
+
+    This does nothing if the program has damaged the metadata directory.
+    """
+    with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
+        if tree.stat(METADATA_DIR) is None:
+            with tree.open_parent(METADATA_DIR) as (root, name):
+                os.mkdir(name, 0o700, dir_fd=root)
+        with tree.open(_journal_marker_path(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL):
+            pass
+
+
+def _journal_marker_path(database: bytes) -> bytes:
+    return JOURNAL_MARKER_PREFIX + ready_file_name(database).encode()
+
+
+def _write(file: int, data: bytes, offset: int) -> None:
+    while data:
+        count = os.pwrite(file, data, offset)
+        data, offset = data[count:], offset + count
+
+
+def _fingerprint(tree: FileTree, path: bytes) -> str:
+    """Return a string that identifies the content at `path`: `/` for a directory, "" if it is missing."""
+    entry = tree.make_entry(path, tree.stat(path))
+    if entry is None or entry.kind == DIRECTORY:
+        return "/" if entry else ""
+    if entry.kind == SYMLINK:
+        return ">" + os.fsdecode(entry.target)
+    with tree.open(path) as file, os.fdopen(file, "rb", closefd=False) as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()[:32] + (
+            "x" if entry.mode & stat.S_IXUSR else ""
+        )

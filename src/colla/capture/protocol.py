@@ -1,0 +1,442 @@
+"""The protocol between a capture sidecar and its node: file changes, inventories and flush barriers.
+
+**Paths.** A volume is one file tree. A path is relative, in bytes, and separated by `/`. `to_volume_path`
+maps a persistent directory to its path in the tree. The sidecar stores its own metadata below `METADATA_DIR`,
+which is replicated like the rest.
+
+**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`) are applied in order. A *batch* is all changes up to a
+`ConsistencyPoint`, and only there is the tree crash-consistent. A batch may have any size, stay open for a
+minute, and write a page several times (the last write wins). It may also contain unchanged pages, because the
+sidecar compares whole blocks; the node drops those before it replicates. An incomplete batch is discarded
+when the connection ends.
+
+**Connections.** The node connects to the socket that the environment's `follow` call returns. A new
+connection replaces the previous one. If the workload has not started yet:
+
+1. The sidecar sends `SidecarHello(materialized=False)` and its inventory, ending with `InventoryEnd`.
+2. The node sends the changes from `diff_inventories` and `StartWorkload()`, or only
+   `StartWorkload(fresh=True)` if the volume has no state yet.
+
+If the workload has already started, because the node or the sidecar restarted:
+
+1. The sidecar sends `SidecarHello(materialized=True)`.
+2. The node sends the inventory of the newest state that it has logged.
+
+The sidecar then sends batches relative to that state (an empty tree after `fresh`), and a `CaptureStatus`
+whenever the status changes. The first batch is sent unprompted, even if it is empty. The node may send
+`FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
+the sidecar sends a final batch and `WorkloadExited`.
+
+A node that has recreated the root may place files in `READY_DIR`, each under its `ready_file_name`. Before
+`StartWorkload`, `BlockHashes` after a `FileEntry` mean that such a file exists and has these hashes. The
+sidecar renames it into place without copying or reading it.
+
+The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
+sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
+node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
+never the workload.
+
+**Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
+each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
+parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
+
+This module uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+PAGE_BYTES: Final = 4096
+BLOCK_BYTES: Final = 16 * PAGE_BYTES
+"""Files are compared with one hash per block. The last block of a file may be shorter."""
+HASH_BYTES: Final = 16
+DATA_BYTES_MAX: Final = 1 << 20
+"""The largest payload of one `PageWrite` or `BlockHashes` message."""
+PATH_BYTES_MAX: Final = 2048
+NAME_BYTES_MAX: Final = 255
+TEXT_BYTES_MAX: Final = 4095
+"""The maximum length of a symlink target or a user-facing text."""
+FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
+FILE_BYTES_MAX: Final = 1 << 44
+ENTRIES_MAX: Final = 500_000
+"""The maximum number of files, directories and symlinks in one volume."""
+INVENTORY_BYTES_MAX: Final = 256 << 20
+"""The maximum total size of the paths and hashes in one inventory."""
+LINGER_S: Final = 2.0
+FILE, DIRECTORY, SYMLINK = 0, 1, 2
+"""The kinds of entries. Sockets, pipes and devices are not captured; hard links become separate files."""
+METADATA_DIR: Final = b".colla"
+READY_DIR: Final = b".colla-ready"
+APP, HOME = "app", "home"
+
+
+class MalformedMessageError(ValueError):
+    """The peer sent a message that violates the capture protocol."""
+
+
+def to_volume_path(directory: str) -> str:
+    """Return the path of a persistent directory within the volume's file tree.
+
+    For example, `/var/db` maps to `var/db`, `.` to `app`, `media` to `app/media`, and `~/.x` to `home/.x`.
+    """
+    names = [name for name in directory.split("/") if name not in ("", ".")]
+    if directory.startswith("/"):
+        return "/".join(names)
+    return "/".join([HOME, *names[1:]] if names[:1] == ["~"] else [APP, *names])
+
+
+def ready_file_name(path: bytes) -> str:
+    """Return the name under which the file at `path` is staged in `READY_DIR`: its path's SHA-256."""
+    return hashlib.sha256(path).hexdigest()
+
+
+# -- changes
+# --------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class FileEntry:
+    """A change that creates or updates the file, directory or symlink at `path`.
+
+    The parent directory must already exist. An existing entry of another kind is removed first, with
+    everything below it. An existing file keeps its content, truncated or zero-extended to `size`. A new file
+    is filled with zeros.
+    """
+
+    path: bytes
+    kind: int
+    mode: int = 0o644
+    uid: int = 0
+    """The owner's user ID inside the container, or 0 for single-user workloads. `gid` is analogous."""
+    gid: int = 0
+    mtime_ns: int = 0
+    """The modification time. It and `size` apply to files only, and later page writes do not change it."""
+    size: int = 0
+    target: bytes = b""
+    """The target of a symlink. It may be any bytes and must never be followed."""
+
+
+@dataclass(frozen=True, slots=True)
+class PageWrite:
+    """A change that writes `data` to a file, starting at the zero-based page `first_page`.
+
+    `data` consists of whole pages, except that the file's last page may be shorter. It never extends beyond
+    the file's size. The file's `FileEntry` comes earlier in the same batch.
+    """
+
+    path: bytes
+    first_page: int
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PathDeletion:
+    """A change that removes `path` and everything below it. The path does not have to exist."""
+
+    path: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class ConsistencyPoint:
+    """Ends a batch. With all changes up to here applied, the file tree is crash-consistent."""
+
+    pause_us: int = 0
+    """How long the workload was frozen for this batch, in microseconds."""
+
+
+FileChange = FileEntry | PageWrite | PathDeletion
+
+
+# -- control messages --
+
+
+@dataclass(frozen=True, slots=True)
+class SidecarHello:
+    """The sidecar's first message, which says whether the volume is already materialized on disk."""
+
+    materialized: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BlockHashes:
+    """The concatenated hashes of a file's next blocks. It follows the file's `FileEntry` in an inventory."""
+
+    path: bytes
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class InventoryEnd:
+    """Marks the end of an inventory."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartWorkload:
+    """Tells the sidecar that the workload may start.
+
+    If `fresh` is set, the sidecar discards the directories' contents and initializes them from the artifact
+    or image.
+    """
+
+    fresh: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FlushBarrier:
+    """Asks the sidecar to send everything written so far. Numbers increase within a connection."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class FlushBarrierAck:
+    """Confirms that all writes before this barrier, and before earlier ones, are in completed batches.
+
+    If `error` is set (for example, the volume is over its size limit), the writes were not captured, and
+    callers that wait for these barriers fail with that message.
+    """
+
+    number: int
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureStatus:
+    """Tells users how the volume is being captured. It may arrive in the middle of a batch."""
+
+    mode: str
+    """`sqlite` for capture commit by commit without freezing, or `cuts` for capture with short freezes."""
+    reason: str = ""
+    error: str = ""
+    """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadExited:
+    """Reports that the workload exited and the previous batch was the last. Acknowledges all barriers."""
+
+
+CaptureMessage = (
+    FileChange
+    | ConsistencyPoint
+    | SidecarHello
+    | BlockHashes
+    | InventoryEnd
+    | StartWorkload
+    | FlushBarrier
+    | FlushBarrierAck
+    | CaptureStatus
+    | WorkloadExited
+)
+
+# -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
+
+LENGTH: Final = struct.Struct("<I")
+_FIELDS: Final[dict[type[CaptureMessage], str]] = {
+    FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?", BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q",
+    FlushBarrierAck: "Qt", CaptureStatus: "ttt", WorkloadExited: "",
+}  # fmt: skip
+"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
+_KINDS: Final = list(_FIELDS)
+_HEADERS: Final = {
+    kind: struct.Struct("<B" + format_codes.replace("y", "I").replace("t", "I"))
+    for kind, format_codes in _FIELDS.items()
+}
+
+
+def encode(message: CaptureMessage) -> bytes:
+    """Serialize a message as one frame, including its length prefix."""
+    kind = type(message)
+    numbers, tails = [_KINDS.index(kind)], []
+    for name, format_code in zip(kind.__match_args__, _FIELDS[kind], strict=True):
+        value = getattr(message, name)
+        if format_code in "yt":
+            tails.append(value.encode(errors="replace")[:TEXT_BYTES_MAX] if format_code == "t" else value)
+            value = len(tails[-1])
+        numbers.append(value)
+    head = _HEADERS[kind].pack(*numbers)
+    return b"".join((LENGTH.pack(len(head) + sum(map(len, tails))), head, *tails))
+
+
+def decode(body: bytes) -> CaptureMessage:
+    """Parse and validate the body of one frame, without its length prefix.
+
+    Raises:
+        MalformedMessageError: The message is unknown, too long or invalid.
+    """
+    try:
+        kind = _KINDS[body[0]]
+        values = list(_HEADERS[kind].unpack_from(body)[1:])
+    except (IndexError, struct.error):
+        raise MalformedMessageError("unknown or truncated capture message") from None
+    at = _HEADERS[kind].size
+    for index, format_code in enumerate(_FIELDS[kind]):
+        if format_code in "yt":
+            if values[index] > (TEXT_BYTES_MAX if format_code == "t" else DATA_BYTES_MAX):
+                raise MalformedMessageError("capture message is too long")
+            tail, at = body[at : at + values[index]], at + values[index]
+            values[index] = _printable(tail) if format_code == "t" else tail
+    message = kind(*values)
+    if at != len(body) or not _is_well_formed(message):
+        raise MalformedMessageError(f"malformed {kind.__name__} message")
+    return message
+
+
+def _printable(text: bytes) -> str:
+    return "".join(
+        character if character.isprintable() else "?" for character in text.decode(errors="replace")
+    )
+
+
+def is_valid_path(path: bytes) -> bool:
+    """Return whether `path` is relative, within the length limits, and free of `.`, `..` and NUL."""
+    if len(path) > PATH_BYTES_MAX or b"\0" in path:
+        return False
+    return all(name not in (b"", b".", b"..") and len(name) <= NAME_BYTES_MAX for name in path.split(b"/"))
+
+
+def _is_well_formed(message: CaptureMessage) -> bool:
+    if isinstance(message, FileEntry | PageWrite | PathDeletion | BlockHashes) and not is_valid_path(
+        message.path
+    ):
+        return False
+    if isinstance(message, FileEntry):
+        return (
+            message.kind in (FILE, DIRECTORY, SYMLINK)
+            and message.mode <= 0o7777
+            and message.size <= (FILE_BYTES_MAX if message.kind == FILE else 0)
+            and bool(message.target) == (message.kind == SYMLINK)
+            and len(message.target) <= TEXT_BYTES_MAX
+            and b"\0" not in message.target
+        )
+    if isinstance(message, PageWrite):
+        return bool(message.data) and message.first_page * PAGE_BYTES < FILE_BYTES_MAX
+    return not isinstance(message, BlockHashes) or len(message.data) % HASH_BYTES == 0
+
+
+class CaptureFrameDecoder:
+    """Incrementally decodes a byte stream into capture messages."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[CaptureMessage]:
+        """Buffer `data` and return the messages that are now complete.
+
+        Raises:
+            MalformedMessageError: A frame is too long or invalid.
+        """
+        self._buffer += data
+        messages = []
+        while len(self._buffer) >= LENGTH.size:
+            end = LENGTH.size + LENGTH.unpack_from(self._buffer)[0]
+            if end > FRAME_BYTES_MAX:
+                raise MalformedMessageError("capture frame is too long")
+            if end > len(self._buffer):
+                break
+            messages.append(decode(bytes(self._buffer[LENGTH.size : end])))
+            del self._buffer[:end]
+        return messages
+
+
+# -- inventories
+# ----------------------------------------------------------------------------------------------
+
+
+def hash_block(block: bytes | memoryview) -> bytes:
+    """Return a block's hash, which is computed from the hashes of its pages.
+
+    A volume replica stores page hashes, so it can compare blocks without reading them.
+    """
+    return combine_page_hashes(
+        [hash_page(block[at : at + PAGE_BYTES]) for at in range(0, len(block), PAGE_BYTES)]
+    )
+
+
+def hash_page(page: bytes | memoryview) -> bytes:
+    """Return the truncated SHA-256 of one page. A short page is padded with zeros."""
+    return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
+
+
+def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
+    """Return the hash of the block whose pages have these hashes."""
+    return hashlib.sha256(b"".join(page_hashes)).digest()[:HASH_BYTES]
+
+
+def count_blocks(size: int) -> int:
+    """Return the number of blocks in a file of `size` bytes."""
+    return -(-size // BLOCK_BYTES)
+
+
+class VolumeInventory:
+    """A listing of a file tree: its entries, and each file's concatenated block hashes.
+
+    A block whose hash is missing is treated as different from every other block.
+    """
+
+    def __init__(self) -> None:
+        self.entries: dict[bytes, FileEntry] = {}
+        self.hashes: dict[bytes, bytes] = {}
+        self._pending_hashes: dict[bytes, bytearray] = {}
+        self._received_bytes = 0
+
+    def to_messages(self) -> Iterator[CaptureMessage]:
+        """Yield the messages that transmit this inventory, ending with `InventoryEnd`."""
+        for path in sorted(self.entries):
+            yield self.entries[path]
+            hashes = self.hashes.get(path, b"")
+            for at in range(0, len(hashes), DATA_BYTES_MAX):
+                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
+        yield InventoryEnd()
+
+    def receive(self, message: CaptureMessage) -> bool:
+        """Add the next message of an incoming inventory, and return whether it was the last.
+
+        Raises:
+            MalformedMessageError: The message does not belong in an inventory, or the inventory is too large.
+        """
+        if isinstance(message, FileEntry):
+            self.entries[message.path] = message
+            self._received_bytes += len(message.path) + len(message.target)
+        elif isinstance(message, BlockHashes) and message.path in self.entries:
+            self._pending_hashes.setdefault(message.path, bytearray()).extend(message.data)
+            self._received_bytes += len(message.data)
+        elif isinstance(message, InventoryEnd):
+            while self._pending_hashes:
+                path, hashes = self._pending_hashes.popitem()
+                self.hashes[path] = bytes(hashes)
+        else:
+            raise MalformedMessageError(f"unexpected {type(message).__name__} message in an inventory")
+        if len(self.entries) > ENTRIES_MAX or self._received_bytes > INVENTORY_BYTES_MAX:
+            raise MalformedMessageError("inventory is too large")
+        return isinstance(message, InventoryEnd)
+
+
+def diff_inventories(
+    current: VolumeInventory, target: VolumeInventory, read: Callable[[bytes, int, int], bytes]
+) -> Iterator[FileChange]:
+    """Yield the changes that turn the file tree `current` into `target`.
+
+    Args:
+        read: Returns content of `target`, given a path, an offset and a length in bytes.
+    """
+    for path in sorted(current.entries.keys() - target.entries.keys(), reverse=True):
+        yield PathDeletion(path)
+    for path, entry in sorted(target.entries.items()):
+        old, new = current.hashes.get(path, b""), target.hashes.get(path, b"")
+        places = (
+            slice(block * HASH_BYTES, (block + 1) * HASH_BYTES) for block in range(count_blocks(entry.size))
+        )
+        differing = [block for block, at in enumerate(places) if not new[at] or old[at] != new[at]]
+        if differing or entry != current.entries.get(path):
+            yield entry
+        for block in differing:
+            offset = block * BLOCK_BYTES
+            yield PageWrite(
+                path, offset // PAGE_BYTES, read(path, offset, min(BLOCK_BYTES, entry.size - offset))
+            )

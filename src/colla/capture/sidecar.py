@@ -1,0 +1,332 @@
+"""The capture sidecar: the process that runs beside a stateful workload and captures its file changes.
+
+It is the only colla process that touches the workload's files. It speaks `protocol` to the node and a line
+protocol to its `supervisor`. It first writes the volume to disk (`materialize`) and then captures changes
+(`engine`); this module schedules both. The sidecar keeps no state between connections, and it neither reads
+nor locks files while no node is connected. It uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import resource
+import select
+import socket
+import sys
+import time
+from collections import deque
+from typing import Final
+
+from .engine import CaptureEngine
+from .file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope, format_path
+from .landlock import apply_landlock, apply_seccomp
+from .materialize import VolumeMaterializer
+from .protocol import (
+    DATA_BYTES_MAX,
+    LINGER_S,
+    BlockHashes,
+    CaptureFrameDecoder,
+    CaptureMessage,
+    CaptureStatus,
+    FileEntry,
+    FlushBarrier,
+    FlushBarrierAck,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    SidecarHello,
+    StartWorkload,
+    VolumeInventory,
+    WorkloadExited,
+    encode,
+)
+from .supervisor import SidecarConfig
+
+WORKLOAD_EXIT_FD: Final = 0
+"""Standard input, which becomes readable when the workload has exited."""
+BARRIER_FREEZE_SPACING, BACKGROUND_FREEZE_SPACING = 9, 110
+"""The time between freezes, as a multiple of the last freeze: with a pending barrier, and without one."""
+BARRIER_DELAY_S_MAX: Final = 3.0
+BACKGROUND_DELAY_S_MIN, BACKGROUND_DELAY_S_MAX = 2.0, 60.0
+DATABASE_DELAY_S_MIN: Final = 0.25
+BACKGROUND_CPU_SPACING: Final = 10
+"""The idle time before a batch that no barrier waits for, as a multiple of the last batch's CPU time."""
+ACTIVE_WINDOW_S, IDLE_POLL_S = 1.0, 2.0
+"""How long to poll quickly after a write (a commit is visible only later), and the idle poll interval."""
+STALLED_S_MAX: Final = 20.0
+"""The final batch is abandoned if the node reads nothing for this many seconds."""
+FAILURE_BACKOFF_S: Final = 1.0
+SEND_BYTES: Final = 256 << 10
+
+
+class NodeDisconnectedError(Exception):
+    """The connection to the node was closed or replaced by a newer one."""
+
+
+class SidecarConnection:
+    """The sidecar's end of one connection to the node.
+
+    Methods raise `NodeDisconnectedError` when the connection ends or the node opens a new one. Methods that
+    receive also raise `MalformedMessageError`.
+    """
+
+    def __init__(self, listener: socket.socket) -> None:
+        self._listener = listener
+        self._socket, _ = listener.accept()
+        self._socket.setblocking(False)
+        self._frames = CaptureFrameDecoder()
+        self._unsent = bytearray()
+        self.received: deque[CaptureMessage] = deque()
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def send(self, message: CaptureMessage) -> None:
+        """Buffer a message, and flush the buffer once it holds `SEND_BYTES`."""
+        self._unsent += encode(message)
+        if len(self._unsent) >= SEND_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Block until all buffered messages are written to the socket."""
+        while self._unsent:
+            try:
+                del self._unsent[: self._socket.send(self._unsent)]
+            except BlockingIOError:
+                reconnecting, writable, _ = select.select([self._listener], [self._socket], [], STALLED_S_MAX)
+                if reconnecting or (not writable and has_workload_exited()):
+                    raise NodeDisconnectedError from None
+            except ConnectionError:
+                raise NodeDisconnectedError from None
+
+    def wait(self, timeout_s: float, *files: int) -> bool:
+        """Flush, then wait until data arrives or one of `files` is readable. Return False on timeout."""
+        self.flush()
+        ready = select.select(
+            [self._socket.fileno(), self._listener.fileno(), *files], [], [], max(0.0, timeout_s)
+        )[0]
+        if self._listener.fileno() in ready:
+            raise NodeDisconnectedError
+        if self._socket.fileno() in ready:
+            try:
+                data = self._socket.recv(DATA_BYTES_MAX)
+            except ConnectionError:
+                data = b""
+            if not data:
+                raise NodeDisconnectedError
+            self.received += self._frames.feed(data)
+        return bool(ready)
+
+    def receive(self, wait_after_exit: bool) -> CaptureMessage:
+        """Return the next message. Unless `wait_after_exit` is set, give up when the workload exits."""
+        while not self.received:
+            has_activity = self.wait(STALLED_S_MAX, *(() if wait_after_exit else (WORKLOAD_EXIT_FD,)))
+            if not (has_activity and wait_after_exit) and has_workload_exited():
+                raise NodeDisconnectedError
+        return self.received.popleft()
+
+
+def has_workload_exited() -> bool:
+    """Return whether the supervisor has signaled the workload's exit by closing standard input."""
+    return bool(select.select([WORKLOAD_EXIT_FD], [], [], 0)[0])
+
+
+class CaptureSidecar:
+    """The main loop of the sidecar process: materializes the volume, then captures its changes."""
+
+    def __init__(self, config: SidecarConfig, materialized: bool, listener: int, supervisor: int) -> None:
+        self._config, self._materialized = config, materialized
+        self._listener = socket.socket(fileno=listener)
+        self._supervisor = socket.socket(fileno=supervisor).makefile("rwb")
+        self._tree = FileTree(config["root"], config.get("owners", False))
+        self._scope = VolumeScope(config["folders"], config["ignore"])
+        self._conflict_remark = ""
+
+    def call_supervisor(self, command: str) -> str:
+        """Send a command to the supervisor and return its reply.
+
+        The process exits if the supervisor is gone, because it could no longer tell whether the workload
+        runs.
+        """
+        with contextlib.suppress(ConnectionError):
+            self._supervisor.write(" ".join(command.split())[:1000].encode(errors="replace") + b"\n")
+            self._supervisor.flush()
+            if answer := self._supervisor.readline():
+                return answer.decode().strip()
+        sys.exit(1)
+
+    def run(self) -> None:
+        """Serve connections from the node until the workload has exited or capture has failed for good."""
+        while self._wait_for_node():
+            with (
+                contextlib.closing(SidecarConnection(self._listener)) as connection,
+                contextlib.suppress(NodeDisconnectedError),
+            ):
+                try:
+                    connection.send(SidecarHello(self._materialized))
+                    self._capture_changes(
+                        connection,
+                        self._receive_inventory(connection)
+                        if self._materialized
+                        else self._materialize(connection),
+                    )
+                    break
+                except (OSError, MalformedMessageError) as error:
+                    if not self._materialized:
+                        self.call_supervisor(f"failed its volume could not be written to disk: {error}")
+                        return
+                    if self._tree.is_deleted():
+                        self.call_supervisor("failed its volume directory on this node was deleted")
+                        return
+                    self._report_failure(
+                        connection,
+                        f"The volume cannot be saved: {error}. Check the disk of the node that runs "
+                        "the service.",
+                    )
+                    if has_workload_exited():
+                        break
+        self.call_supervisor("done")
+
+    def _wait_for_node(self) -> bool:
+        """Wait for the node to connect. Return False if the workload has exited and no node is coming."""
+        select.select([self._listener.fileno(), WORKLOAD_EXIT_FD], [], [])
+        if has_workload_exited() and not self._materialized:
+            return False
+        return bool(select.select([self._listener], [], [], LINGER_S)[0])
+
+    def _report_failure(self, connection: SidecarConnection, message: str) -> None:
+        """Report an error to the node and back off. The next connection compares all files again."""
+        connection.send(CaptureStatus("cuts", error=message))
+        connection.flush()
+        select.select([WORKLOAD_EXIT_FD], [], [], FAILURE_BACKOFF_S)
+
+    def _materialize(self, connection: SidecarConnection) -> CaptureLedger:
+        materializer = VolumeMaterializer(self._tree, self._scope)
+        for message in materializer.scan().to_messages():
+            connection.send(message)
+        while isinstance(
+            message := connection.receive(wait_after_exit=False),
+            FileEntry | PageWrite | PathDeletion | BlockHashes,
+        ):
+            materializer.apply(message)
+        if not isinstance(message, StartWorkload):
+            raise MalformedMessageError(f"expected a file change, got {type(message).__name__}")
+        if message.fresh:
+            materializer.clear()
+        if conflicts := materializer.finish(self._config.get("seeds", {}), self._config.get("artifact")):
+            more = f" and {len(conflicts) - 3} more" if len(conflicts) > 3 else ""
+            self._conflict_remark = (
+                "; these files keep the program's changes instead of the deployed version: "
+                f"{', '.join(map(format_path, conflicts[:3]))}{more}"
+            )
+        self._materialized = True
+        self.call_supervisor("laid")
+        return materializer.ledger
+
+    def _receive_inventory(self, connection: SidecarConnection) -> CaptureLedger:
+        inventory, ledger = VolumeInventory(), CaptureLedger()
+        while not inventory.receive(connection.receive(wait_after_exit=True)):
+            pass
+        for path, entry in inventory.entries.items():
+            if self._scope.covers(path):
+                ledger.put(LedgerEntry(entry, bytearray(inventory.hashes.get(path, b""))))
+        return ledger
+
+    def _capture_changes(self, connection: SidecarConnection, ledger: CaptureLedger) -> None:
+        capture = CaptureEngine(
+            self._tree, self._scope, ledger, self._config["bytes_max"], connection.send, self.call_supervisor
+        )
+        with contextlib.closing(capture):
+            scheduler = CaptureScheduler(capture, connection, self._conflict_remark)
+            while not has_workload_exited():
+                scheduler.step()
+            # Standard input also closes if the supervisor dies while the workload is still writing.
+            self.call_supervisor("ended")
+            complete = capture.capture_batch(workload_exited=True)
+            scheduler.send_status()
+            if complete:
+                connection.send(WorkloadExited())
+            connection.flush()
+
+
+class CaptureScheduler:
+    """Decides when to capture a batch, for one connection to the node."""
+
+    def __init__(self, capture: CaptureEngine, connection: SidecarConnection, remark: str) -> None:
+        self._capture, self._connection, self._remark = capture, connection, remark
+        self._barrier: int | None = None
+        self._barrier_due_s = self._background_due_s = 0.0
+        self._last_status: CaptureStatus | None = None
+
+    def step(self) -> None:
+        """Capture a batch or poll the databases, whichever is due, then wait for the next event."""
+        capture, connection = self._capture, self._connection
+        while connection.received:
+            if not isinstance(barrier := connection.received.popleft(), FlushBarrier):
+                raise MalformedMessageError(f"expected a flush barrier, got {type(barrier).__name__}")
+            self._barrier = barrier.number
+        if time.monotonic() >= self._due:
+            self._capture_batch()
+        else:
+            capture.poll_databases()
+        now = time.monotonic()
+        if self._barrier is not None:
+            connection.wait(min(self._due - now, capture.poll_interval_s), WORKLOAD_EXIT_FD)
+        elif (
+            not connection.wait(capture.poll_interval_s, WORKLOAD_EXIT_FD)
+            and now - capture.last_write_at > ACTIVE_WINDOW_S
+        ):
+            left_s = self._due - time.monotonic()
+            connection.wait(
+                left_s if 0 < left_s < IDLE_POLL_S else IDLE_POLL_S,
+                WORKLOAD_EXIT_FD,
+                max(capture.watcher.fd, WORKLOAD_EXIT_FD),
+            )
+
+    @property
+    def _due(self) -> float:
+        return self._background_due_s if self._barrier is None else self._barrier_due_s
+
+    @property
+    def _pause_from(self) -> float:
+        return self._capture.paused_at + min(
+            BARRIER_FREEZE_SPACING * self._capture.pause_s, BARRIER_DELAY_S_MAX
+        )
+
+    def _capture_batch(self) -> None:
+        capture, began_s = self._capture, time.process_time()
+        complete = capture.capture_batch(self._pause_from)
+        self.send_status()
+        self._barrier_due_s = 0.0 if complete else self._pause_from
+        if self._barrier is not None and (complete or capture.error):
+            self._connection.send(FlushBarrierAck(self._barrier, capture.error))
+            self._barrier = None
+        rest_s = max(
+            BACKGROUND_FREEZE_SPACING * capture.pause_s,
+            DATABASE_DELAY_S_MIN if capture.databases else BACKGROUND_DELAY_S_MIN,
+        )
+        self._background_due_s = max(
+            capture.paused_at + min(rest_s, BACKGROUND_DELAY_S_MAX),
+            time.monotonic()
+            + min(BACKGROUND_CPU_SPACING * (time.process_time() - began_s), BACKGROUND_DELAY_S_MAX),
+        )
+
+    def send_status(self) -> None:
+        """Send the capture status to the node if it has changed."""
+        if (condition := self._capture.status) != self._last_status:
+            self._last_status = condition
+            self._connection.send(
+                CaptureStatus(condition.mode, condition.reason + self._remark, condition.error)
+            )
+
+
+def main() -> None:
+    """Confine this process and run the sidecar with the JSON configuration in its first argument."""
+    config, materialized, listener, supervisor = json.loads(sys.argv[1])
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if config.get("filter"):
+        apply_seccomp(config["filter"])
+    if "fence" in config:
+        apply_landlock(config["fence"], 0)
+    CaptureSidecar(config, materialized, listener, supervisor).run()

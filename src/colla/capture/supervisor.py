@@ -1,0 +1,227 @@
+"""Supervises the capture sidecar: starts it, restarts it after a crash, and freezes the workload for it.
+
+The shim runs one supervisor for its program, and the pod runner runs one for all containers of a pod:
+
+    supervisor = CaptureSupervisor(SidecarConfig(root=..., ...), listener, workload)
+    if supervisor.wait_materialized():  # The volume's directories now exist below the root.
+        ...                             # Start the workload and wait until it has exited.
+    supervisor.end()                    # Wait for the final batch.
+
+Invariant: whatever happens to the sidecar, the workload is never frozen for longer than `FREEZE_S_MAX`.
+
+The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
+It requests `open` (the inodes that the workload has open for writing), `freeze`, and `thaw`, whose reply is
+`1` if the workload stayed frozen until then. End of file on the sidecar's standard input means that the
+workload has exited, provided that the supervisor still replies to `ended`. This module uses only the standard
+library.
+"""
+
+# ruff: noqa: PTH100, PTH120
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any, Final, NotRequired, Protocol, TypedDict
+
+from .inotify import find_writable_inodes
+
+FREEZE_S_MAX: Final = 1.0
+LAST_BATCH_S_MAX: Final = 120.0
+CRASHES_MAX, CRASH_WINDOW_S = 5, 30.0
+LINE_BYTES_MAX: Final = 4096
+SIDECAR_BOOTSTRAP: Final = (
+    "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.sidecar import main; main()"
+)
+
+
+class SidecarConfig(TypedDict):
+    """The configuration of a capture sidecar. Host paths are given as the sidecar sees them."""
+
+    root: str
+    """The directory that holds the volume's file tree (`ReplicaSpec.volume_dir`)."""
+    folders: list[str]
+    """The persistent directories, as paths within the tree (see `protocol.to_volume_path`)."""
+    ignore: list[str]
+    """The patterns of files that are not captured (`VolumeSpec.exclude`)."""
+    bytes_max: int
+    owners: NotRequired[bool]
+    """Whether file owners are captured. If so, the sidecar runs as root of the workload's user namespace."""
+    seeds: NotRequired[dict[str, str]]
+    """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
+    artifact: NotRequired[str]
+    """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
+    filter: NotRequired[str]
+    """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
+    fence: NotRequired[dict[str, Any]]
+    """The Landlock rules that the sidecar applies to itself (see `landlock.apply_landlock`)."""
+
+
+class SupervisedWorkload(Protocol):
+    """The processes that write to a volume, as the capture supervisor controls them.
+
+    The methods are called from the supervisor's thread, also before the workload starts and after it exits.
+    """
+
+    def list_pids(self) -> Sequence[int]:
+        """Return the workload's process IDs. This must be fast, since every gated response waits for it."""
+
+    def freeze(self, deadline_s: float) -> bool:
+        """Suspend all processes, and return whether that succeeded by `deadline_s` (`time.monotonic()`)."""
+
+    def thaw(self) -> None:
+        """Resume the processes. This is called after every `freeze`, even one that failed."""
+
+    def abort(self, reason: str) -> None:
+        """Kill the workload because its writes can no longer be captured, and report `reason` to users."""
+
+
+class CaptureSupervisor:
+    """Runs one capture sidecar from a background thread, and restarts it when it crashes."""
+
+    def __init__(
+        self,
+        config: SidecarConfig,
+        listener: int,
+        workload: SupervisedWorkload,
+        command_prefix: Sequence[str] = (),
+    ) -> None:
+        """Start the supervisor's thread.
+
+        Args:
+            listener: The descriptor of the listening socket to which the node connects.
+            command_prefix: A wrapper for the sidecar's command, for example to enter a user namespace. It
+                must pass file descriptors through.
+        """
+        self._config, self._listener, self._workload, self._command_prefix = (
+            config,
+            listener,
+            workload,
+            command_prefix,
+        )
+        self._materialized = self._finished = False
+        self._startup_done = threading.Event()
+        self._exit_pipe_read, self._end = os.pipe()
+        self._frozen_until: float | None = None
+        self.pid = 0
+        """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
+        self.error = ""
+        """Why the supervisor gave up, or "" if it has not."""
+        self._thread = threading.Thread(target=self._run, name="escort", daemon=True)
+        self._thread.start()
+
+    def wait_materialized(self, timeout_s: float | None = None) -> bool:
+        """Wait until the volume's files are on disk, and return whether the workload may start.
+
+        False means that the timeout expired or that `error` is set.
+        """
+        self._startup_done.wait(timeout_s)
+        return self._materialized
+
+    def end(self) -> None:
+        """Tell the sidecar that the workload has exited or will never start, and wait for the final batch.
+
+        The sidecar is killed if it has not finished after `LAST_BATCH_S_MAX` seconds.
+        """
+        os.close(self._end)
+        self._thread.join(LAST_BATCH_S_MAX)
+        self._finished = True
+        if self._thread.is_alive() and (pid := self.pid):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, 9)
+
+    def _run(self) -> None:
+        crash_times: list[float] = []
+        try:
+            while not self._finished and not self.error:
+                if len(crash_times) >= CRASHES_MAX:
+                    self.error = "its capture sidecar keeps crashing; raise the service's memory limit"
+                    break
+                self._run_sidecar_once()
+                now = time.monotonic()
+                crash_times = [at for at in crash_times if now - at < CRASH_WINDOW_S] + [now]
+        except Exception as error:
+            self.error = f"change capture for its volume failed: {error}"
+        if self.error and self._materialized:
+            self._workload.abort(self.error)
+        self._startup_done.set()
+
+    def _run_sidecar_once(self) -> None:
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                passed = [self._listener, theirs.fileno()]
+                package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+                arguments = json.dumps([self._config, self._materialized, *passed])
+                command = [
+                    *self._command_prefix,
+                    sys.executable,
+                    "-I",
+                    "-S",
+                    "-B",
+                    "-c",
+                    SIDECAR_BOOTSTRAP,
+                    package_parent,
+                    arguments,
+                ]
+                child = subprocess.Popen(
+                    command, stdin=self._exit_pipe_read, pass_fds=passed, start_new_session=True
+                )
+            self.pid = child.pid
+            try:
+                # The sidecar died or stopped reading.
+                with contextlib.suppress(ConnectionError, TimeoutError):
+                    self._serve(ours)
+            finally:
+                self._thaw()
+                child.kill()
+                child.wait()
+                self.pid = 0
+
+    def _serve(self, line: socket.socket) -> None:
+        buffer = b""
+        while len(buffer) < LINE_BYTES_MAX:
+            left_s = None if self._frozen_until is None else self._frozen_until - time.monotonic()
+            if left_s is not None and left_s <= 0:
+                self._thaw()
+                continue
+            line.settimeout(left_s)
+            if b"\n" in buffer:
+                command, _, buffer = buffer.partition(b"\n")
+                line.sendall(self._handle_command(command.decode(errors="replace")).encode() + b"\n")
+                continue
+            with contextlib.suppress(TimeoutError):
+                if not (data := line.recv(LINE_BYTES_MAX)):
+                    return
+                buffer += data
+
+    def _handle_command(self, command: str) -> str:
+        word, _, rest = command.partition(" ")
+        if word == "open":
+            return json.dumps(list(find_writable_inodes(self._workload.list_pids()).items()))
+        if word == "freeze" and self._frozen_until is None:
+            self._frozen_until = time.monotonic() + FREEZE_S_MAX
+            return "1" if self._workload.freeze(self._frozen_until) else ""
+        if word == "thaw":
+            return "1" if self._thaw() else ""
+        if word == "laid":
+            self._materialized = True
+            self._startup_done.set()
+        elif word == "failed":
+            self.error = rest
+        elif word == "done":
+            self._finished = True
+        return ""
+
+    def _thaw(self) -> bool:
+        if self._frozen_until is None:
+            return False
+        self._frozen_until = None
+        self._workload.thaw()
+        return True

@@ -1,0 +1,271 @@
+"""App catalogs: collections of Compose templates in Coolify's format, which a user adds by URL or path.
+
+colla ships no catalog. A catalog is one JSON object that maps each app's name to `compose` (in base64) and
+optionally `slogan`, `documentation`, `category`, `tags` and `port`. It is validated and stored when it is
+added, for all groups on this machine, so an installed app is exactly the one that was shown.
+
+Catalogs are untrusted. Their apps cannot read local files, build images or make themselves public.
+"""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import hashlib
+import http.client
+import re
+import tempfile
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.types import AppVariable
+from colla.atomic_file import write_atomically
+from colla.client.compose.context import ComposeInputs
+from colla.client.compose.project import read_compose
+from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
+from colla.model import legacy_names
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
+from colla.model.public_json import public_names
+
+CATALOG_VERSION: Final = 1
+CATALOGS_DIRECTORY: Final = ".shelf"
+CATALOG_BYTES_MAX: Final = 32 << 20
+APPS_MAX: Final = 5000
+CATALOGS_MAX: Final = 32
+FETCH_TIMEOUT_S: Final = 30.0
+CATALOG_HINT: Final = (
+    "Pass the URL or path of a catalog in Coolify's format, such as Coolify's service-templates.json."
+)
+
+
+class _CatalogEntry(msgspec.Struct):
+    compose: str
+    slogan: str | None = None
+    documentation: str | None = None
+    category: str | None = None
+    tags: list[str] | None = None
+    port: str | int | None = None
+
+
+@public_names(legacy_names.APP_FIELDS)
+class CatalogApp(msgspec.Struct, frozen=True):
+    """An app template from a catalog, with the resources and inputs that it needs.
+
+    Attributes:
+        compose: The text of its Compose file.
+        volumes: Descriptions of its persistent volumes.
+        generated: The names of the secrets that are generated for it.
+        variables: The variables that the user can or must set.
+        unsupported: The reasons why colla cannot run the app. Empty if it can.
+    """
+
+    name: str
+    slogan: str
+    documentation: str
+    tags: tuple[str, ...]
+    port: int
+    compose: str = ""
+    images: tuple[str, ...] = ()
+    memory_bytes: int = 0
+    volumes: tuple[str, ...] = msgspec.field(name="keeps", default=())
+    generated: tuple[str, ...] = ()
+    variables: tuple[AppVariable, ...] = msgspec.field(name="questions", default=())
+    unsupported: tuple[str, ...] = msgspec.field(name="refused", default=())
+
+
+class AppCatalog(msgspec.Struct, frozen=True):
+    """The apps of one catalog, as they were when it was fetched from `source`."""
+
+    source: str
+    apps: tuple[CatalogApp, ...]
+    left_out: int = 0
+    """The number of apps that were omitted because another catalog already uses their names."""
+
+
+def is_url(source: str) -> bool:
+    """Return whether a catalog's source is an HTTP or HTTPS URL rather than a file path."""
+    return source.startswith(("https://", "http://"))
+
+
+def read_catalog(source: str, only: str = "") -> AppCatalog:
+    """Load a catalog from a URL or file and validate its apps. This blocks.
+
+    Args:
+        only: If set, only the app of this name is validated.
+    Raises:
+        CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
+    """
+    source = _normalize_source(source)
+    try:
+        with (
+            urllib.request.urlopen(source, timeout=FETCH_TIMEOUT_S)
+            if is_url(source)
+            else Path(source).open("rb") as stream
+        ):
+            data = stream.read(CATALOG_BYTES_MAX + 1)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise CollaError("bad_catalog", f"{source} cannot be read: {error}.", CATALOG_HINT) from None
+    try:
+        entries = (
+            msgspec.json.decode(data, type=dict[str, _CatalogEntry]) if len(data) <= CATALOG_BYTES_MAX else {}
+        )
+    except DECODE_ERRORS as error:
+        raise CollaError("bad_catalog", f"{source} is not a valid catalog: {error}.", CATALOG_HINT) from None
+    if not 1 <= len(entries) <= APPS_MAX:
+        text = (
+            f"{source} is not a valid catalog: it must have 1 to {APPS_MAX} apps and at most "
+            f"{CATALOG_BYTES_MAX >> 20} MiB."
+        )
+        raise CollaError("bad_catalog", text, CATALOG_HINT)
+    named = {to_dns_label(name): entry for name, entry in entries.items() if to_dns_label(name)}
+    return AppCatalog(
+        source,
+        tuple(_build_app(name, entry, to_dns_label(only) in ("", name)) for name, entry in named.items()),
+    )
+
+
+def _normalize_source(source: str) -> str:
+    return source if is_url(source) else str(Path(source).absolute())
+
+
+def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
+    port, page = re.search("[0-9]{1,5}", str(entry.port)), entry.documentation or ""
+    tags = tuple(filter(None, dict.fromkeys((entry.category, *(entry.tags or ())))))
+    app = CatalogApp(
+        name, entry.slogan or "", page if is_url(page) else "", tags, int(port[0]) if port else 0
+    )
+    try:
+        app = replace(app, compose=base64.b64decode(entry.compose).decode())
+    except ValueError:
+        return replace(app, unsupported=("its Compose file is not base64-encoded text",))
+    if not validate:
+        return app
+    try:
+        with unpack_app(app) as (path, inputs):
+            project = read_compose(path, inputs)
+    except CollaError as error:
+        if error.code == "not_installed":
+            raise
+        return replace(app, unsupported=tuple(error.message.split("\n- ")[1:] or [error.message]))
+    return replace(
+        app,
+        images=tuple(one.name for one in project.images.values()),
+        memory_bytes=project.plan.specification.limits.memory_bytes,
+        volumes=project.volumes,
+        generated=project.generated,
+        variables=project.variables,
+    )
+
+
+@contextmanager
+def unpack_app(
+    app: CatalogApp, options: DeployOptions = DEFAULT_OPTIONS
+) -> Iterator[tuple[Path, ComposeInputs]]:
+    """Write an app's Compose file to a temporary directory.
+
+    Yield its path and the inputs for `read_compose`.
+    """
+    with tempfile.TemporaryDirectory(prefix="colla-app-") as directory:
+        path = Path(directory) / f"{app.name}.yaml"
+        path.write_text(app.compose, "utf-8")
+        yield (
+            path,
+            ComposeInputs(
+                replace(options, name=options.name or app.name),
+                confined_to=path.parent,
+                from_catalog=True,
+                port=app.port,
+            ),
+        )
+
+
+def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
+    """Return the app called `name`.
+
+    Raises:
+        CollaError: `not_found`, with suggestions of similar names.
+    """
+    name, names = to_dns_label(name), [one.name for one in apps]
+    if name in names:
+        return apps[names.index(name)]
+    similar = [one for one in names if name in one][:5] or difflib.get_close_matches(name, names, cutoff=0.75)
+    hint = (
+        f"Did you mean {' or '.join(similar)}?"
+        if similar
+        else "Run `colla app ls` to list the apps, or `colla app catalog add` to add a catalog."
+    )
+    raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
+
+
+class AppCatalogStore:
+    """The app catalogs that are stored in this machine's data directory. All methods block."""
+
+    def __init__(self, data_directory: Path) -> None:
+        self._directory = data_directory / CATALOGS_DIRECTORY
+
+    def list_catalogs(self) -> list[AppCatalog]:
+        """Return the stored catalogs, sorted by source.
+
+        Raises `CollaError` (`bad_catalog`) if one is corrupt.
+        """
+        found = []
+        for path in self._directory.glob("*.json"):
+            try:
+                content = path.read_bytes()
+                header = msgspec.json.decode(content, type=FormatHeader)
+                check_format_version(path, header.format_version, CATALOG_VERSION)
+                found.append(msgspec.json.decode(content, type=AppCatalog))
+            except DECODE_ERRORS:
+                raise CollaError(
+                    "bad_catalog", f"{path} is corrupt.", "Delete the file, and add its catalog again."
+                ) from None
+        return sorted(found, key=lambda one: one.source)
+
+    def list_apps(self) -> list[CatalogApp]:
+        """Return the apps of all catalogs, sorted by name."""
+        return sorted((app for one in self.list_catalogs() for app in one.apps), key=lambda app: app.name)
+
+    def add(self, source: str) -> AppCatalog:
+        """Fetch the catalog at `source` (a URL or path) and store it, replacing any earlier copy.
+
+        An app is omitted if another catalog already uses its name. Otherwise, reinstalling the app could hand
+        its secrets and data to a different template.
+
+        Raises:
+            CollaError: `bad_catalog` if the catalog is invalid or too many are stored.
+        """
+        others = [one for one in self.list_catalogs() if one.source != _normalize_source(source)]
+        if len(others) >= CATALOGS_MAX:
+            raise CollaError(
+                "bad_catalog",
+                f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
+                "Remove one with `colla app catalog rm`.",
+            )
+        catalog, taken = read_catalog(source), {app.name for one in others for app in one.apps}
+        own = tuple(app for app in catalog.apps if app.name not in taken)
+        catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
+        self._directory.mkdir(parents=True, exist_ok=True)
+        stored = {FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalog)
+        write_atomically(self._path(source), msgspec.json.encode(stored))
+        return catalog
+
+    def remove(self, source: str) -> None:
+        """Delete the stored catalog of `source`. Raises `CollaError` (`not_found`) if there is none."""
+        if not self._path(source).exists():
+            sources = ", ".join(one.source for one in self.list_catalogs()) or "nothing"
+            raise CollaError(
+                "not_found",
+                f"{source} is not one of the added catalogs.",
+                f"The added catalogs are: {sources}.",
+            )
+        self._path(source).unlink()
+
+    def _path(self, source: str) -> Path:
+        return self._directory / f"{hashlib.sha256(_normalize_source(source).encode()).hexdigest()[:16]}.json"

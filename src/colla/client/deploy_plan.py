@@ -1,0 +1,807 @@
+"""Turns a directory into a deploy request: scans it, detects how to run it, and stages the files to upload.
+
+A plan depends only on the directory and the caller's options, and making one stores and sends nothing.
+Options take precedence over `colla.toml`, which takes precedence over detection. If detection finds nothing
+or is ambiguous, the error says which option to pass. A single file, or a directory that lacks its packages,
+is staged in a temporary directory for the upload.
+
+Invariants:
+- A plan names an existing environment, and its request needs only the object's ID to be complete.
+- Scanning may stop at `ENTRIES_MAX`, because a directory with that many files is rejected when it is stored.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from colla.api.types import DeployRequest
+from colla.client.compose import COMPOSE_NAMES
+from colla.client.frameworks import MIB, BuildSteps, RunRecipe, detect_persistent_writes, detect_recipes
+from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
+from colla.client.images import read_image_volumes, unpack_image
+from colla.client.project_build import EXCLUDED_DIRECTORIES, copy_project_files, run_build
+from colla.client.volumes import VolumeSettings, apply_volume_options, build_volume_spec, format_volume_hint
+from colla.client.wheels import (
+    PackageRequirements,
+    ProgressCallback,
+    PythonSettings,
+    bundle_wheels,
+    find_package_requirements,
+)
+from colla.model import legacy_names
+from colla.model.errors import CollaError
+from colla.model.ids import check_name
+from colla.model.public_json import from_public
+from colla.model.service import (
+    EGRESS_USE,
+    REPLICAS_MAX,
+    USED_PATTERN,
+    HealthCheck,
+    ResourceLimits,
+    Specification,
+    check_kind,
+    check_origins,
+    check_secret_names,
+)
+
+ENTRIES_MAX = 200_000
+"""Scanning stops after this many entries, which is more than an object can have."""
+DATABASE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
+DATABASE_MAGIC = b"SQLite format 3\x00"
+PRIVATE_NAMES = (".env", ".git", ".ssh", "id_rsa", "id_ed25519")
+FINDINGS_MAX = 20
+"""The most paths of each kind of finding that are kept for warnings."""
+
+
+class DirectoryContent(msgspec.Struct, frozen=True):
+    """A summary of the files in a directory that is about to be deployed.
+
+    Attributes:
+        top_level: The names in the directory itself.
+        second_level: The relative paths one level down.
+        databases: SQLite databases at any depth.
+        private: Paths that look private, such as `.env`, at any depth.
+    """
+
+    top_level: frozenset[str]
+    second_level: frozenset[str]
+    databases: tuple[str, ...]
+    private: tuple[str, ...]
+    has_vendored_packages: bool
+
+
+EMPTY_CONTENT = DirectoryContent(frozenset(), frozenset(), (), (), False)
+"""The summary used when a single file is deployed."""
+
+
+def scan_directory(directory: Path) -> DirectoryContent:
+    """Scan a directory that is about to be deployed, and summarize its files.
+
+    Raises:
+        CollaError: `directory_missing`, `not_a_directory`, `unreadable` or `directory_empty`.
+    """
+    if not os.path.lexists(directory):
+        raise CollaError("directory_missing", f"The directory {directory} does not exist.", "Check its path.")
+    top_level: list[str] = []
+    second_level: list[str] = []
+    databases: list[str] = []
+    private: list[str] = []
+    files = 0
+    for path, is_file in _walk(directory):
+        name = path.rpartition("/")[2]
+        depth = path.count("/")
+        (top_level if depth == 0 else second_level if depth == 1 else []).append(path)
+        if name in PRIVATE_NAMES and len(private) < FINDINGS_MAX:
+            private.append(path)
+        if not is_file:
+            continue
+        files += 1
+        if (
+            name.lower().endswith(DATABASE_SUFFIXES)
+            and len(databases) < FINDINGS_MAX
+            and _is_database(directory / path)
+        ):
+            databases.append(path)
+    if not files:
+        raise CollaError(
+            "directory_empty", f"The directory {directory} has no files.", "Add at least one file to it."
+        )
+    installed = any(path.endswith(".dist-info") for path in top_level)
+    return DirectoryContent(
+        frozenset(top_level), frozenset(second_level), tuple(databases), tuple(private), installed
+    )
+
+
+def _walk(root: Path) -> Iterator[tuple[str, bool]]:
+    """Yield `(relative path, is_file)` for the entries under the directory, skipping installed packages."""
+    pending = [(root, "")]
+    left = ENTRIES_MAX
+    while pending:
+        directory, prefix = pending.pop(0)
+        for entry in _list_directory(directory):
+            if entry.name in EXCLUDED_DIRECTORIES:
+                continue
+            left -= 1
+            if left < 0:
+                return
+            yield prefix + entry.name, not entry.is_dir(follow_symlinks=False)
+            if entry.is_dir(follow_symlinks=False):
+                if entry.name != "node_modules" and not Path(entry.path, "pyvenv.cfg").exists():
+                    pending.append((Path(entry.path), f"{prefix}{entry.name}/"))
+            elif not os.access(entry.path, os.R_OK) and not entry.is_symlink():
+                raise _unreadable_error(Path(entry.path), "permission denied")
+
+
+def _list_directory(directory: Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(directory) as entries:
+            return sorted(entries, key=lambda entry: entry.name)
+    except NotADirectoryError:
+        raise CollaError(
+            "not_a_directory", f"{directory} is not a directory.", "Pass the path of a directory."
+        ) from None
+    except OSError as error:
+        raise _unreadable_error(directory, (error.strerror or str(error)).lower()) from None
+
+
+def _unreadable_error(path: Path, why: str) -> CollaError:
+    return CollaError("unreadable", f"{path} cannot be read: {why}.", "Check its permissions.")
+
+
+def _is_database(path: Path) -> bool:
+    try:
+        with path.open("rb") as stream:
+            return stream.read(len(DATABASE_MAGIC)) == DATABASE_MAGIC
+    except OSError as error:
+        raise _unreadable_error(path, (error.strerror or str(error)).lower()) from None
+
+
+MODULE_SUFFIX = ".wasm"
+
+
+class StagedDirectory(msgspec.Struct, frozen=True):
+    """A directory that is ready to upload, with a `note` for the user and the `volumes` that its image
+    declares.
+    """
+
+    directory: Path
+    note: str = ""
+    volumes: tuple[str, ...] = ()
+
+    def measure_size_bytes(self) -> int:
+        """Return the total size of the files that will be uploaded."""
+        size = 0
+        for directory, directories, names in os.walk(self.directory):
+            directories[:] = [name for name in directories if name not in EXCLUDED_DIRECTORIES]
+            size += sum(Path(directory, name).lstat().st_size for name in names)
+        return size
+
+
+@contextmanager
+def stage_plan(
+    plan: DeployPlan, report: ProgressCallback = lambda text: None, *, may_build: bool = True
+) -> Iterator[StagedDirectory]:
+    """Run a plan's build steps and yield the directory to upload.
+
+    A temporary directory, if one is needed, is created under `TMPDIR` and deleted on exit. It needs space for
+    the whole image, or for the program with its packages.
+
+    Args:
+        report: Receives progress messages.
+        may_build: Whether code from the project may run on this machine.
+    Raises:
+        CollaError: `bad_image`, `not_built`, or an error of `wheels.bundle_wheels`, `project_build.run_build`
+            or `engine.build_image`.
+    """
+    path, packages = plan.path, plan.packages
+    if not may_build and (plan.build or plan.from_dockerfile):
+        raise CollaError(
+            "not_built",
+            "This project needs a build step, which the dashboard cannot run.",
+            "Deploy it with `colla deploy`.",
+        )
+    if plan.build is not None:
+        path = run_build(path, plan.build, plan.specification.name, report)
+    environment = plan.specification.environment
+    if path.is_dir() and environment != PROCESS and not plan.from_dockerfile:
+        yield StagedDirectory(path)
+        return
+    with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
+        # Use a subdirectory, because it takes on the permissions of the copied directory. The parent stays
+        # private.
+        directory, note = Path(temporary) / "files", ""
+        directory.mkdir()
+        if plan.from_dockerfile:
+            from colla.client.engine import build_image
+
+            build_image(path, directory, report)
+        elif environment == CONTAINER:
+            unpack_image(path, directory)
+        elif environment == WASM:
+            shutil.copyfile(path, directory / path.name)
+        elif packages is not None:
+            note = bundle_wheels(
+                path, msgspec.structs.replace(packages, may_build=may_build), directory, report
+            )
+        else:
+            copy_project_files(path, directory)
+        for name, text in plan.extra_files.items():
+            if not os.path.lexists(directory / name):  # A user's own file of that name takes precedence.
+                (directory / name).write_text(text)
+        yield StagedDirectory(
+            directory, note, read_image_volumes(directory) if environment == CONTAINER else ()
+        )
+
+
+SETTINGS_NAME = "colla.toml"
+STATIC, PROCESS, WASM, CONTAINER = "static", "process", "wasm", "container"
+DOCKERFILE_NAMES = ("Dockerfile", "Containerfile")
+PROJECT_FILE_NAME = re.compile(r"Procfile|package\.json|(?!colla\.).*\.(py|php|toml|ya?ml)")
+"""Matches file names that indicate a program or a project to build, rather than a plain static site."""
+COMPILE_COMMANDS = {
+    "go.mod": "CGO_ENABLED=0 go build -o out/bin/app .",
+    "Cargo.toml": "cargo install --path . --root out",
+}
+BUILD_OUTPUT_DIRECTORIES = ("dist", "public", "_site", "site", "build", "out", "html", "www")
+NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
+NAME_CHARACTERS_MAX = 63
+SITE_REPLICAS = 3
+"""The default replicas of a static site.
+
+A program defaults to one, because its replicas would not share state.
+"""
+SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
+"""The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
+DEFAULT_RECIPE = RunRecipe("", "")
+IMAGE_RECIPE = RunRecipe("", "Dockerfile", memory_bytes=256 * MIB)
+LARGE_START_S, LARGE_PROCESSES = 30.0, 256
+"""The limits for programs with dependencies, which load slowly on small machines and start a thread
+per core.
+"""
+
+
+class LimitsSettings(ResourceLimits, frozen=True, forbid_unknown_fields=True):
+    """The `[limits]` section of colla.toml."""
+
+
+class HealthSettings(HealthCheck, frozen=True, forbid_unknown_fields=True):
+    """The `[healthcheck]` section of colla.toml."""
+
+
+class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The schema of the `colla.toml` file in a deployed directory."""
+
+    name: str = ""
+    environment: str = ""
+    command: str | tuple[str, ...] = ()
+    replicas: int | None = None
+    env: dict[str, str | int | float | bool] = {}
+    uses: tuple[str, ...] = ()
+    secrets: tuple[str, ...] = ()
+    """The names of the secrets that the service needs to start.
+
+    Their values are never stored in the directory.
+    """
+    protocol: Literal["http", "tcp"] = "http"
+    socket_activation: bool = False
+    used_by: tuple[str, ...] | None = None
+    allowed_origins: tuple[str, ...] = ()
+    public: bool = False
+    domains: tuple[str, ...] = ()
+    stop_grace_s: float = 5.0
+    labels: dict[str, str] = {}
+    runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
+    limits: LimitsSettings = LimitsSettings()
+    healthcheck: HealthSettings = HealthSettings()
+    python: PythonSettings = PythonSettings()
+    volume: VolumeSettings | None = None
+
+
+class DeployOptions(msgspec.Struct, frozen=True):
+    """The caller's options for a deployment. None or empty leaves a setting to colla.toml or to detection."""
+
+    name: str | None = None
+    environment: str | None = None
+    command: str | None = None
+    replicas: int | None = None
+    activate: bool = True
+    public: bool | None = None
+    domains: tuple[str, ...] = ()
+    env: dict[str, str] = {}
+    health_path: str | None = None
+    runs_on: tuple[str, ...] = ()
+    volume_paths: tuple[str, ...] = ()
+    consistency: str = ""
+    memory_bytes: int = 0
+    internet: bool | None = None
+
+
+DEFAULT_OPTIONS = DeployOptions()
+
+
+class DeployPlan(msgspec.Struct, frozen=True):
+    """What to deploy and how to build it. `description` tells the user what kind of project was detected."""
+
+    path: Path
+    """A directory, a WebAssembly module or an image archive. `stage_plan` turns it into a directory."""
+    description: str
+    specification: Specification
+    replicas: int
+    activate: bool
+    replicas_specified: bool = False
+    """Whether the options or colla.toml specify the number of replicas."""
+    warnings: tuple[str, ...] = ()
+    packages: PackageRequirements | None = None
+    """The Python packages to bundle with the service."""
+    runs_on: tuple[str, ...] = ()
+    """The members and nodes allowed to run the service, by names that the node resolves later."""
+    volume_settings: VolumeSettings = VolumeSettings(paths=())
+    """The user's volume settings. They also apply to volumes that only the service's images declare."""
+    build: BuildSteps | None = None
+    from_dockerfile: bool = False
+    """Whether the local container engine builds the image from the directory's Dockerfile."""
+    extra_files: dict[str, str] = {}
+    """The files that colla adds for the start command, as name -> content."""
+    proposal: str = ""
+    """A suggestion to add a volume, if the program seems to write data and has no volume."""
+
+    def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
+        """Return the plan with the image's volume directories made persistent, unless it already has a
+        volume.
+
+        Raises:
+            CollaError: `bad_volume` if the directories or the volume settings are invalid.
+        """
+        if self.specification.volume or not (directories or self.volume_settings.consistency):
+            return self
+        replace = msgspec.structs.replace
+        volume = build_volume_spec(replace(self.volume_settings, paths=directories), CONTAINER, self.path)
+        return replace(self, specification=replace(self.specification, volume=volume))
+
+    def build_request(
+        self, object_id: str, object_bytes: int, current_replicas: int | None = None
+    ) -> DeployRequest:
+        """Return the API request that deploys this plan, once its files are stored as the object `object_id`.
+
+        Args:
+            current_replicas: The existing service's desired replicas. They are kept unless the plan specifies
+                a number.
+        """
+        replicas = self.replicas if self.replicas_specified or not current_replicas else current_replicas
+        return DeployRequest(
+            self.specification,
+            object_id,
+            object_bytes,
+            1 if self.specification.volume else replicas,
+            self.activate,
+            self.runs_on,
+            self.volume_settings.unspecified_fields,
+        )
+
+
+def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
+    """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a deploy
+    plan.
+
+    Raises:
+        CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,
+            `bad_name`, `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`,
+            `bad_healthcheck` or `bad_volume`.
+    """
+    content = EMPTY_CONTENT if path.is_file() else scan_directory(path)
+    settings = _apply_options(
+        _read_settings(path) if SETTINGS_NAME in content.top_level else CollaTomlSettings(), options
+    )
+    command = _split_command(options.command) if options.command is not None else _read_command(settings)
+    wanted = options.environment or settings.environment
+    environment, command, description, recipe = _detect_directory(path, content, wanted, command)
+    requested_replicas = options.replicas if options.replicas is not None else settings.replicas
+    replicas = (
+        (SITE_REPLICAS if environment == STATIC else 1) if requested_replicas is None else requested_replicas
+    )
+    if not 1 <= replicas <= REPLICAS_MAX:
+        raise CollaError(
+            "bad_replicas", f"{replicas} is not a valid number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
+        )
+    health = msgspec.convert(settings.healthcheck, HealthCheck, from_attributes=True)
+    if options.health_path is not None:
+        health = msgspec.structs.replace(health, path=options.health_path)
+    if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
+        raise CollaError(
+            "bad_healthcheck",
+            "A service can have only one kind of health check.",
+            "Choose one of path, tcp and command.",
+        )
+    volume_settings = apply_volume_options(
+        settings.volume, options.volume_paths, options.consistency, options.replicas
+    )
+    has_volume = (
+        volume_settings.directories
+        or settings.volume
+        or (volume_settings.consistency and environment != CONTAINER)
+    )
+    specification = Specification(
+        name=check_name("service", options.name or settings.name or _derive_name(path)),
+        environment=environment,
+        command=command,
+        env={key: _format_env_value(value) for key, value in settings.env.items()} | options.env,
+        uses=_check_uses(settings.uses),
+        raw_tcp=settings.protocol == "tcp",
+        socket_activation=settings.socket_activation,
+        used_by=settings.used_by,
+        allowed_origins=check_origins(settings.allowed_origins),
+        secrets=_read_secret_names(settings, environment),
+        limits=msgspec.convert(settings.limits, ResourceLimits, from_attributes=True),
+        healthcheck=health,
+        stop_grace_s=settings.stop_grace_s,
+        public=settings.public if options.public is None else options.public,
+        domains=options.domains or settings.domains,
+        labels=settings.labels,
+        volume=build_volume_spec(volume_settings, environment, path) if has_volume else None,
+    )
+    plan = DeployPlan(
+        path,
+        description,
+        specification,
+        replicas,
+        options.activate,
+        requested_replicas is not None,
+        runs_on=options.runs_on or settings.runs_on,
+        volume_settings=volume_settings,
+    )
+    return _complete_plan(plan, content, settings, recipe, options.memory_bytes)
+
+
+def _complete_plan(
+    plan: DeployPlan,
+    content: DirectoryContent,
+    settings: CollaTomlSettings,
+    recipe: RunRecipe,
+    requested_memory_bytes: int,
+) -> DeployPlan:
+    """Add the recipe's packages and build, and its limits and start period where colla.toml sets none."""
+    replace, path, specification = msgspec.structs.replace, plan.path, plan.specification
+    program, packages = specification.environment == PROCESS, None
+    if program and not content.has_vendored_packages:
+        packages = find_package_requirements(
+            path, content.top_level, settings.python, recipe.framework, recipe.server
+        )
+    limits: dict[str, Any] = {"memory_bytes": recipe.memory_bytes}
+    health: dict[str, Any] = {}
+    if (
+        packages
+        or recipe.memory_bytes > DEFAULT_RECIPE.memory_bytes
+        or (program and "node_modules" in content.top_level)
+    ):
+        limits = {"memory_bytes": max(recipe.memory_bytes, 256 * MIB), "processes": LARGE_PROCESSES}
+        health = {"start_period_s": LARGE_START_S}
+    if requested_memory_bytes:
+        del limits["memory_bytes"]
+    toml = (
+        tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")) if SETTINGS_NAME in content.top_level else {}
+    )
+    limits = {key: value for key, value in limits.items() if key not in toml.get("limits", ())}
+    health = {key: value for key, value in health.items() if key not in toml.get("healthcheck", ())}
+    specification = replace(
+        specification,
+        limits=replace(specification.limits, **limits),
+        healthcheck=replace(specification.healthcheck, **health),
+    )
+    if recipe.localhost_only and not specification.base_url:
+        specification = replace(specification, base_url=f"http://{specification.name}.localhost")
+    sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
+    return replace(
+        plan,
+        specification=specification,
+        packages=packages,
+        warnings=() if sources_stay_local else tuple(_find_warnings(content, specification.environment)),
+        build=recipe.build,
+        from_dockerfile=recipe is IMAGE_RECIPE,
+        extra_files=recipe.extra_files,
+        proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
+    )
+
+
+def _volume_hint(path: Path, content: DirectoryContent, specification: Specification) -> str:
+    if content.databases:
+        directories = {name.rpartition("/")[0] or "." for name in content.databases}
+        reason, directory = (
+            f"SQLite: {_format_names(content.databases)}",
+            directories.pop() if len(directories) == 1 else ".",
+        )
+    elif sign := detect_persistent_writes(path, specification.command):
+        reason, directory = sign
+    else:
+        return ""
+    return (
+        f"{reason}. Without a volume, the service's writes fail or are lost. {format_volume_hint(directory)}"
+    )
+
+
+def _detect_file(
+    path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str]:
+    name = path.name.lower()
+    if name.endswith(MODULE_SUFFIX) and environment in ("", WASM):
+        return WASM, (path.name, *command), "a WebAssembly module"
+    if name.endswith(IMAGE_SUFFIXES) and environment in ("", CONTAINER):
+        return CONTAINER, command, "a container image"
+    hint = (
+        "Unpack it and deploy the directory."
+        if name.endswith(".zip")
+        else f"Deploy its directory: {path.parent}"
+    )
+    raise CollaError("not_a_directory", f"{path} is a file, but colla deploys directories.", hint)
+
+
+def _apply_options(settings: CollaTomlSettings, options: DeployOptions) -> CollaTomlSettings:
+    """Return the settings with the caller's memory limit and Internet access applied."""
+    limits = msgspec.structs.replace(
+        settings.limits, memory_bytes=options.memory_bytes or settings.limits.memory_bytes
+    )
+    uses = [one for one in settings.uses if one != EGRESS_USE or options.internet is None]
+    return msgspec.structs.replace(
+        settings, limits=limits, uses=(*uses, *([EGRESS_USE] if options.internet else ()))
+    )
+
+
+def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
+    for use in uses:
+        if not USED_PATTERN.fullmatch(use) and use != EGRESS_USE:
+            raise CollaError(
+                "bad_colla_toml",
+                f"{use!r} is not a valid entry in `uses`.",
+                f"List service names, or {EGRESS_USE} for the Internet.",
+            )
+    return uses
+
+
+def _read_settings(directory: Path) -> CollaTomlSettings:
+    path = directory / SETTINGS_NAME
+    try:
+        table = msgspec.toml.decode(path.read_bytes())
+        _reject_renamed_keys(path, table)
+        return from_public(table, CollaTomlSettings)
+    except OSError as error:
+        raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        from colla.client.file_diagnosis import suggest_toml_fix
+
+        hint = suggest_toml_fix(str(error), CollaTomlSettings)
+        raise CollaError("bad_colla_toml", f"{path} is invalid: {error}.", hint) from None
+
+
+def _reject_renamed_keys(path: Path, table: dict[str, Any]) -> None:
+    """Raise `CollaError("bad_colla_toml")` with all keys of the file that an earlier version of
+    colla used.
+    """
+    renames = []
+    for key, value in table.items():
+        new_key = legacy_names.COLLA_TOML_KEYS.get(key, key)
+        if new_key != key:
+            renames.append(f"`{key}` to `{new_key}`")
+        if isinstance(value, dict):
+            inner = legacy_names.COLLA_TOML_SECTION_KEYS.get(new_key, {})
+            renames += [f"`{key}.{old}` to `{new_key}.{inner[old]}`" for old in value if old in inner]
+    if renames:
+        message = f"{path} uses keys that were renamed."
+        raise CollaError("bad_colla_toml", message, f"Change {', '.join(renames)}.")
+
+
+def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[str, ...]:
+    """Return the required secret names. Raises `bad_secret_name`, `too_many_secrets` or `not_supported`."""
+    names = check_secret_names(settings.secrets)
+    both = sorted(set(names) & set(settings.env))
+    if both:
+        hint = "Remove it from `[env]`, whose values every member can read."
+        raise CollaError(
+            "bad_colla_toml",
+            f"{both[0]} is listed as a secret but also has a value in {SETTINGS_NAME}.",
+            hint,
+        )
+    if names and environment == STATIC:
+        raise CollaError("not_supported", "A static site runs no program, so it cannot use secrets.")
+    return names
+
+
+def _read_command(settings: CollaTomlSettings) -> tuple[str, ...]:
+    return _split_command(settings.command) if isinstance(settings.command, str) else settings.command
+
+
+def _split_command(line: str) -> tuple[str, ...]:
+    """Split a command line into arguments, or wrap it in `/bin/sh -c` if it uses shell syntax."""
+    line = line.strip()
+    if NEEDS_SHELL.search(line):
+        # For a single command, `exec` makes the program receive signals instead of the shell.
+        single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
+        return ("/bin/sh", "-c", f"exec {line}" if single else line)
+    try:
+        return tuple(shlex.split(line))
+    except ValueError as error:
+        raise CollaError(
+            "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
+        ) from None
+
+
+def _detect_directory(
+    path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str, RunRecipe]:
+    """Return the environment, the command, a description for the user, and the recipe for `path`."""
+    if path.is_file():
+        return *_detect_file(path, content, environment, command), DEFAULT_RECIPE
+    if content.top_level.intersection(DOCKERFILE_NAMES) and (
+        environment == CONTAINER or not (environment or command)
+    ):
+        return CONTAINER, command, "a container, built here", IMAGE_RECIPE
+    if found := _detect_without_reading(path, content, environment, command):
+        return *found, SITE_RECIPE if found[0] == STATIC else DEFAULT_RECIPE
+    site = "index.html" in content.top_level and not environment
+    recipes = (
+        []
+        if site and not any(map(PROJECT_FILE_NAME.fullmatch, content.top_level))
+        else detect_recipes(path, content.top_level)
+    )
+    recipes = [recipe for recipe in recipes if recipe.command_line or not environment]
+    if not recipes:
+        if site:
+            return STATIC, (), "a web site (index.html)", SITE_RECIPE
+        raise _not_recognized_error(path, content, environment)
+    recipe = recipes[0]
+    if len(recipes) > 1 or (site and not recipe.is_definitive):
+        names = [recipe.source for recipe in recipes] + ["index.html"] * site
+        raise CollaError(
+            "ambiguous",
+            f"{path} can be run in several ways: {'; '.join(names)}.",
+            f"Choose one with --command {shlex.quote(recipe.command_line)}, with --environment static, or "
+            "with a Procfile that has a line `web: …`.",
+        )
+    if not recipe.command_line:
+        return (
+            STATIC,
+            (),
+            f"a web site ({recipe.source})",
+            msgspec.structs.replace(SITE_RECIPE, build=recipe.build),
+        )
+    return PROCESS, _split_command(recipe.command_line), f"a program ({recipe.source})", recipe
+
+
+def _detect_without_reading(
+    path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str] | None:
+    """Return the environment, command and description if options and file names determine them, or
+    else None.
+    """
+    modules = [name for name in sorted(content.top_level) if name.endswith(MODULE_SUFFIX)]
+    if environment == WASM or (modules and not environment and not command):
+        return _detect_wasm(path, modules, command)
+    if environment == CONTAINER and "manifest.json" in content.top_level:
+        return CONTAINER, command, "an unpacked container image"
+    if environment == CONTAINER:
+        raise _not_an_image_error(path)
+    if environment not in ("", STATIC, PROCESS):
+        # This is a custom environment, and only its implementation knows which files it needs.
+        check_kind(environment)
+        return environment, command, f"a service of the environment {environment}"
+    if environment == STATIC:
+        if command:
+            hint = "Remove the command, or use --environment process."
+            raise CollaError("bad_command", "A static web site runs no command.", hint)
+        return STATIC, (), "a web site"
+    return (PROCESS, command, "a program") if command else None
+
+
+def _detect_wasm(
+    path: Path, modules: list[str], command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str]:
+    """Choose the WebAssembly module to run from the directory's top level. The other files are its data."""
+    if command and command[0] not in modules:
+        hint = (
+            f"Name one of: {', '.join(modules)}."
+            if modules
+            else "Put the module at the top level of the directory."
+        )
+        raise CollaError("bad_command", f"{path} has no module {command[0]!r} at its top level.", hint)
+    if not command and len(modules) != 1:
+        hint = "Choose one with: --environment wasm --command NAME.wasm"
+        what = (
+            f"has several modules: {', '.join(modules)}"
+            if modules
+            else "has no .wasm module at its top level"
+        )
+        raise CollaError("ambiguous" if modules else "not_recognized", f"{path} {what}.", hint)
+    return WASM, command or (modules[0],), f"a WebAssembly module ({(command or modules)[0]})"
+
+
+def _not_an_image_error(path: Path) -> CollaError:
+    hint = (
+        "Build the image, save it, and deploy the archive: podman build -t it . && podman save -o it.tar it"
+    )
+    return CollaError("not_recognized", f"{path} is not a container image.", hint)
+
+
+def _not_recognized_error(path: Path, content: DirectoryContent, environment: str) -> CollaError:
+    composed = [name for name in COMPOSE_NAMES if name in content.top_level]
+    if composed:
+        hint = f"Deploy that file: colla deploy {shlex.quote(str(path / composed[0]))}"
+        return CollaError("not_recognized", f"{path} is a Compose project.", hint)
+    for name in sorted(COMPILE_COMMANDS.keys() & content.top_level):
+        hint = (
+            f"Run `{COMPILE_COMMANDS[name]}`, then: colla deploy out --name {_derive_name(path)} "
+            "--command 'bin/*'"
+        )
+        return CollaError("not_recognized", f"{path} is a program that has to be compiled ({name}).", hint)
+    archives = [name for name in sorted(content.top_level) if name.endswith(IMAGE_SUFFIXES)]
+    if archives:
+        hint = (
+            "If it is a container image, deploy that file: colla deploy "
+            f"{shlex.quote(str(path / archives[0]))}"
+        )
+        return CollaError("not_recognized", f"{path} contains an archive but nothing to run.", hint)
+    if environment == PROCESS:
+        return CollaError(
+            "not_recognized",
+            f"The command that starts the program in {path} could not be detected.",
+            "Pass --command 'python3 app.py', or add a Procfile with a line `web: …`.",
+        )
+    for name in BUILD_OUTPUT_DIRECTORIES:
+        if f"{name}/index.html" in content.second_level:
+            hint = f"Deploy that directory: colla deploy {shlex.quote(str(path / name))}"
+            return CollaError("not_recognized", f"{path} has its index.html in {name}/.", hint)
+    if pages := tuple(name for name in sorted(content.top_level) if name.lower().endswith((".html", ".htm"))):
+        return CollaError(
+            "not_recognized",
+            f"{path} has {_format_names(pages)}, but no index.html.",
+            "Rename the start page to index.html, or pass --environment static. For a program, pass "
+            "--command '…'.",
+        )
+    return CollaError(
+        "not_recognized",
+        f"{path} has no index.html, Procfile or Dockerfile, and no recognized Python, Node.js or PHP server.",
+        "Serve its files as they are with --environment static, or run a program with --command "
+        "'python3 app.py'.",
+    )
+
+
+def _find_warnings(content: DirectoryContent, environment: str) -> Iterator[str]:
+    if environment == STATIC and content.databases:
+        yield f"SQLite: {_format_names(content.databases)}. Anyone who can access the site can download it."
+    if content.private:
+        yield (
+            f"{_format_names(content.private)} will be uploaded too, and every member can read it. Remove "
+            "it if that is not intended."
+        )
+
+
+def _format_names(names: tuple[str, ...], shown: int = 3) -> str:
+    more = f" and {len(names) - shown} more" if len(names) > shown else ""
+    return ", ".join(names[:shown]) + more
+
+
+def _derive_name(path: Path) -> str:
+    """Derive a service name from a path. Raises `CollaError` (`bad_name`) if no valid characters remain."""
+    name = to_dns_label(path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name)
+    if not name:
+        raise CollaError(
+            "bad_name", f"A service name cannot be derived from {path}.", "Pass one with --name."
+        )
+    return name
+
+
+def to_dns_label(text: str) -> str:
+    """Convert `text` to a valid DNS label. The result is empty if the text has no ASCII letters or digits."""
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:NAME_CHARACTERS_MAX].strip("-")
+
+
+def _format_env_value(value: str | int | float | bool) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -1,0 +1,482 @@
+"""Diagnoses a failed replica from its exit and its last log lines, and suggests a fix. It does no I/O.
+
+Failures are recognized by the messages of kernels, C libraries and common languages. Logs are untrusted, so
+only plain names are copied from them into commands that a user may paste. An unrecognized failure is reported
+by quoting its last error line.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from colla.client.volumes import format_volume_hint
+from colla.model.errors import CollaError
+from colla.model.service import Specification
+
+LINES_SHOWN: Final = 12
+LINE_CHARS_MAX: Final = 300
+NAME_PATTERN: Final = r"([\w@./+-]{1,100})"
+VARIABLE_PATTERN: Final = r"\b((?-i:[A-Z][A-Z0-9_]{2,47}))\b"
+SET_VARIABLE_HINT: Final = "Set it with --env {0}=… or, if it is a secret, with: colla secret set {name} {0}"
+TOML_HINT: Final = "Add this line at the top of colla.toml:"
+
+
+class FailureDiagnosis(NamedTuple):
+    """The likely cause of a replica's failure.
+
+    Attributes:
+        text: The cause, as a sentence.
+        hint: How to fix it.
+        lines: The log lines that show it.
+        node_specific: Whether the service may run on another node.
+    """
+
+    text: str
+    hint: str
+    lines: tuple[str, ...]
+    node_specific: bool = False
+
+
+class FailureSignature(NamedTuple):
+    """A known kind of failure, recognized by a regex.
+
+    `{0}` in its texts is the text that the regex captured.
+    """
+
+    pattern: str
+    text: str
+    hint: str
+    node_specific: bool = False
+    image_hint: str = ""
+    compose_hint: str = ""
+    """The hint for a Compose app, if `hint` does not apply.
+
+    `image_hint` is the same for a single container.
+    """
+
+    def select_hint(self, specification: Specification) -> str:
+        """Return the hint template that fits how the service is deployed."""
+        if specification.environment != "container":
+            return self.hint
+        return (self.compose_hint if specification.containers else self.image_hint) or self.hint
+
+
+OUT_OF_MEMORY: Final = FailureSignature(
+    r"more memory than|out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ "
+    r"bytes exhausted",
+    "The service exceeded its memory limit of {mib} MiB.",
+    "Deploy it with --memory {more_mib}MiB, or raise limits.memory_bytes in colla.toml.",
+    compose_hint=(
+        "Deploy it with --memory {more_mib}MiB, and raise the container's `mem_limit` if it has one."
+    ),
+)
+WRONG_ARCHITECTURE: Final = FailureSignature(
+    r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|SIGILL|illegal instruction",
+    "The program was built for another CPU architecture or operating system, or is a script without "
+    "a `#!…` line.",
+    "Build it for that node (run `uname -sm` there), or choose other nodes with --allow.",
+    True,
+)
+DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
+    OUT_OF_MEMORY,
+    WRONG_ARCHITECTURE,
+    FailureSignature(
+        r"into its scratch directory|SIGXFSZ",
+        "The service wrote more data than is allowed without a volume.",
+        f"Make it write to $COLLA_DATA. {format_volume_hint('/data')}",
+    ),
+    FailureSignature(
+        r"Python packages are for",
+        "The bundled Python packages do not match that node's Python version or platform.",
+        "List that node's version and platform under [python] in colla.toml.",
+        True,
+    ),
+    FailureSignature(
+        r"SIGSEGV|SIGBUS|code 139\b",
+        "The program crashed in native code.",
+        "Check that it runs outside colla, and build its native code for that node.",
+    ),
+)
+"""Failures that the environment observed. They take precedence over anything in the logs."""
+LOG_SIGNATURES: Final = (
+    OUT_OF_MEMORY,
+    WRONG_ARCHITECTURE,
+    FailureSignature(
+        rf"No module named '?{NAME_PATTERN}",
+        "The Python module {0} is missing.",
+        "Add its package to requirements.txt (or install it into .venv if you have no such file). If it is "
+        "your own module, put it in the deployed directory.",
+    ),
+    FailureSignature(
+        r"cannot import name '(\w+)'",
+        "{0} does not exist in the module that it is imported from.",
+        "Fix the import, or pin a version of the package that has it.",
+    ),
+    FailureSignature(
+        rf"Cannot find (?:module|package) '(?![./]){NAME_PATTERN}'",
+        "The package {0} is missing.",
+        "Run `npm install {0}` in the project directory.",
+    ),
+    FailureSignature(
+        r"(?:Cannot find module|can't open file|Failed opening required|Could not open input file:|cannot "
+        rf"load such file --) '?{NAME_PATTERN}",
+        "The file {0} is missing.",
+        "Fix the file name, or add the file to the deployed directory.",
+    ),
+    FailureSignature(
+        r"Failed to find attribute|Error loading ASGI app|Application object must be callable",
+        "The server could not find the application that the start command names.",
+        "Correct MODULE:NAME in the Procfile or in --command.",
+    ),
+    FailureSignature(
+        rf"{NAME_PATTERN}: cannot open shared object|version .(GLIBC\w*_[\d.]+)' not "
+        r"found|(NODE_MODULE_VERSION)",
+        "That node lacks a library that the program was compiled against: {0}.",
+        "Install it there, link it statically, or deploy with a Dockerfile.",
+        True,
+    ),
+    FailureSignature(
+        r"SyntaxError|IndentationError|TabError|Parse error|syntax error",
+        "The code, or a file that it reads, has a syntax error.",
+        "Fix the line shown. If the code runs on your machine, that node has an older version of "
+        "the language.",
+    ),
+    FailureSignature(
+        rf"KeyError: '{VARIABLE_PATTERN}'|{VARIABLE_PATTERN}[\"'`:]* (?:env\w* var\w* |setting |parameter "
+        r")?(?:is |was )?(?:not (?:set|defined|specified)|required|missing|unset|unbound|must (?:be "
+        r"set|not be empty))"
+        rf"|\b(?:missing|set|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
+        "The variable {0} is not set.",
+        SET_VARIABLE_HINT,
+    ),
+    FailureSignature(
+        r"validation errors? for \w*Settings",
+        "The application's settings are incomplete.",
+        "Set each one shown with --env NAME=… or `colla secret set {name} NAME`.",
+    ),
+    FailureSignature(
+        r"read-only file system|readonly database|unable to open database|SQLITE_CANTOPEN",
+        "The service tried to write outside a volume, where its files are read-only.",
+        "{keep}",
+    ),
+    FailureSignature(
+        r"no such table|relation \S+ does not exist",
+        "The service's database has no tables yet.",
+        "Make the start command create them, and put the database in a volume. {keep}",
+    ),
+    FailureSignature(
+        r"address already in use|EADDRINUSE",
+        "The port is already in use, possibly by the service itself.",
+        "Start only one server, on the port in $PORT.",
+    ),
+    FailureSignature(
+        r"cannot assign requested address|EADDRNOTAVAIL|could not bind on any",
+        "The service tried to listen on an address that is not available to it.",
+        "Make it listen on $HOST and $PORT.",
+    ),
+    FailureSignature(
+        r"listen EACCES|\b(?:bind|listen)\b.*permission denied",
+        "The service is not allowed to listen on that port.",
+        "Make it listen on the port in $PORT.",
+    ),
+    FailureSignature(
+        r"name resolution|name or service not known|network is "
+        r"unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH|could not (?:resolve|translate) host|no such host",
+        "The service tried to reach another host, but outgoing connections are blocked unless they "
+        "are declared.",
+        "Deploy it with --internet (it must then use the proxy in $HTTPS_PROXY), or list the other service "
+        "under `uses` in colla.toml.",
+        compose_hint=(
+            "Check the host name. Internet access needs --internet, and access to another service needs "
+            "`x-colla: {{uses: [NAME]}}`."
+        ),
+    ),
+    FailureSignature(
+        r"connection refused|ECONNREFUSED",
+        "The service tried to connect to something that is not running, such as a database.",
+        "Deploy both with a Compose file, or list the other service under `uses` in colla.toml.",
+        compose_hint=(
+            "Connect to the other container by its name, and wait for it with `depends_on` and a "
+            "`healthcheck`."
+        ),
+    ),
+    FailureSignature(
+        r"authentication failed|access denied for user",
+        "The service's password was rejected.",
+        "Set the right one: colla secret set {name} NAME",
+    ),
+    FailureSignature(
+        r"can't start new thread|can(?:no|')t fork|pthread_create|resource temporarily "
+        r"unavailable|spawn .*EAGAIN",
+        "The service exceeded its limit of {processes} processes and threads.",
+        f"{TOML_HINT} limits.processes = {{more_processes}}",
+        compose_hint="Add to the Compose file: x-colla: {{processes: {more_processes}}}",
+    ),
+    FailureSignature(
+        r"too many open files",
+        "The service exceeded its limit of open files and connections.",
+        "Make it close the files and connections that it no longer uses.",
+    ),
+    FailureSignature(
+        r"no space left|disk is full|file too large|quota exceeded",
+        "The service ran out of disk space.",
+        "Free disk space on that node, or make the service write less.",
+        True,
+    ),
+    FailureSignature(
+        r"EOF when reading a line|not a (?:tty|terminal)",
+        "The program asked for interactive input, but a service has no terminal.",
+        "Provide the input with a command-line option or with --env.",
+    ),
+    FailureSignature(
+        rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: Permission denied",
+        "{0} is not executable.",
+        "Run: chmod +x {0}",
+    ),
+    FailureSignature(
+        r"\\r['\u2019]: No such file|\^M",
+        "A script has Windows line endings.",
+        "Convert it: dos2unix FILE",
+    ),
+    FailureSignature(
+        r"(?:started:|sh: (?:line )?\d+:(?: exec:)?) ([\w.-]*/[\w./-]+): (?:No such file|not found)",
+        "{0} does not exist, or the interpreter in its `#!` line does not.",
+        "Check the command and the file's `#!…` line, and make sure that the file has no Windows "
+        "line endings.",
+    ),
+    FailureSignature(
+        rf"(?:started:|env:) \W?{NAME_PATTERN}\W?: No such file|: {NAME_PATTERN}: (?:command )?not found",
+        "The program {0} is not installed on that node.",
+        "Check its spelling; add its package to the project, install it there, or deploy with a Dockerfile.",
+        True,
+    ),
+    FailureSignature(
+        rf"no such file or directory\W+(?:\w+ )?'{NAME_PATTERN}'|TemplateNotFound: {NAME_PATTERN}",
+        "The file {0} is missing.",
+        "Put it in the deployed directory and use a relative path. A service cannot see other files on "
+        "your machine.",
+    ),
+    FailureSignature(
+        r"permission denied|operation not permitted",
+        "The service tried something that its sandbox does not permit.",
+        "Make it listen on $PORT, and write only to $TMPDIR or to a volume (--volume).",
+        image_hint="Make sure that the image's USER can access the file or directory shown.",
+        compose_hint=(
+            "Make sure that the container's `user` can access the file or directory shown, and that "
+            "`cap_drop` removes nothing that it needs."
+        ),
+    ),
+    FailureSignature(
+        r"unrecognized arguments|(?:unknown|no such|bad|invalid) option|arguments are required|^usage:",
+        "The start command has invalid arguments.",
+        "Correct it, in the Procfile or with --command.",
+    ),
+    FailureSignature(
+        r"DisallowedHost|ALLOWED_HOSTS",
+        "The application rejects the host name of the request.",
+        'Add ".localhost" and its domains to ALLOWED_HOSTS.',
+    ),
+)
+"""Failures recognized in the logs. The match on the latest line wins."""
+FALLBACK_SIGNATURES: Final = (
+    FailureSignature(
+        r"does not answer in HTTP|not answered in HTTP",
+        "The service accepts connections, but hangs or does not speak plain HTTP.",
+        "Turn off its TLS. If it uses another protocol, add this line at the top of colla.toml: "
+        'protocol = "tcp"',
+        compose_hint=(
+            "Turn off its TLS. If it uses another protocol, add this to the Compose file: x-colla: "
+            "{{protocol: tcp}}"
+        ),
+    ),
+    FailureSignature(
+        r"nothing listens",
+        "The service is running, but did not open a port in time.",
+        (
+            "Make it listen on $PORT. If it is just slow, add this at the top of colla.toml: "
+            "healthcheck.start_period_s = {more_s}"
+            '; if it is not a server (a bot, for example), add: protocol = "tcp" and socket_activation = true'
+        ),
+        compose_hint="Specify its port in the Compose file: x-colla: {{port: SERVICE:PORT}}",
+    ),
+    FailureSignature(
+        r"not ready within",
+        "The service's health check does not pass.",
+        "Fix --healthcheck or [healthcheck] in colla.toml, or raise `start_period_s` there.",
+        compose_hint="Fix --healthcheck or the container's `healthcheck`, or raise its `start_period`.",
+    ),
+    FailureSignature(
+        r"with code 0\b",
+        "The program finished or moved to the background, but a service must keep running.",
+        "Use a command that runs the server in the foreground: --command '…'",
+    ),
+    FailureSignature(
+        r"SIGKILL|code 137\b|killed from outside",
+        "The program was killed, possibly because the node ran out of memory.",
+        f"Check that node's free memory. {OUT_OF_MEMORY.hint}",
+        True,
+        compose_hint=f"Check that node's free memory. {OUT_OF_MEMORY.compose_hint}",
+    ),
+    FailureSignature(
+        r"could not be (?:started|fetched|made)|were corrupt|^(?-i:[a-z])",
+        "That node could not run the service.",
+        "Run `colla doctor` on that node for details, or choose other nodes with --allow.",
+        True,
+    ),
+)
+"""Failures recognized in the exit summary when no log line matches."""
+ERROR_LINE: Final = re.compile(r"(Error|Exception)\b.*:|\b(?i:fatal|panic|error)\b")
+NOISE_LINE: Final = re.compile(
+    r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to "
+    r"boot|\(pid)|Shutting down"
+)
+NULL_VALUE_ERROR: Final = re.compile(r"\bundefined\b|NoneType|\bnil\b")
+ENV_VARIABLE_READ: Final = re.compile(
+    rf"(?:process\.env\.|(?:process\.env\[|getenv\(|environ\.get\()[\"']){VARIABLE_PATTERN}"
+)
+PREDEFINED_VARIABLES: Final = ("PORT", "HOST", "HOME", "PATH", "TMPDIR")
+ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+
+
+def diagnose_failure(
+    exit_summary: str, log_lines: Sequence[str], specification: Specification
+) -> FailureDiagnosis:
+    """Return the likely cause of a replica's failure, and how to fix it.
+
+    Args:
+        exit_summary: How the replica ended, as its node reported it.
+        log_lines: The replica's last log lines, oldest first.
+    """
+    lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines]
+    lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
+    end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]
+    error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)
+    # Skip quoted code (indented lines), warnings, and errors that the program survived much earlier.
+    since = max(0, (end if error is None else error) - 3 * LINES_SHOWN)
+    candidates = [at for at in range(since, end) if not re.search(r"^\s|(?i:\bwarn)|Warning", lines[at])]
+    searches = [(DEFINITIVE_SIGNATURES, exit_summary, end)]
+    searches += [(LOG_SIGNATURES, _line_with_context(lines, at), at + 3) for at in reversed(candidates)]
+    for kinds, text, until in (
+        *searches,
+        (LOG_SIGNATURES, exit_summary, end),
+        (FALLBACK_SIGNATURES, exit_summary, end),
+    ):
+        for kind in kinds:
+            if found := re.search(kind.pattern, text, re.IGNORECASE):
+                captured, facts = (
+                    next(filter(None, found.groups()), ""),
+                    _template_values(specification, text),
+                )
+                messages = (
+                    part.format(captured, **facts) for part in (kind.text, kind.select_hint(specification))
+                )
+                return FailureDiagnosis(
+                    next(messages), next(messages), _select_excerpt(lines[:until]), kind.node_specific
+                )
+    hint = f"Fix the error and deploy again. Run `colla logs {specification.name}` for more output."
+    if not lines:
+        return FailureDiagnosis(
+            "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()
+        )
+    last = end - 1 if error is None else error
+    shown = _select_excerpt(lines[: last + 4])
+    if NULL_VALUE_ERROR.search(lines[last]):
+        # In most languages an unset variable reads as null, and the error quotes the line that uses it.
+        for name in ENV_VARIABLE_READ.findall(" ".join(lines[max(0, last - 1) : last])):
+            if name not in (*PREDEFINED_VARIABLES, *specification.env, *specification.secrets):
+                text = f"The program failed while reading the variable {name}, which is not set."
+                return FailureDiagnosis(text, SET_VARIABLE_HINT.format(name, name=specification.name), shown)
+    return FailureDiagnosis(f"The program reported: {lines[last].strip().rstrip('.')}.", hint, shown)
+
+
+def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
+    """Return the last few lines, preceded by the last traceback frame in the app's code if that is
+    cut off.
+    """
+    own = max((at for at, line in enumerate(lines) if 'File "/app/' in line), default=len(lines))
+    hidden = [*lines[own : own + 2], "  …"] if own + 2 < len(lines) - LINES_SHOWN else []
+    return (*hidden, *lines[-LINES_SHOWN:])
+
+
+def _line_with_context(lines: list[str], at: int) -> str:
+    """Return the line at index `at`, prefixed with "bind" if Python's traceback shows that call before it."""
+    return f"bind {lines[at]}" if at and ".bind(" in lines[at - 1] else lines[at]
+
+
+def _volume_hint(specification: Specification, line: str) -> str:
+    if specification.containers:
+        return "List the directory that it writes to under its `volumes`, without `:ro`."
+    named = re.search(rf"'{NAME_PATTERN}'", line)
+    path = posixpath.normpath(named[1] if named else ".")
+    if specification.environment != "container":
+        path = path.removeprefix("/app/")
+    elif not path.startswith("/"):
+        path = "/FOLDER"
+    directory = posixpath.dirname(path) or "."
+    return format_volume_hint(path if directory == "/" else directory)
+
+
+def _template_values(specification: Specification, line: str) -> dict[str, object]:
+    limits = specification.limits
+    return {
+        "name": specification.name,
+        "mib": limits.memory_bytes >> 20,
+        "more_mib": max(limits.memory_bytes >> 19, 512),
+        "processes": limits.processes,
+        "more_processes": 4 * limits.processes,
+        "more_s": round(max(60, 2 * specification.healthcheck.start_period_s)),
+        "keep": _volume_hint(specification, line),
+    }
+
+
+def no_capacity_error(specification: Specification, reasons: Sequence[tuple[str, str]]) -> CollaError:
+    """Return the `no_capacity` error for a service that no node accepts, with a hint for the likely fix.
+
+    Args:
+        reasons: Pairs of a node's name and its reason for refusing.
+    """
+    mib, kind = specification.limits.memory_bytes >> 20, specification.environment
+    steps = {
+        "memory": (
+            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or "
+            "contribute more: colla node contribute --memory SIZE"
+        ),
+        "disk": "Make the service smaller, or contribute more disk space: colla node contribute --disk SIZE",
+        "environment": (
+            f"Enable the {kind} environment on one of the nodes: colla node contribute --environments "
+            f"{','.join(dict.fromkeys(('static', kind)))}"
+        ),
+        "label": (
+            "Remove the label from [labels] in colla.toml, or add it to a node: colla node contribute "
+            "--label KEY=VALUE"
+        ),
+        "Internet": "Allow Internet access on one of the nodes: colla node contribute --egress",
+        "other computers": "Allow other nodes with --allow.",
+    }
+    messages = " ".join(reason for _, reason in reasons)
+    hint = next(
+        (step for word, step in steps.items() if word in messages),
+        "Contribute more resources on one of the nodes: colla node contribute --contribute all",
+    )
+    lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
+    return CollaError("no_capacity", f"No online node has capacity for {specification.name}.{lines}", hint)
+
+
+def format_unpersisted_warning(name: str, files: Sequence[str]) -> str:
+    """Return the warning that service `name` wrote `files` outside a volume, with a hint on
+    persisting them.
+    """
+    in_home_directory = any(file.startswith("~") for file in files)
+    how = (
+        format_volume_hint("~")
+        if in_home_directory
+        else f"Make it write to $COLLA_DATA. {format_volume_hint('/data')}"
+    )
+    return (
+        f"{name} wrote {', '.join(files)} outside a volume. This data is lost when the service moves or is "
+        f"updated. {how}"
+    )

@@ -1,0 +1,149 @@
+"""Converts the volume settings from colla.toml and the command line into a `VolumeSpec`.
+
+Users name a directory as the program sees it. The path is absolute (`/data`), relative to the deployed
+directory (`instance`, or `.` for all of it), or in the program's home directory (`~/.config`).
+"""
+
+from __future__ import annotations
+
+import posixpath
+import shlex
+from collections.abc import Sequence
+from pathlib import Path, PurePosixPath
+
+import msgspec
+
+from colla.client.sizes import parse_size
+from colla.model.errors import CollaError
+from colla.model.public_json import from_public
+from colla.model.service import VolumeSpec
+
+APP_DIRECTORY = "/app"
+"""The path at which a program that is deployed from a directory sees its own files."""
+HOME_DIRECTORY = "/home"
+"""The path that `~` expands to."""
+KERNEL_DIRECTORIES = ("proc", "sys", "dev")
+SANDBOX_DIRECTORIES = ("usr", "bin", "sbin", "lib", "lib64", "etc", "run", "tmp", "scratch")
+"""The top-level directories that the sandbox provides. Like the kernel's, they cannot be volumes."""
+CONSISTENCY_MODES = ("consistent", "available")
+DEFAULT_VOLUME = VolumeSpec()
+
+
+class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `[volume]` section of colla.toml."""
+
+    paths: str | tuple[str, ...] = "/data"
+    consistency: str = ""
+    replicas: int | None = None
+    exclude: tuple[str, ...] = ()
+    size: str | int | None = None
+
+    @property
+    def directories(self) -> tuple[str, ...]:
+        """The persistent directories as a tuple, even if `paths` is a single string."""
+        return (self.paths,) if isinstance(self.paths, str) else self.paths
+
+    @property
+    def unspecified_fields(self) -> tuple[str, ...]:
+        """The public names of the `VolumeSpec` fields that these settings leave unspecified."""
+        values = {"consistency": self.consistency, "replicas": self.replicas, "max_size_bytes": self.size}
+        return tuple(name for name, value in values.items() if not value)
+
+
+def format_volume_hint(directory: str) -> str:
+    """Return a hint with the CLI flag and the colla.toml line that make `directory` persistent."""
+    return (
+        f"Deploy it with --volume {shlex.quote(directory)} or add this at the top of colla.toml: "
+        f'volume.paths = "{directory}"'
+    )
+
+
+def apply_volume_options(
+    settings: VolumeSettings | None, directories: Sequence[str], consistency: str, replicas: int | None
+) -> VolumeSettings:
+    """Return the `[volume]` settings combined with command-line options. The result may have no paths.
+
+    The given directories are added. `consistency` and `replicas` (of the volume) override the file's values
+    if they are set.
+    """
+    settings = settings or VolumeSettings(paths=())
+    return msgspec.structs.replace(
+        settings,
+        paths=(*settings.directories, *directories),
+        consistency=consistency or settings.consistency,
+        replicas=replicas or settings.replicas,
+    )
+
+
+def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path) -> VolumeSpec:
+    """Validate the volume settings and return the `VolumeSpec`, with absolute paths and defaults applied.
+
+    Args:
+        environment: The service's execution environment.
+        deployed: The local directory that is being deployed.
+    Raises:
+        CollaError: `bad_volume` if a setting is invalid or the environment does not support volumes.
+    """
+    if environment in ("static", "wasm"):
+        what = "A static site" if environment == "static" else "A WebAssembly module"
+        raise CollaError(
+            "bad_volume",
+            f"{what} cannot have a volume, because it writes no files.",
+            "Remove --volume and [volume].",
+        )
+    if settings.consistency not in ("", *CONSISTENCY_MODES):
+        hint = (
+            "Use `consistent` (never loses acknowledged writes) or `available` (keeps running during a "
+            "network partition)."
+        )
+        raise CollaError("bad_volume", f"{settings.consistency!r} is not a valid consistency mode.", hint)
+    if settings.consistency and not settings.directories:
+        raise CollaError(
+            "bad_volume", "--consistency applies only to a service with a volume.", "Add --volume DIRECTORY."
+        )
+    for directory in settings.directories:
+        if not directory.startswith("/") and (deployed / directory).is_file():
+            hint = f"Use the directory that contains it: --volume {PurePosixPath(directory).parent}"
+            raise CollaError(
+                "bad_volume", f"{directory} is a file, but a volume path must be a directory.", hint
+            )
+    max_size_bytes = (
+        DEFAULT_VOLUME.max_size_bytes if settings.size is None else parse_size(str(settings.size))
+    )
+    if not max_size_bytes:
+        hint = 'Write a positive number with a unit, for example: size = "10G"'
+        raise CollaError("bad_volume", f"The volume size {settings.size!r} is not valid.", hint)
+    named = list(
+        dict.fromkeys(_resolve_volume_path(directory, environment) for directory in settings.directories)
+    )
+    fields = {
+        "paths": [one for one in named if not any(one.startswith(f"{other}/") for other in named)],
+        "consistency": settings.consistency or DEFAULT_VOLUME.consistency,
+        "replicas": DEFAULT_VOLUME.replicas if settings.replicas is None else settings.replicas,
+        "exclude": [posixpath.normpath(path) for path in settings.exclude],
+        "max_size_bytes": max_size_bytes,
+    }
+    try:
+        return from_public(fields, VolumeSpec)
+    except msgspec.ValidationError as error:
+        hint = "Specify 1 to 16 directories (using letters, digits and . _ - + @) and 1 to 7 volume replicas."
+        raise CollaError("bad_volume", f"The volume settings are invalid: {error}.", hint) from None
+
+
+def _resolve_volume_path(directory: str, environment: str) -> str:
+    in_image = environment == "container"
+    if (
+        not directory
+        or ".." in PurePosixPath(directory).parts
+        or (in_image and not directory.startswith("/"))
+    ):
+        inside = "" if in_image else ", or a path inside the deployed directory, such as `instance`"
+        hint = f"Use the path that the program sees, such as `/data`{inside}."
+        raise CollaError("bad_volume", f"{directory!r} is not a valid volume path.", hint)
+    if directory.partition("/")[0] == "~":
+        directory = HOME_DIRECTORY + directory[1:]
+    resolved = posixpath.normpath(posixpath.join(APP_DIRECTORY, directory))
+    if resolved.split("/")[1] in ("", *KERNEL_DIRECTORIES, *(() if in_image else SANDBOX_DIRECTORIES)):
+        hint = "Make the program write to another directory, such as /data, and use that as the volume."
+        raise CollaError("bad_volume", f"{resolved} is a system directory and cannot be a volume.", hint)
+    return resolved

@@ -1,0 +1,707 @@
+"""All limits, intervals and timeouts of the core, with one section per mechanism.
+
+Each name ends in its unit. The defaults are the production profile; the simulator builds other profiles. Most
+limits on what a peer can make this node store are also here. A value that only one mechanism uses and that
+nobody overrides, such as a field length in a message format, is a constant in that mechanism's module.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class IterationConfig(msgspec.Struct, frozen=True):
+    """Settings for running every periodic mechanism once per fixed-length iteration.
+
+    Production does not use iterations: `length_s` is 0. If `aligned` is true, iterations follow the wall
+    clock and each mechanism runs at its `..._at_s` offset from the start of the iteration. Otherwise each
+    mechanism on each node gets a random offset. See `core/contract/time.py`.
+    """
+
+    length_s: float = 0.0
+    aligned: bool = False
+    presence_at_s: float = 2.5
+    sessions_at_s: float = 7.0
+    supervision_at_s: float = 11.5
+    orphans_at_s: float = 15.0
+    access_at_s: float = 16.5
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.length_s > 0.0
+
+    def __post_init__(self) -> None:
+        """Raise `ValueError` if the length is negative or an aligned offset lies outside the iteration."""
+        early, late = (self.presence_at_s, self.sessions_at_s), (self.orphans_at_s, self.access_at_s)
+        moments = (*early, self.supervision_at_s, *late)
+        if self.length_s < 0.0:
+            raise ValueError("an iteration cannot be shorter than nothing")
+        if self.aligned and not all(0.0 <= at_s < self.length_s for at_s in moments):
+            raise ValueError("every mechanism's moment must lie within the iteration")
+
+
+class RecordConfig(msgspec.Struct, frozen=True):
+    """Settings for records, anti-entropy sessions and multicast."""
+
+    body_bytes_max: int = 48 * 1024
+    seen_entries_max: int = 64
+    ahead_numbers_max: int = 4096
+    delta_bytes_max: int = 96 * 1024
+    delta_records_max: int = 128
+    """The most records in one message. Verifying 128 signatures blocks the event loop for about 15 ms."""
+    sessions_open_max: int = 64
+    session_timeout_s: float = 5.0
+    session_interval_s: float = 10.0
+    sessions_per_interval: int = 1
+    session_at_contact: bool = True
+    """Whether to start a session as soon as a peer connects or returns.
+
+    Otherwise the next periodic session uses that peer.
+    """
+    forward_learned_records: bool = False
+    """Whether to multicast records learned in a session to the nodes that were already online and lack them
+    too. This is pure overhead if a returning node syncs with every peer at once.
+    """
+    first_session_wait_s: float = 5.0
+    multicast_direct_max: int = 64
+    multicast_batch_records_max: int = 64
+    copies_wanted: int = 2
+    """A write is acknowledged when this many nodes store it. The author asks `copies_asked` other nodes."""
+    copies_asked: int = 3
+    copies_timeout_s: float = 2.0
+    """How long a write waits for copies, in seconds, from when it is on the author's disk or a peer last
+    reported that it is waiting for its own disk.
+    """
+    slow_disk_s: float = 30.0
+    """The total time, in seconds from the request, after which a write stops waiting for slow disks on other
+    nodes.
+    """
+    writes_pending_max: int = 1024
+    session_messages_max: int = 20_000
+    """The most messages in one session, so that no peer can keep it open forever.
+
+    Syncing a million records takes about 8,000 queries.
+    """
+    segments_asked_max: int = 256
+    inventory_entries_max: int = 2048
+    summary_logs_max: int = 4096
+    """The most log frontiers in one message.
+
+    With more logs, a random range is sent, so that every log is eventually covered.
+    """
+    logs_per_node_max: int = 16
+    """The most logs of one node in one topic.
+
+    A node has one log, plus one for each time it was restored from an old disk.
+    """
+    unknown_authors_bytes_max: int = 4 * 1024 * 1024
+    """The total size, in bytes, of stored records whose author is not yet named by any membership record."""
+
+
+class QuotaConfig(msgspec.Struct, frozen=True):
+    """Limits on how much other nodes store of one log written by a member's node (decision 0021).
+
+    A node may have `logs_per_node_max` logs in each topic.
+    """
+
+    membership_records: int = 8192
+    services: int = 4096
+    """The most services and secrets, including removed ones, in one catalog log, and also per node."""
+    names: int = 16_384
+    """The most named objects, including removed ones, in one log and per node.
+
+    Each service has a separate quota of the same size.
+    """
+    access_tokens: int = 1024
+    """The most access tokens that one node may issue or revoke, including expired ones."""
+    service_keys: int = 1024
+    """Extra records in one log, beyond a service's object names, for its keys and closed frontiers."""
+    programs_bytes: int = 16 * 1024 * 1024
+    """The total size, in bytes, of the records that one member's nodes write for one member's programs."""
+    programs_pause_s: float = 0.1
+    """The longest random delay, in seconds per online node, before a node distributes the keys of
+    services.
+    """
+    names_adopted_per_step: int = 256
+    """How many object names of a removed node the service's owner republishes in one step."""
+    subject_records: int = 16
+    """The most records about one service or object name: eight keys, doubled to allow for a restored disk."""
+    member_bytes: int = 128 * 1024 * 1024
+    """The total size, in bytes, of the records of all of one member's nodes in all topics.
+
+    What programs write on those nodes has a separate quota of the same size.
+    """
+    newcomer_s: float = 30 * 24 * 3600.0
+    """How long, in seconds, a new member's resource use counts against the member who invited them."""
+    arrival_skew_max_s: float = 3600.0
+    """A member first seen more than this many seconds after their claimed join time counts as new from when
+    they were first seen.
+    """
+    receipts_body_bytes: int = 8 * 1024
+    events_body_bytes: int = 24 * 1024
+    group_events_body_bytes: int = 24 * 1024
+
+
+class MembershipConfig(msgspec.Struct, frozen=True):
+    """Settings for the handshake, membership proofs and join tokens."""
+
+    proof_bytes_max: int = 256 * 1024
+    proof_page_bytes_max: int = 48 * 1024
+    proof_page_records_max: int = 128
+    greeting_timeout_s: float = 5.0
+    greeting_repeat_s: float = 1.0
+    handshake_messages_max: int = 64
+    peers_pending_max: int = 64
+    untrusted_per_address_max: int = 8
+    untrusted_window_s: float = 60.0
+    unknown_dial_s: float = 8.0
+    addresses_remembered_max: int = 1024
+    refusal_chars_max: int = 300
+    join_timeout_s: float = 10.0
+    join_repeat_s: float = 2.0
+    referred_addresses_max: int = 12
+    """The most addresses that a joining node dials in one attempt because a refusing node suggested them,
+    beyond those in its join token.
+    """
+    join_token_expiry_max_s: float = 366 * 24 * 3600.0
+    members_max: int = 10_000
+    nodes_per_member_max: int = 64
+    """Only this many of a member's oldest nodes get full quotas.
+
+    Any further nodes are limited like unknown authors.
+    """
+
+
+class PresenceConfig(msgspec.Struct, frozen=True):
+    """Settings for heartbeats, failure detection and reconnecting.
+
+    The timeline for a silent node, counted from the last contact: after `SupervisionConfig.spare_after_s`,
+    requests go elsewhere and a spare replica may start. After `ElectionConfig.master_timeout_s`, other
+    dispatchers begin to take over the services that it masters. After `silence_s`, it is suspected if its
+    other watchers cannot reach it either. Another `refutation_s` later it is declared offline, and its
+    replicas are replaced.
+    """
+
+    watchers: int = 4
+    """How many nodes monitor each node."""
+    heartbeats: bool = True
+    """Whether nodes send heartbeats.
+
+    If not, each watched node is probed once per interval, and only an unanswered probe counts as silence.
+    """
+    heartbeat_interval_s: float = 1.0
+    nonce_interval_s: float = 0.5
+    """How often, in seconds, a node proves to a peer that it receives the peer's messages (see
+    `core/presence/liveness_proof.py`).
+    """
+    echo_s: float = 3.0
+    """A node that has not proved for this many seconds that it receives this node's messages does not count
+    as a master, and its orders are ignored.
+    """
+    late_after_s: float = 1.2
+    """A node that has been silent for this many seconds is probed. No other node is informed yet."""
+    probe_interval_s: float = 0.2
+    silence_s: float = 3.2
+    """After this many seconds of silence, a node's watchers query each other, and suspect the node if they
+    agree.
+    """
+    silent_watchers: int = 3
+    """How many watchers must agree that a node is silent. If there are fewer watchers, all must agree."""
+    refutation_s: float = 0.6
+    """How long, in seconds, a suspected node has to refute the suspicion before it is declared offline."""
+    loop_late_s: float = 0.5
+    """A timer that fires more than this many seconds late shows that this node was stalled, so the silence
+    measured so far is discarded.
+    """
+    news_repeats: int = 3
+    news_repeat_s: float = 0.3
+    news_pending_max: int = 512
+    news_batch_s: float = 0.1
+    news_items_max: int = 64
+    """The most presence updates in one message. Verifying 64 signatures takes about 8 ms."""
+    news_spread_max: int = 64
+    """How many peers the first node with an update sends it to.
+
+    A node that forwards the update uses `forward_links_max`.
+    """
+    forward_links_max: int = 12
+    ask_interval_s: float = 0.4
+    """The interval, in seconds, between queries to the other watchers of a silent node."""
+    answer_wait_s: float = 1.0
+    """A watcher that does not respond within this many seconds also counts as silent."""
+    vote_s: float = 2.0
+    """How long, in seconds, a watcher's report about a silent node stays valid."""
+    confirm_s: float = 3.0
+    """Like `refutation_s`, for a failure that this node only learned of from other nodes."""
+    lapse_s: float = 5.0
+    """A suspicion is dropped if the node has not been declared offline after this many seconds."""
+    doubt_s: float = 10.0
+    """How long, in seconds, a node monitors a watcher that did not respond to its query."""
+    false_suspicion_mute_s: float = 30.0
+    """How long, in seconds, a node stops reporting a peer that it suspected wrongly and still cannot
+    reach.
+    """
+    clock_interval_s: float = 600.0
+    clock_wrong_s: float = 120.0
+    """Users are warned if a neighbor's clock differs by more than this many seconds.
+
+    Clocks are compared every `clock_interval_s`.
+    """
+    duplicate_node_flips: int = 6
+    duplicate_node_window_s: float = 300.0
+    """A node key counts as running twice when two instances alternate `duplicate_node_flips` times, each
+    within this many seconds of the last.
+    """
+    table_interval_s: float = 30.0
+    """The interval, in seconds, between comparisons of the whole presence table with another node."""
+    table_retry_s: float = 2.0
+    table_retries_max: int = 5
+    table_index_max: int = 512
+    fresh_s: float = 10.0
+    """For this many seconds after it starts, a node does not forward entries from other nodes' tables,
+    because they are new only to itself.
+    """
+    link_grace_s: float = 1.0
+    """Extra seconds before silence counts for a newly watched node to which there is no link yet."""
+    link_retry_s: float = 3.0
+    absences_kept_max: int = 16
+    dial_interval_s: float = 10.0
+    dial_interval_max_s: float = 60.0
+    addresses_max: int = 16
+    partners_max: int = 256
+    departed_kept_max: int = 4096
+    introduction_interval_s: float = 5.0
+    introduction_asked_max: int = 2
+    introductions_remembered_max: int = 256
+    seen_interval_s: float = 60.0
+
+
+class ElectionConfig(msgspec.Struct, frozen=True):
+    """Settings for electing the master of a service: ballots, hashing and contention."""
+
+    secondaries: int = 2
+    """How many secondaries each master has.
+
+    They mirror the master's state and are first in line to succeed it.
+    """
+    rank_wait_s: float = 1.0
+    """How long, in seconds, each candidate waits for the candidate ranked before it to claim the service."""
+    witness_s: float = 0.3
+    """How long, in seconds, a candidate waits for other nodes to report that the master is still alive."""
+    master_timeout_s: float = 2.0
+    """After this many seconds without contact, a master counts as silent and other dispatchers begin to
+    replace it.
+    """
+    echo_silence_s: float = 3.0
+    """A master that has echoed no nonce for this many seconds counts as silent.
+
+    It must be at least `PresenceConfig.echo_s`, after which the master's messages are ignored.
+    """
+    start_wait_s: float = 2.0
+    """How long, in seconds, a node only listens after it starts, because it does not yet know the online
+    nodes or the masters.
+    """
+    settled_s: float = 60.0
+    """A node that has been online for this many seconds is preferred as master.
+
+    Each outage within `absences_within_s` doubles the time.
+    """
+    settled_max_s: float = 3600.0
+    absences_within_s: float = 3600.0
+    handover_interval_s: float = 5.0
+    """The interval, in seconds, between attempts to hand a service over to its preferred master."""
+    reclaim_interval_s: float = 5.0
+    """When two masters meet, the better one claims a higher ballot, but at most once in this many seconds."""
+    contention_wait_max_s: float = 0.6
+    contention_hold_s: float = 0.6
+    """A candidate that yielded to another waits this many seconds longer than that candidate's own delay for
+    its claim.
+    """
+    contention_orphan_wait_s: float = 4.0
+    """A dispatcher that is not a secondary tries to become master only after this many seconds."""
+    mastership_interval_s: float = 2.0
+    """The interval, in seconds, at which masters send their list of services to executors and secondaries."""
+    claim_stale_s: float = 6.0
+    """A reachable node that has not claimed a service for this many seconds no longer counts as its
+    master.
+    """
+    unconfirmed_master_s: float = 6.0
+    """How long, in seconds, a master known only from other nodes' reports is trusted before it is asked to
+    confirm.
+    """
+    gossip_interval_s: float = 5.0
+    """The interval, in seconds, between comparisons of the known masters with a random dispatcher."""
+    on_events: bool = True
+    """Whether to react at once when a node goes offline.
+
+    Otherwise the dispatcher reacts at the end of the mastership interval.
+    """
+    reactivate_interval_s: float = 30.0
+    """The minimum interval, in seconds, at which a node reactivates a service because of an excessive ballot
+    term.
+    """
+    activators_notified_max: int = 3
+    """How many of the nodes that may activate a service are notified of an excessive ballot term at a
+    time.
+    """
+    witnesses_max: int = 16
+    entries_per_message_max: int = 512
+
+
+class SupervisionConfig(msgspec.Struct, frozen=True):
+    """Settings for placing, starting, replacing and stopping replicas."""
+
+    inventory_s: float = 2.0
+    """How long, in seconds, a new master waits for executors to report their replicas before it
+    starts any.
+    """
+    check_interval_s: float = 2.0
+    check_soonest_s: float = 0.05
+    offer_timeout_s: float = 1.0
+    capacity_refresh_s: float = 3.0
+    """The interval, in seconds, at which executors are asked for their free capacity while replicas are
+    missing.
+    """
+    no_answer_retry_s: float = 3.0
+    """An executor that did not respond to an offer gets no other offer for this many seconds."""
+    order_retry_s: float = 2.0
+    """A stop order that had no effect is repeated after this many seconds plus `drain_s`."""
+    launch_timeout_s: float = 60.0
+    """A replica that takes longer than this many seconds to start is replaced.
+
+    `preparing_timeout_s` applies while its files are fetched.
+    """
+    preparing_timeout_s: float = 900.0
+    unhealthy_timeout_s: float = 10.0
+    spare_after_s: float = 2.0
+    """After this many seconds without contact with its node, a replica gets no new requests, and a spare may
+    start in its place.
+    """
+    spares_share: float = 0.1
+    """The most spares at a time, as a fraction of the replicas that a node masters.
+
+    Spares for all replicas of one silent node are always allowed.
+    """
+    suspects_share_max: float = 0.34
+    """No spares start while more than this fraction of the neighbors is late, because the fault is then
+    probably local.
+    """
+    trim_after_s: float = 30.0
+    """Surplus replicas are stopped after the surplus has lasted this many seconds."""
+    drain_s: float = 1.0
+    """How long, in seconds, a replica gets no new requests before it is stopped."""
+    starts_at_once: int = 2
+    start_slot_s: float = 15.0
+    """The longest time, in seconds, that a started replica that is not ready keeps other replicas from
+    starting.
+    """
+    best_choices: int = 3
+    """A replica goes to a random one of this many best executors, so that masters do not all choose the same
+    executor.
+    """
+    held_offer_s: float = 0.5
+    """How long, in seconds, an executor holds an offer for a version that its catalog does not know yet."""
+    held_offers_max: int = 64
+    backoff_first_s: float = 1.0
+    backoff_max_s: float = 60.0
+    backoff_reset_s: float = 60.0
+    backoffs_max: int = 1024
+    stop_grace_max_s: float = 60.0
+    stop_retries_max: int = 5
+    stop_retry_s: float = 2.0
+    survey_interval_s: float = 60.0
+    """The interval, in seconds, between comparisons of the replica table with what the environments actually
+    run.
+    """
+    survey_retry_s: float = 2.0
+    orphans_interval_s: float = 3.0
+    orphan_after_s: float = 6.0
+    """A replica that no master has claimed for this many seconds is reported to all dispatchers."""
+    services_max: int = 2048
+    """The most active services. It also keeps the longest list of mastered services within one frame."""
+    services_per_inventory_max: int = 64
+    holders_max: int = 8
+    """How many nodes an executor is given as sources for a service's object."""
+    history_max: int = 20
+    why_lines_max: int = 64
+    detail_chars_max: int = 200
+    preseed_interval_s: float = 10.0
+    """The interval, in seconds, at which a healthy service's object is prefetched to the most likely next
+    executor.
+    """
+
+
+class CopiesConfig(msgspec.Struct, frozen=True):
+    """Settings for the copies of objects on repository agents."""
+
+    copies: int = 3
+    check_interval_s: float = 60.0
+    repair_after_s: float = 3600.0
+    """A missing copy is replaced after this many seconds, or at once if fewer than `urgent_copies` remain."""
+    query_timeout_s: float = 2.0
+    put_timeout_s: float = 30.0
+    """A node that was asked to store a copy is given up after this many seconds of silence."""
+    progress_interval_s: float = 2.0
+    retry_s: float = 5.0
+    """A silent node is asked again after this many seconds.
+
+    It must exceed `progress_interval_s`, at which a working node reports progress.
+    """
+    fetches_at_once: int = 2
+    objects_per_query_max: int = 256
+    objects_counted_max: int = 4096
+    """How many objects have their copies counted in one check. The rest are counted in later checks."""
+    check_soon_s: float = 1.0
+    extra_asked: int = 2
+    urgent_copies: int = 2
+    unreferenced_kept_s: float = 3600.0
+    place_timeout_s: float = 5.0
+    repairs_at_once: int = 8
+    repair_bytes_per_s: float = 2_000_000.0
+    """The average rate, in bytes per second, at which a node serves copies that are not urgent."""
+    repair_burst_bytes: float = 64_000_000.0
+    surplus_kept_s: float = 3600.0
+    """A surplus copy is deleted after there have been enough other copies for this many seconds."""
+    healers_asked_max: int = 16
+    lost_after_start_s: float = 10.0
+    """For this many seconds after a start, no object is reported lost while nodes are offline, because they
+    may not have been contacted yet.
+    """
+    counts_open_max: int = 64
+    counted_per_request_max: int = 4096
+
+
+class MessagingConfig(msgspec.Struct, frozen=True):
+    """Settings for messages between members and their receipts."""
+
+    text_bytes_max: int = 28 * 1024
+    """The largest message text, in bytes.
+
+    It fits in one record together with all wrapped keys and recipients.
+    """
+    recipients_named_max: int = 64
+    keys_per_message_max: int = 128
+    nodes_max: int = 512
+    """The most nodes of all recipients together. Wrapping the key takes about 0.1 ms per node."""
+    messages_kept: int = 256
+    messages_bytes: int = 1024 * 1024
+    receipts_kept: int = 128
+    receipts_bytes: int = 128 * 1024
+    receipt_delay_s: float = 0.3
+    receipt_ids_max: int = 256
+    receipts_pending_max: int = 4096
+
+
+class GroupEventsConfig(msgspec.Struct, frozen=True):
+    """Settings for group events and application events."""
+
+    publish_group_events: bool = True
+    """Whether changes to members and services are published as group events."""
+    data_bytes_max: int = 16 * 1024
+    topic_chars_max: int = 64
+    text_chars_max: int = 300
+    events_kept: int = 256
+    events_bytes: int = 256 * 1024
+    group_kept: int = 128
+    group_bytes: int = 64 * 1024
+    publish_burst_max: int = 4
+    publish_interval_s: float = 60.0
+    """After a burst of `publish_burst_max` events of one kind about one service, only one is published in
+    this many seconds, so that a flapping service cannot flood the history.
+    """
+    rate_limits_max: int = 1024
+    publish_pending_max: int = 64
+    audit_entries_kept: int = 1000
+    """How many executed commands, and how many key transfers, a node keeps in its own audit log, in addition
+    to the group events.
+    """
+    audit_entry_chars_max: int = 1000
+    subscribers_max: int = 256
+    results_max: int = 256
+    result_bytes_max: int = 1024 * 1024
+    wait_s_max: float = 25.0
+    waiting_max: int = 128
+
+
+class AccessConfig(msgspec.Struct, frozen=True):
+    """Settings for the replica locations that a user agent caches."""
+
+    location_ttl_s: float = 10.0
+    """How long, in seconds after a query, a master keeps pushing location changes to the user agent."""
+    refresh_interval_s: float = 3.0
+    locate_timeout_s: float = 1.0
+    full_disks_asked_max: int = 8
+    """If no master knows of a replica, this many nodes with full disks are asked whether they still
+    run one.
+    """
+    subscribers_max: int = 1024
+    interest_s: float = 120.0
+    """How long, in seconds after their last use, a service's locations are kept fresh."""
+    services_watched_max: int = 1024
+    failed_refresh_s: float = 0.3
+    retry_s: float = 0.15
+    push_changes: bool = True
+    """Whether masters push location changes to subscribed user agents.
+
+    Otherwise user agents see changes at their next query.
+    """
+
+
+class SecretsConfig(msgspec.Struct, frozen=True):
+    """Settings for the secrets of services."""
+
+    value_bytes_max: int = 32 * 1024
+    """The largest secret value, in bytes. It fits in one record together with its wrapped keys."""
+    service_bytes_max: int = 56 * 1024
+    """The total size, in bytes, of one service's secrets.
+
+    With the command and configuration, they fit in a request to an environment.
+    """
+    retry_s: float = 1.0
+    wait_s: float = 20.0
+    """How long, in seconds, a replica waits for the keys of its secrets.
+
+    It then fails, and is tried on another executor or later.
+    """
+    holders_asked_max: int = 3
+    """How many key holders a master asks for each key request. Each attempt uses different holders."""
+    kept_s: float = 600.0
+    """How long, in seconds, received keys are kept after the last local replica has gone, in case the replica
+    returns.
+    """
+
+
+class VolumeConfig(msgspec.Struct, frozen=True):
+    """Settings for volumes: primary election, leases and the placement of volume replicas."""
+
+    renew_interval_s: float = 1.0
+    """The interval, in seconds, at which the primary renews its lease.
+
+    `idle_renew_interval_s` applies while no program runs.
+    """
+    idle_renew_interval_s: float = 2.0
+    lease_s: float = 3.0
+    """How long, in seconds, the primary may serve after it sent a lease renewal that a quorum
+    acknowledged.
+    """
+    bound_s: float = 3.2
+    """How long, in seconds after a lease renewal, a voter refuses promises to other nodes.
+
+    `start_bound_s` applies after the voter's own start.
+    """
+    start_bound_s: float = 3.5
+    prepare_interval_s: float = 0.25
+    """The interval, in seconds, between a candidate's `Prepare` messages, and also how long it waits for
+    responses that it does not need.
+    """
+    candidate_grace_s: float = 1.0
+    """How long, in seconds after a request for its promise, a voter tells other candidates to wait."""
+    abandon_after_s: float = 10.0
+    """After this many seconds, a primary without a lease stops its program, and an unsuccessful candidate
+    lets another node try.
+    """
+    newer_data_wait_s: float = 60.0
+    """With `available` consistency, how long, in seconds, freshly started volume replicas wait for one that
+    may have newer data.
+    """
+    voter_timeout_s: float = 10.0
+    """A volume replica that is silent for this many seconds loses its vote."""
+    quick_copy_bytes: int = 64 * 2**20
+    """What a home connection uploads in a minute, in bytes.
+
+    For a larger volume, an offline volume replica is replaced only after `replace_after_s`.
+    """
+    replace_after_s: float = 600.0
+    lag_max_s: float = 2.0
+    """A volume replica that lags by more than this many seconds is not promoted to voter, and writes wait for
+    it only if the quorum needs it.
+    """
+    linger_s: float = 0.05
+    """How long, in seconds, the output gate stays open after the last segment is confirmed, so that waiting
+    responses can leave.
+    """
+    hand_over_s: float = 4.0
+    """How long, in seconds, a stopping node waits for others to take over its primary roles and votes.
+
+    Its programs get half of this time to exit.
+    """
+    disk_failure_backoff_s: float = 20.0
+    """How long, in seconds, a volume replica is not used after a disk failure."""
+    progress_persist_interval_s: float = 5.0
+    """The minimum interval, in seconds, between disk writes of the progress and response counts that lease
+    renewals carry.
+    """
+    reconcile_interval_s: float = 3.0
+    status_timeout_s: float = 0.5
+    """How long, in seconds, a master waits for volume replicas to report their positions.
+
+    A user's request waits `describe_timeout_s`.
+    """
+    describe_timeout_s: float = 2.0
+    branch_retention_s: float = 7 * 86400.0
+    """How long, in seconds, a branch is kept if none of its writes were acknowledged to a client."""
+    surplus_retention_s: float = 86400.0
+    """How long, in seconds, a volume replica is kept after other nodes have replaced it."""
+    trash_retention_s: float = 30 * 86400.0
+    """How long, in seconds, data are kept after the service has dropped its volume or this node may no longer
+    store it.
+    """
+    stable_uptime_share: float = 0.9
+    """A node may vote if it was online for this fraction of the last `stable_window_s`, or of the time since
+    it joined.
+    """
+    stable_window_s: float = 7 * 86400.0
+    downtime_allowance_s: float = 900.0
+    """Downtime, in seconds, that does not count against a node.
+
+    Without it, one restart on a node's first day would cost it its vote.
+    """
+
+
+class CoreConfig(msgspec.Struct, frozen=True):
+    """The complete configuration of the core: one section per mechanism, plus general limits."""
+
+    iterations: IterationConfig = IterationConfig()
+    records: RecordConfig = RecordConfig()
+    quotas: QuotaConfig = QuotaConfig()
+    membership: MembershipConfig = MembershipConfig()
+    presence: PresenceConfig = PresenceConfig()
+    election: ElectionConfig = ElectionConfig()
+    supervision: SupervisionConfig = SupervisionConfig()
+    copies: CopiesConfig = CopiesConfig()
+    access: AccessConfig = AccessConfig()
+    messaging: MessagingConfig = MessagingConfig()
+    group_events: GroupEventsConfig = GroupEventsConfig()
+    secrets: SecretsConfig = SecretsConfig()
+    volumes: VolumeConfig = VolumeConfig()
+    frame_bytes_max: int = 256 * 1024
+    trace_entries_max: int = 256
+    requests_pending_max: int = 256
+    request_timeout_s: float = 30.0
+    goodbye_s: float = 0.5
+
+    def __post_init__(self) -> None:
+        """Raise `ValueError` if an interval is not positive or contradicts another setting."""
+        periods = {
+            "session_interval_s": self.records.session_interval_s,
+            "heartbeat_interval_s": self.presence.heartbeat_interval_s,
+            "probe_interval_s": self.presence.probe_interval_s,
+            "mastership_interval_s": self.election.mastership_interval_s,
+            "check_interval_s": self.supervision.check_interval_s,
+            "refresh_interval_s": self.access.refresh_interval_s,
+        }
+        for name, seconds in periods.items():
+            if not seconds > 0.0:
+                raise ValueError(f"{name} must be more than nothing")
+        if max(self.presence.refutation_s, self.presence.confirm_s) >= self.presence.lapse_s:
+            raise ValueError("no suspicion would become an absence: refutation_s, confirm_s, lapse_s")
+        if self.volumes.lease_s > min(self.volumes.bound_s, self.volumes.start_bound_s):
+            raise ValueError("two could answer at once: lease_s, bound_s, start_bound_s")
+        if self.presence.silence_s > self.presence.doubt_s:
+            raise ValueError("who is doubted would be let go before it is silent: silence_s, doubt_s")
+        if self.election.echo_silence_s < self.presence.echo_s:
+            raise ValueError("a master would be silent while what it says counts: echo_silence_s, echo_s")
+        if self.election.claim_stale_s < self.election.mastership_interval_s:
+            raise ValueError(
+                "a claim would be stale before it is repeated: claim_stale_s, mastership_interval_s"
+            )

@@ -1,0 +1,218 @@
+"""The context passed to every subsystem: identity, randomness, the outbox, and views of other subsystems."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.effects import DurableState
+from colla.core.contract.outbox import Outbox
+from colla.core.contract.roles import Role
+from colla.core.contract.time import Instant
+from colla.core.contract.views import CatalogView, MembershipView, NodeIdentity, PresenceView, RecordsView
+from colla.model.contribution import AgentKind, Contribution
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.rendezvous import rank_nodes_across_members
+
+
+class LocalNodeState:
+    """This node's current contribution, role and attached environments.
+
+    Only the core's top level writes it.
+    """
+
+    def __init__(
+        self, contribution: Contribution, environments: tuple[str, ...], disk_full: bool = False
+    ) -> None:
+        self.disk_full = disk_full
+        self.leaving = False
+        """Whether the node is about to stop or sleep and is handing over its volumes."""
+        self.stable = True
+        """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
+        self.configured = contribution
+        """The contribution as the owner configured it, before the owner's role restricts it."""
+        self.role: Role | None = None
+        """The owner's role in the group, or None if this node is not a member's node (yet)."""
+        self._attached = environments
+        self.isolation: tuple[tuple[str, str], ...] = ()
+        """The isolation level of each attached environment, as (kind, level) pairs."""
+        self.unbounded: tuple[str, ...] = ()
+
+    @property
+    def contribution(self) -> Contribution:
+        """The configured contribution, restricted to what the owner's role allows."""
+        return self.configured if self.role is None else self.role.restrict_contribution(self.configured)
+
+    @property
+    def announced(self) -> Contribution:
+        """The contribution that this node advertises to the group.
+
+        A leaving node is draining and has no dispatcher. A node with a full disk has neither dispatcher nor
+        executor, because both must persist ballots.
+        """
+        contribution = self.contribution
+        if self.leaving:
+            # A master that stays online should place the replacements for this node's replicas.
+            agents = tuple(agent for agent in contribution.agents if agent is not AgentKind.DISPATCHER)
+            contribution = replace(contribution, agents=agents, draining=True)
+        if not self.disk_full:
+            return contribution
+        writing_agents = (AgentKind.DISPATCHER, AgentKind.EXECUTOR)
+        return replace(
+            contribution, agents=tuple(agent for agent in contribution.agents if agent not in writing_agents)
+        )
+
+    @property
+    def environments(self) -> tuple[str, ...]:
+        """The kinds of environment that are both attached and contributed by the owner."""
+        return tuple(kind for kind in self._attached if kind in self.contribution.environments)
+
+    def attach(
+        self,
+        environments: tuple[str, ...],
+        isolation: tuple[tuple[str, str], ...],
+        unbounded: tuple[str, ...] = (),
+    ) -> None:
+        """Replace the attached environments, their isolation levels, and the kinds without resource
+        limits.
+        """
+        self._attached = environments
+        self.isolation = isolation
+        self.unbounded = unbounded
+
+
+class HeartbeatPartners(Protocol):
+    """Lets subsystems request heartbeats with specific nodes. Each pair of nodes shares one heartbeat."""
+
+    def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
+        """Replace the nodes with which to exchange heartbeats for `purpose`, such as "master" or
+        "executor".
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The dependencies shared by all subsystems. All but `outbox`, `rng` and `partners` are read-only."""
+
+    identity: NodeIdentity
+    config: CoreConfig
+    rng: Random
+    outbox: Outbox
+    durable: DurableState
+    """The disk state as loaded at start, from which subsystems restore themselves."""
+    membership: MembershipView
+    presence: PresenceView
+    records: RecordsView
+    catalog: CatalogView
+    own: LocalNodeState
+    partners: HeartbeatPartners
+
+    @property
+    def me(self) -> NodeId:
+        """This node's id."""
+        return self.identity.node
+
+    def online_peers(self) -> list[NodeId]:
+        """Return the online nodes other than this one, sorted by id."""
+        return [node for node in self.presence.present() if node != self.me]
+
+    def dispatchers(self) -> tuple[NodeId, ...]:
+        """Return the online nodes that run a task dispatcher, sorted by id."""
+        return self.presence.nodes_with_agent(AgentKind.DISPATCHER)
+
+    def executors(self) -> tuple[NodeId, ...]:
+        """Return the online nodes that run an executor, sorted by id."""
+        return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
+
+    def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether the service's owner allows the node to master, run and locate it, and get its keys.
+
+        Returns True if the service is not known here yet; callers check again when it becomes known.
+        """
+        known = self.catalog.service(service)
+        return known is None or known.allows_node(node, self.membership.owner_of(node))
+
+    def may_master(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether the node, online or not, is authorized to act as the service's master."""
+        role = self.membership.role_of(node)
+        role_allows = role is not None and role.allows_agent(AgentKind.DISPATCHER)
+        return role_allows and self.is_allowed_node(service, node)
+
+    def dispatchers_for(self, service: ServiceId) -> tuple[NodeId, ...]:
+        """Return the online dispatchers that may master the service, sorted by id."""
+        return self._filter_allowed(self.dispatchers(), service)
+
+    def executors_for(self, service: ServiceId) -> tuple[NodeId, ...]:
+        """Return the online executors that the service's owner allows to run it, sorted by id."""
+        return self._filter_allowed(self.executors(), service)
+
+    def _filter_allowed(self, nodes: tuple[NodeId, ...], service: ServiceId) -> tuple[NodeId, ...]:
+        known = self.catalog.service(service)
+        if known is None or known.specification.runs_on.allows_any:
+            return nodes
+        return tuple(node for node in nodes if known.allows_node(node, self.membership.owner_of(node)))
+
+    def may_run(self, node: NodeId, service: ServiceId | None = None, *, stranded: bool = False) -> bool:
+        """Return whether the node is online and may run replicas (of `service`, if given).
+
+        Replicas on any other node count as lost. Nodes with a full disk are excluded; with `stranded`, only
+        those nodes are included.
+        """
+        if self.disk_full(node) != stranded:
+            return False
+        role = self.membership.role_of(node)
+        role_allows = role is None or role.allows_agent(AgentKind.EXECUTOR)
+        allowed = service is None or self.is_allowed_node(service, node)
+        return role_allows and allowed and self.presence.is_present(node)
+
+    def disk_full(self, node: NodeId) -> bool:
+        """Return whether the node has announced that its disk is full."""
+        entry = self.presence.entry(node)
+        return entry is not None and entry.announcement.disk_full
+
+    def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
+        """Return the online repository agents in rendezvous order for the object, distinct members first."""
+        present = self.presence.nodes_with_agent(AgentKind.REPOSITORY)
+        return rank_nodes_across_members(object_id, present, self.membership.owner_of)
+
+    def quota_member(self, member: MemberId) -> MemberId | None:
+        """Return the member whose share of this node is charged for the resources that `member` uses.
+
+        Returns None for the node's owner, who has no share limit.
+        """
+        owner = self.membership.owner_of(self.me)
+        return None if member == owner else self.membership.charged_member(member, owner)
+
+    def start_number_of(self, node: NodeId) -> int:
+        """Return the node's start number from its latest announcement, or 0 if it is unknown."""
+        entry = self.presence.entry(node)
+        return entry.announcement.start if entry is not None else 0
+
+    def has_liveness_proof(self, node: NodeId, now: Instant) -> bool:
+        """Return whether the node recently proved that it receives this node's messages.
+
+        Without that proof, the node's mastership claims and orders are ignored.
+        """
+        return self.presence.echo_age_s(node, now.boot_s) <= self.config.presence.echo_s
+
+    def require_member(self) -> MemberId:
+        """Return the member who owns this node.
+
+        Raises:
+            CollaError: `not_a_member` if this node has not joined the group.
+        """
+        owner = self.membership.owner_of(self.me)
+        if owner is None:
+            raise CollaError("not_a_member", "This computer does not belong to the group.", "Join it first.")
+        return owner
+
+    def node_name(self, node: NodeId) -> str:
+        """Return the node's name, or a prefix of its id if the node is unknown."""
+        info = self.membership.node(node)
+        return info.name if info is not None else short_id(node)

@@ -1,0 +1,263 @@
+"""Access tokens, with which a phone or a visitor without a node uses services on a member's behalf.
+
+A token is a key pair derived from a password. A record publishes its public key, its scope and its expiry;
+the password is stored nowhere. See decision 0043.
+
+Invariants:
+- A token is valid while the issuing node belongs to the group, until it expires by the verifier's clock or
+  its issuer or an administrator revokes it.
+- Only someone who knows the password can write the record that issues a token. A token that two nodes issue
+  is invalid.
+- The proof that a gateway sends to a serving node is valid only for that gateway and service, and reveals
+  nothing about the password.
+"""
+
+from __future__ import annotations
+
+from base64 import b32encode
+from functools import lru_cache
+from typing import Annotated, ClassVar, Literal
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.contract.config import QuotaConfig
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import WriteRequest
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.members.membership import Membership
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import RecordQuota
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
+from colla.model.keys import SecretKey, verify
+from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
+
+KIND_ISSUED, KIND_REVOKED = "given", "revoked"
+NAME_CHARS_MAX = 64
+SERVICES_MAX = 32
+BODY_BYTES_MAX = 2048
+LIFETIME_S_MAX = 366 * 24 * 3600
+EXPIRES_S_MAX = 10**11
+"""An upper limit for Unix time that every date library can represent."""
+PASSWORD_CHARS = 20
+"""Base32 characters, which make 100 bits. Every member can test guesses offline."""
+PROOF_CACHE_SIZE = 256
+
+AccessTokenState = Literal["valid", "expired", "revoked", "void"]
+
+
+class AccessTokenBody(msgspec.Struct, frozen=True):
+    """The body of the record that issues an access token. The record's subject is the token's public key.
+
+    Empty `services` means all services. `proof` is the token's signature over `issuer_statement`.
+    """
+
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+    services: Annotated[tuple[ServiceId, ...], Meta(max_length=SERVICES_MAX)]
+    expires_s: Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
+    proof: bytes
+
+
+class AccessToken(msgspec.Struct, frozen=True):
+    """An access token and its state at one point in time."""
+
+    id: bytes
+    grant: AccessTokenBody
+    member: MemberId
+    state: AccessTokenState
+    record: Record
+    revocation: Record | None
+
+    def allows(self, service: ServiceId) -> bool:
+        """Return whether the token is valid and grants access to `service`."""
+        return self.state == "valid" and (not self.grant.services or service in self.grant.services)
+
+
+class CreateAccessToken(WriteRequest, frozen=True):
+    """Request to issue an access token for `key`.
+
+    The response is the number of nodes that store the record.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
+    key: SecretKey
+    name: str
+    services: tuple[ServiceId, ...]
+    lifetime_s: float
+
+
+class RevokeAccessToken(WriteRequest, frozen=True):
+    """Request to revoke an access token. The response is the number of nodes that store the revocation."""
+
+    record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
+    id: bytes
+
+
+def make_password(randomness: bytes) -> str:
+    """Return a password that is easy to type on a phone, made from at least 13 random bytes."""
+    characters = b32encode(randomness).decode().lower()
+    return "-".join(characters[at : at + 4] for at in range(0, PASSWORD_CHARS, 4))
+
+
+def derive_token_key(group: GroupId, password: str) -> SecretKey:
+    """Derive an access token's key from its password.
+
+    Case, hyphens and spaces are ignored. The digits 0 and 1 are read as "o" and "l".
+    """
+    characters = password.lower().translate(str.maketrans("01", "ol", "- "))
+    return SecretKey(digest(b"colla pass 1" + group + characters.encode(errors="replace")))
+
+
+def issuer_statement(issuer: NodeId) -> bytes:
+    """Return the bytes that an access token's key signs to bind the token to the issuing node."""
+    return b"colla pass given 1" + issuer
+
+
+def make_gateway_proof(key: SecretKey, gateway: NodeId, service: ServiceId) -> bytes:
+    """Return a proof for the serving node that a client presented the token to `gateway` for `service`."""
+    return key.public + key.sign(_gateway_statement(gateway, service))
+
+
+def _gateway_statement(gateway: NodeId, service: ServiceId) -> bytes:
+    return b"colla pass shown 1" + gateway + service
+
+
+_decode = msgspec.msgpack.Decoder(AccessTokenBody).decode
+_verify_cached = lru_cache(PROOF_CACHE_SIZE)(verify)
+
+
+def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
+    """Register the topic of access tokens, with its validator and quota, in the record set."""
+    quota = RecordQuota(
+        subjects_max=quotas.access_tokens,
+        subject_records_max=quotas.subject_records,
+        body_bytes_max=BODY_BYTES_MAX,
+    )
+    record_set.register(TOPIC_ACCESS_TOKENS, _validate_record, quota=quota)
+
+
+def _validate_record(record: Record) -> None:
+    if record.key.kind != KIND_ISSUED:
+        return
+    try:
+        grant = _decode(record.body)
+    except DECODE_ERRORS as error:
+        raise ValueError(f"malformed pass: {error}") from None
+    if not grant.name.isprintable() or not verify(
+        record.key.subject, issuer_statement(record.log.node), grant.proof
+    ):
+        raise ValueError("the pass has an unreadable name, or is not its author's")
+
+
+class AccessTokens:
+    """Issues, revokes, lists and verifies the group's access tokens."""
+
+    def __init__(self, context: Context, membership: Membership, writes: RecordWriter) -> None:
+        self._context = context
+        self._records = context.records
+        self._membership = membership
+        self._writes = writes
+
+    def list_all(self, now: Instant) -> list[AccessToken]:
+        """Return all access tokens, including expired and revoked ones, oldest first."""
+        keys = self._records.keys(TOPIC_ACCESS_TOKENS, KIND_ISSUED)
+        found = [one for key in keys for one in self._find_by_id(key.subject, now)]
+        return sorted(found, key=lambda one: one.record.stamp)
+
+    def find_valid(self, token_id: bytes, now: Instant) -> AccessToken | None:
+        """Return the access token whose public key is `token_id`, or None if there is no valid one."""
+        return next((one for one in self._find_by_id(token_id, now) if one.state == "valid"), None)
+
+    def verify_gateway_proof(
+        self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant
+    ) -> AccessToken | None:
+        """Verify a proof from `make_gateway_proof`, and return its token if that grants access to
+        `service`.
+        """
+        found = self.find_valid(proof[:KEY_BYTES], now)
+        if found is None or not found.allows(service):
+            return None
+        return (
+            found
+            if _verify_cached(found.id, _gateway_statement(gateway, service), proof[KEY_BYTES:])
+            else None
+        )
+
+    def _find_by_id(self, token_id: bytes, now: Instant) -> list[AccessToken]:
+        """Return one token for each node that claims to have issued this key."""
+        records = {
+            one.log.node: one
+            for one in self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
+        }
+        revocations = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, token_id))
+        found = []
+        for node, record in records.items():
+            writer = self._membership.author_of(record)
+            if writer is None:
+                continue
+            grant = _decode(record.body)
+            revocation = next(
+                (one for one in revocations if self._is_valid_revocation(one, writer.member)), None
+            )
+            state: AccessTokenState = "valid" if now.wall_s < grant.expires_s else "expired"
+            if revocation is not None:
+                state = "revoked"
+            elif len(records) > 1 or self._membership.owner_of(node) != writer.member:
+                state = "void"
+            found.append(AccessToken(token_id, grant, writer.member, state, record, revocation))
+        return found
+
+    def _is_valid_revocation(self, record: Record, issuer: MemberId) -> bool:
+        # Any current or former node of the issuer counts, so that removing that node cannot revive the token.
+        writer = self._membership.author_of(record)
+        is_admin = writer is not None and writer.role.has_permission(Permission.ADMINISTER)
+        return is_admin or record.log.node in self._membership.nodes_of(issuer)
+
+    @handles(CreateAccessToken)
+    def create(self, request_id: int, request: CreateAccessToken, now: Instant) -> None:
+        """Write the record that issues an access token.
+
+        Raises:
+            CollaError: `bad_pass` for an invalid name, lifetime or service list, or `not_a_member`.
+        """
+        self._context.require_member()
+        name = request.name.strip()
+        if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
+            hint = f"Say whom it is for in 1 to {NAME_CHARS_MAX} characters."
+            raise CollaError("bad_token", "That is no name for a pass.", hint)
+        if not 1 <= request.lifetime_s <= LIFETIME_S_MAX:
+            raise CollaError(
+                "bad_token", "A pass lasts from a second to a year.", "Choose a time within that."
+            )
+        if len(request.services) > SERVICES_MAX:
+            raise CollaError(
+                "bad_token", f"A pass names {SERVICES_MAX} services at most.", "Give one for all."
+            )
+        proof = request.key.sign(issuer_statement(self._context.me))
+        body = encode_body(
+            AccessTokenBody(name, request.services, int(now.wall_s + request.lifetime_s), proof)
+        )
+        self._writes.submit_for_request(
+            request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_ISSUED, request.key.public), body)], int, now
+        )
+
+    @handles(RevokeAccessToken)
+    def revoke(self, request_id: int, request: RevokeAccessToken, now: Instant) -> None:
+        """Write the record that revokes an access token.
+
+        Raises:
+            CollaError: `not_allowed` unless the member is the issuer or an administrator, or `not_a_member`.
+        """
+        member, role = self._context.require_member(), self._membership.role_of(self._context.me)
+        is_admin = role is not None and role.has_permission(Permission.ADMINISTER)
+        if not any(is_admin or one.member == member for one in self._find_by_id(request.id, now)):
+            raise CollaError(
+                "not_allowed", "That is no pass of yours.", "Ask who gave it, or an administrator."
+            )
+        self._writes.submit_for_request(
+            request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_REVOKED, request.id), b"")], int, now
+        )

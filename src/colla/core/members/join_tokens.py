@@ -1,0 +1,313 @@
+"""Join tokens: the record that the group stores for an invite, and the text that the invited person receives.
+
+The text is designed to survive chat programs. It is `colla1` followed by base32 in the bech32 alphabet (BIP
+173), which has no look-alike characters:
+
+    colla1 | base32( length (2) | check of the length (1) | payload | checksum (5) )
+
+The length distinguishes a truncated text from a corrupted one. Whitespace and case are ignored. The payload
+contains everything needed to join: the group id, the token's seed, and contact nodes with their addresses. It
+is a bearer credential: anyone who has the text can use it until its uses run out.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from random import Random
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.contract.config import MembershipConfig
+from colla.core.contract.roles import Role
+from colla.core.contract.time import Instant
+from colla.core.contract.views import NodeIdentity
+from colla.core.members.facts import (
+    HEADS_MAX,
+    USES_MAX,
+    JoinClaim,
+    JoinTokenBody,
+    required_inviter_role,
+    sign_claim,
+)
+from colla.core.members.membership import Membership
+from colla.core.members.resolution import JoinTokenStatus
+from colla.core.presence.presence import Presence
+from colla.model.contribution import AgentKind
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import KEY, GroupId, MemberId, NodeId, check_name, digest
+from colla.model.keys import SecretKey
+
+PREFIX = "colla"
+VERSION = "1"
+TEXT_CHARS_MAX = 8192
+PAYLOAD_BYTES_MAX = 4096
+CONTACTS_MAX = 4
+ADDRESSES_PER_CONTACT_MAX = 6
+ADDRESS_CHARS_MAX = 255
+CHECKSUM_BYTES = 5
+HEADER_BYTES = 3
+RELAY_PREFIX = "relay:"
+NO_MEMBER = MemberId(b"")
+
+_ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+_RFC4648 = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
+_TO_TEXT = str.maketrans(_RFC4648, _ALPHABET)
+_FROM_TEXT = str.maketrans(_ALPHABET, _RFC4648)
+
+_Address = Annotated[str, Meta(min_length=1, max_length=ADDRESS_CHARS_MAX)]
+
+
+class JoinContact(msgspec.Struct, frozen=True, array_like=True):
+    """A node that may admit a joining node, with its addresses at the time when the token was created."""
+
+    node: Annotated[NodeId, KEY]
+    addresses: Annotated[tuple[_Address, ...], Meta(max_length=ADDRESSES_PER_CONTACT_MAX)]
+
+
+class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
+    """The decoded content of a join token's text. `author` is the node that wrote the token's record."""
+
+    group: Annotated[GroupId, KEY]
+    group_name: Annotated[str, Meta(min_length=1, max_length=63)]
+    seed: Annotated[bytes, KEY]
+    author: Annotated[NodeId, KEY]
+    own_node: bool
+    expires_s: float
+    contacts: Annotated[tuple[JoinContact, ...], Meta(min_length=1, max_length=CONTACTS_MAX)]
+    reachable: bool = False
+    """Whether a contact was known to accept inbound connections when the token was created."""
+    external_relay: Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)] = ""
+    """The URL of an external relay at which the author listens.
+
+    It is used only if the joining user agrees.
+    """
+
+    def make_claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
+        """Build the signed claim with which `node` asks to join.
+
+        `member` and `member_name` are ignored if the token adds a node for an existing member.
+
+        Raises:
+            CollaError: `bad_name` if a name is not a valid DNS label.
+        """
+        check_name("computer", node_name)
+        if not self.own_node:
+            check_name("member", member_name)
+        secret = SecretKey(self.seed)
+        member_key = None if self.own_node else member
+        return sign_claim(self.group, secret, self.author, node, node_name, member_key, member_name)
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """A new join token: the record `body` that this node must write, and the `text` for the invited
+    person.
+    """
+
+    body: JoinTokenBody
+    text: str
+
+
+def make_invitation(
+    identity: NodeIdentity,
+    membership: Membership,
+    contacts: Sequence[JoinContact],
+    own_node: bool,
+    valid_s: float,
+    rng: Random,
+    now: Instant,
+    role: Role = Role.MEMBER,
+    uses: int = 1,
+    member: MemberId = NO_MEMBER,
+) -> Invitation:
+    """Create a join token. The caller checks permissions with `MembershipAdmin.check_may_invite`.
+
+    Args:
+        contacts: This node first, then other nodes, the most reachable ones first.
+        own_node: Add a node for this node's member, or for `member`, instead of inviting new members.
+        valid_s: The token's lifetime in seconds.
+    Raises:
+        CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `ticket_too_long`.
+    """
+    inviter = membership.owner_of(identity.node)
+    if inviter is None:
+        raise CollaError("not_a_member", "This computer is not in the group.", "Join the group first.")
+    if not 0 < valid_s <= MembershipConfig().join_token_expiry_max_s:
+        raise CollaError("bad_expiry", "A ticket is valid for up to a year.", "Choose a shorter time.")
+    if not 1 <= uses <= USES_MAX:
+        raise CollaError("bad_uses", f"A ticket is for 1 to {USES_MAX} uses.", "Choose such a number.")
+    chosen = choose_contacts([contact for contact in contacts if contact.addresses])
+    if not chosen:
+        raise CollaError(
+            "no_address",
+            "No computer of the group has an address that a joiner could use.",
+            "Connect this computer to a network first; `colla doctor` says more.",
+        )
+    secret = SecretKey(rng.randbytes(32))
+    expires_s = now.wall_s + valid_s
+    past = membership.heads()[:HEADS_MAX]
+    body = JoinTokenBody(secret.public, inviter, expires_s, own_node, role, uses, member, past)
+    text = JoinTokenPayload(
+        identity.group,
+        membership.group_name,
+        secret.seed,
+        identity.node,
+        own_node,
+        expires_s,
+        chosen,
+    )
+    return Invitation(body, encode_join_token(text))
+
+
+def join_token_state(membership: Membership, author: NodeId, status: JoinTokenStatus, wall_s: float) -> str:
+    """Return a join token's state at Unix time `wall_s`: `revoked`, `used`, `void`, `expired` or `open`.
+
+    `void` means that the author has left or the inviter has lost the required role.
+    """
+    (token_body, *_) = [fact.body for fact in status.token_facts if isinstance(fact.body, JoinTokenBody)]
+    role = membership.role(token_body.inviter)
+    if status.revoked:
+        return "revoked"
+    if len(status.admitted) >= status.uses:
+        return "used"
+    if membership.node(author) is None or role is None or role.rank < required_inviter_role(token_body).rank:
+        return "void"
+    return "expired" if token_body.expires_s < wall_s else "open"
+
+
+def list_contacts(me: NodeId, membership: Membership, presence: Presence) -> list[JoinContact]:
+    """Return the group's other nodes with their addresses, as candidate contacts for a join token.
+
+    Nodes that accept inbound connections come first, even if they are offline now. A remote node can reach no
+    others, and a token has space for only a few contacts.
+    """
+
+    def is_unreachable(node: NodeId) -> bool:
+        entry = presence.entry(node)
+        return entry is None or not entry.announcement.reachable
+
+    present = [node for node in presence.nodes_with_agent(AgentKind.GROUP) if node != me]
+    others = [info.id for info in membership.nodes() if info.id != me and info.id not in present]
+    return [
+        JoinContact(node, presence.addresses(node))
+        for node in sorted([*present, *others], key=is_unreachable)
+    ]
+
+
+def choose_contacts(candidates: Sequence[JoinContact]) -> tuple[JoinContact, ...]:
+    """Return the first contacts and addresses, as many as fit in a join token.
+
+    Relay addresses are omitted, because relays serve only members.
+    """
+    chosen: list[JoinContact] = []
+    for contact in candidates:
+        usable = tuple(address for address in contact.addresses if _is_usable_for_joining(address))
+        if usable:
+            chosen.append(JoinContact(contact.node, usable[:ADDRESSES_PER_CONTACT_MAX]))
+    return tuple(chosen[:CONTACTS_MAX])
+
+
+def _is_usable_for_joining(address: str) -> bool:
+    return 0 < len(address) <= ADDRESS_CHARS_MAX and not address.startswith(RELAY_PREFIX)
+
+
+def encode_join_token(join_token: JoinTokenPayload) -> str:
+    """Encode a join token as the text to send to the invited person.
+
+    Raises:
+        CollaError: `ticket_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
+    """
+    payload = msgspec.msgpack.encode(join_token)
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise CollaError(
+            "invite_too_long",
+            "The addresses of this computer are too long for a ticket.",
+            "Configure fewer or shorter addresses.",
+        )
+    length = len(payload).to_bytes(2)
+    data = length + digest(length)[:1] + payload + digest(payload)[:CHECKSUM_BYTES]
+    return PREFIX + VERSION + base64.b32encode(data).decode().rstrip("=").translate(_TO_TEXT)
+
+
+def decode_join_token(text: str) -> JoinTokenPayload:
+    """Parse a join token that a user pasted, ignoring whitespace and case.
+
+    Raises:
+        CollaError: `ticket_mangled`, `ticket_truncated` or `ticket_version`.
+    """
+    if len(text) > TEXT_CHARS_MAX:
+        raise _corrupted_error()
+    compact = "".join(text.split()).lower()
+    _check_prefix(compact)
+    characters = compact[len(PREFIX) + len(VERSION) :]
+    data = _decode_characters(characters)
+    if len(data) < HEADER_BYTES:
+        raise _truncated_error()
+    length = int.from_bytes(data[:2])
+    if digest(data[:2])[:1] != data[2:HEADER_BYTES] or length > PAYLOAD_BYTES_MAX:
+        raise _corrupted_error()
+    whole = HEADER_BYTES + length + CHECKSUM_BYTES
+    if len(data) < whole:
+        raise _truncated_error()
+    payload, checksum = data[HEADER_BYTES : HEADER_BYTES + length], data[HEADER_BYTES + length :]
+    # Encoding again detects what the decoder tolerates: extra bits or characters at the end.
+    canonical = base64.b32encode(data).decode().rstrip("=").translate(_TO_TEXT) == characters
+    if len(data) > whole or digest(payload)[:CHECKSUM_BYTES] != checksum or not canonical:
+        raise _corrupted_error()
+    try:
+        return msgspec.msgpack.decode(payload, type=JoinTokenPayload)
+    except DECODE_ERRORS:
+        raise _version_error() from None
+
+
+def _check_prefix(compact: str) -> None:
+    whole = PREFIX + VERSION
+    if compact.startswith(whole):
+        return
+    if whole.startswith(compact) and compact:
+        raise _truncated_error()
+    rest = compact[len(PREFIX) :]
+    if compact.startswith(PREFIX) and rest[0].isdigit():
+        raise _version_error()
+    raise _corrupted_error()
+
+
+def _decode_characters(characters: str) -> bytes:
+    if any(character not in _ALPHABET for character in characters):
+        raise _corrupted_error()
+    if len(characters) % 8 in (1, 3, 6):
+        # No byte string encodes to this length. Decode the rest, since only the length field shows what is
+        # missing.
+        characters = characters[:-1]
+        return base64.b32decode(_to_padded_base32(characters)) if characters else b""
+    return base64.b32decode(_to_padded_base32(characters))
+
+
+def _to_padded_base32(characters: str) -> str:
+    return characters.translate(_FROM_TEXT) + "=" * (-len(characters) % 8)
+
+
+def _corrupted_error() -> CollaError:
+    return CollaError(
+        "invite_malformed",
+        "This is not a ticket as it was sent: some of its characters are wrong.",
+        "Copy it again from the message, all of it, or ask for a new one with `colla invite`.",
+    )
+
+
+def _truncated_error() -> CollaError:
+    return CollaError(
+        "invite_truncated",
+        "The end of the ticket is missing.",
+        "Copy the whole ticket from the message; it begins with 'colla1' and may be several lines long.",
+    )
+
+
+def _version_error() -> CollaError:
+    return CollaError(
+        "invite_version",
+        "This ticket was made by another version of colla, which this one does not understand.",
+        "Update colla on this computer, or ask the inviter to update and to send a new ticket.",
+    )

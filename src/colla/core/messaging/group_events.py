@@ -1,0 +1,860 @@
+"""Events that applications publish, and events about the group's members and services.
+
+Applications publish under their own topic names (`ApplicationEventBody`). A `GroupEvent` is published by the
+one responsible node: the master of a service, the executor of a replica, the admitting node, or the node on
+which a member made the change. Node events that concern the whole group become such records too. The two
+kinds are separate record streams, so a noisy application cannot push the group's history out of retention.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import deque
+from collections.abc import Sequence
+from typing import Annotated, Any, ClassVar
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.config import GroupEventsConfig, QuotaConfig
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import (
+    DropLocalEntry,
+    DurableState,
+    LocalEvent,
+    RequestRefusal,
+    Respond,
+    StoreLocalEntry,
+)
+from colla.core.contract.events import (
+    CoreRequest,
+    MembershipChanged,
+    RecordsChanged,
+    SessionEnded,
+    WriteRequest,
+)
+from colla.core.contract.outbox import Outbox
+from colla.core.contract.time import Instant
+from colla.core.contract.views import RecordChange
+from colla.core.members.requests import (
+    LeaveGroup,
+    RemoveMember,
+    RemoveNode,
+    RenameMember,
+    RenameNode,
+    SetMemberRole,
+)
+from colla.core.messaging.journal import LongPolls, StreamJournal, author_of
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import RecordQuota, StreamRetention
+from colla.core.services.requests import (
+    CreateService,
+    ModifyService,
+    RemoveService,
+    SetActive,
+    SetAllowedNodes,
+    SetReplicas,
+    TransferService,
+)
+from colla.core.volumes.requests import ForceFailover
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, MemberId, NodeId, ServiceId, random_id, short_id
+from colla.model.record import (
+    TOPIC_EVENTS,
+    TOPIC_GROUP_EVENTS,
+    TOPIC_MESSAGES,
+    Record,
+    RecordKey,
+    encode_body,
+)
+
+KIND_PUBLISHED, KIND_GROUP_EVENT = "published", "happened"
+GROUP_TOPIC = "group"
+"""The topic name under which subscribers receive the group's own events. Applications may not use it."""
+TOPIC_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?")
+NAME_CHARS_MAX, TEXT_CHARS_MAX = 256, 4096
+"""Limits for received events. This version writes shorter ones (`GroupEventsConfig`)."""
+GROUP_EVENT_KINDS = {
+    "admitted": "joined",
+    "inherited": "role_changed",
+    "repaired": "repaired",
+    "missing_replicas": "missing",
+    "missing_secrets": "missing",
+    "took_over": "took_over",
+    "reactivated": "reactivated",
+    "replica_ready": "runs",
+    "replica_stopped": "stopped",
+    "refused": "refused",
+    "unkept": "unkept",
+    "keys_given": "keys_given",
+    "branched": "branched",
+}
+"""Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
+AUDITED_KINDS = ("keys_given", "exec")
+"""Event kinds that belong to the audit log and are never rate-limited."""
+SUBSCRIBER_ENTRY_PREFIX = "subscriber/"
+POSITION_BYTES = 8
+AUDIT_ENTRY_PREFIX = "trace/"
+SUBSCRIBER_CHARS_MAX = 64
+
+_OPTIONAL_KEY = Meta(max_length=KEY_BYTES)
+
+
+class ApplicationEventBody(msgspec.Struct, frozen=True, array_like=True):
+    """An event that an application published.
+
+    `data` is JSON text, and `service` is the publisher or empty.
+    """
+
+    topic: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+    data: bytes
+    service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)] = ServiceId(b"")
+
+
+class GroupEvent(msgspec.Struct, frozen=True, array_like=True):
+    """An event about the group's members, nodes or services.
+
+    `kind` is stable and `text` is for users. The ids say what the event concerns, and may be empty.
+    """
+
+    kind: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+    text: Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+    service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)] = ServiceId(b"")
+    node: Annotated[NodeId, _OPTIONAL_KEY] = NodeId(b"")
+    member: Annotated[MemberId, _OPTIONAL_KEY] = MemberId(b"")
+
+
+class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
+    """An event in the audit log, with the node that reported it and the Unix time in milliseconds."""
+
+    at_ms: int
+    author: NodeId
+    event: GroupEvent
+
+
+_application_event_decoder = msgspec.msgpack.Decoder(ApplicationEventBody)
+_group_event_decoder = msgspec.msgpack.Decoder(GroupEvent)
+
+
+# API requests. `wait_s` is the longest time that a long poll waits for a first result.
+
+
+class PublishEvent(WriteRequest, frozen=True):
+    """Request to publish an application event with JSON `data` under `topic`.
+
+    The response is `EventPublished`.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_MESSAGES
+
+    topic: str
+    data: bytes
+    service: ServiceId = ServiceId(b"")
+
+
+class EventPublished(msgspec.Struct, frozen=True):
+    """The id of a published event, and the number of nodes that durably store it."""
+
+    event: bytes
+    copies: int
+
+
+class ListEvents(CoreRequest, frozen=True):
+    """Request for the events after position `after`, or after a subscriber's cursor. The response is
+    `EventPage`.
+
+    Empty `topics` means all topics. A new subscriber starts at the end, or with `from_start` at the oldest
+    retained event. If there is no event, the request waits up to `wait_s` seconds.
+    """
+
+    after: int = 0
+    subscriber: str = ""
+    topics: tuple[str, ...] = ()
+    from_start: bool = False
+    limit: int = 256
+    wait_s: float = 0.0
+
+    def needs_disk(self) -> bool:
+        return bool(self.subscriber)
+
+
+class ListedEvent(msgspec.Struct, frozen=True):
+    """One event with its journal position.
+
+    Application events have JSON `data`; group events have `kind` and `text`.
+    """
+
+    position: int
+    id: bytes
+    topic: str
+    author: NodeId
+    member: MemberId
+    at_ms: int
+    data: bytes
+    kind: str
+    text: str
+    service: ServiceId
+    about_node: NodeId
+    about_member: MemberId
+
+
+class EventPage(msgspec.Struct, frozen=True):
+    """A page of events in order.
+
+    The next page starts after `position`; `last` means that none is left for now.
+    """
+
+    events: tuple[ListedEvent, ...]
+    position: int
+    last: bool
+
+
+class AckEvents(CoreRequest, frozen=True):
+    """Request to advance a subscriber's cursor to `position`. The response is `SubscriberPosition`."""
+
+    subscriber: str
+    position: int
+
+    def needs_disk(self) -> bool:
+        return True
+
+
+class RemoveSubscriber(CoreRequest, frozen=True):
+    """Request to delete a subscriber's cursor. The response is its last `SubscriberPosition`."""
+
+    subscriber: str
+
+    def needs_disk(self) -> bool:
+        return True
+
+
+class SubscriberPosition(msgspec.Struct, frozen=True):
+    """The journal position up to which a subscriber has acknowledged events."""
+
+    name: str
+    position: int
+
+
+class AuditExec(CoreRequest, frozen=True):
+    """Request to audit a command that the node `requester` is about to run in a local replica.
+
+    The response is None, and is sent once the audit record is on disk.
+    """
+
+    requester: NodeId
+    service: ServiceId
+    command: tuple[str, ...]
+
+    def needs_disk(self) -> bool:
+        return True
+
+
+class EventPollTimeout(Timer, frozen=True):
+    """Timer that ends a long poll for events. It is stale if the request was already answered."""
+
+    request: int
+
+
+class GroupEvents:
+    """Handles requests to publish, list and subscribe to events, and publishes this node's group events."""
+
+    TOPICS = (TOPIC_EVENTS, TOPIC_GROUP_EVENTS)
+
+    def __init__(self, context: Context, record_set: RecordSet, writes: RecordWriter) -> None:
+        self._unkept: dict[ServiceId, dict[NodeId, str]] = {}
+        self._warnings_position = 0
+        self._context = context
+        self._record_set = record_set
+        self._writes = writes
+        outbox, durable = context.outbox, context.durable
+        self._config = context.config.group_events
+        self.subscribers = SubscriberCursors(self._config.subscribers_max, outbox, durable)
+        self.journal = StreamJournal(
+            "events",
+            self.TOPICS,
+            record_set,
+            lambda record: author_of(context.membership, record) is not None,
+            outbox,
+            durable,
+            self.subscribers.max_position,
+        )
+        self._long_polls: LongPolls[ListEvents] = LongPolls(self._config, outbox, EventPollTimeout)
+        self._event_filter = GroupEventFilter(self._config)
+        self._audit_log = LocalAuditLog(self._config, outbox, durable)
+        self._unpublished: deque[GroupEvent] = deque(maxlen=self._config.publish_pending_max)
+        self._pending_changes: dict[int, GroupEvent] = {}
+
+    def start(self, now: Instant) -> None:
+        """Assign journal positions to events that a crash left without one."""
+        self._update_journal((), now)
+
+    def _update_journal(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        """Update the journal after records or frontiers changed, and respond to long polls that now have
+        results.
+        """
+        if self.journal.update(changes).added:
+            for request_id, request in self._long_polls.all():
+                found = self._read_page(request)
+                if found.events:
+                    self._long_polls.release(request_id)
+                    self._respond(request_id, found)
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        """Add new event records to the journal, and wake the long polls."""
+        relevant = [change for change in changes if change.topic in self.TOPICS]
+        if relevant:
+            self._update_journal(relevant, now)
+
+    @handles(SessionEnded)
+    def on_session_ended(self, *session: Any) -> None:
+        """Update the journal and publish queued events, since a session may move frontiers and allow
+        writes.
+        """
+        now = session[-1]
+        self._update_journal((), now)
+        self._flush(now)
+
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> None:
+        """Update the journal, since records of more authors may be valid now."""
+        self._update_journal((), now)
+
+    # Requests.
+
+    @handles(ListEvents)
+    def list_events(self, request_id: int, request: ListEvents, now: Instant) -> None:
+        """Respond with the matching events, waiting up to `wait_s` seconds if there is none yet."""
+        if request.subscriber:
+            self.subscribers.get_or_create(
+                request.subscriber, 0 if request.from_start else self.journal.last_position
+            )
+        found = self._read_page(request)
+        if found.events or not self._long_polls.hold(request_id, request, request.wait_s, now):
+            self._respond(request_id, found)
+
+    @handles(EventPollTimeout)
+    def on_poll_timeout(self, timer: EventPollTimeout, late_s: float, now: Instant) -> None:
+        """Respond to a long poll that has timed out."""
+        request = self._long_polls.release(timer.request)
+        if request is not None:
+            self._respond(timer.request, self._read_page(request))
+
+    @handles(AckEvents)
+    def ack(self, request_id: int, request: AckEvents, now: Instant) -> None:
+        """Advance a subscriber's cursor, and respond with its position."""
+        name = request.subscriber
+        position = self.subscribers.ack(name, request.position, self.journal.last_position)
+        self._respond(request_id, SubscriberPosition(name, position))
+
+    @handles(RemoveSubscriber)
+    def remove_subscriber(self, request_id: int, request: RemoveSubscriber, now: Instant) -> None:
+        """Delete a subscriber's cursor, and respond with its last position."""
+        name = request.subscriber
+        position = self.subscribers.all().get(name, 0)
+        self.subscribers.remove_subscriber(name)
+        self._respond(request_id, SubscriberPosition(name, position))
+
+    @handles(PublishEvent)
+    def publish(self, request_id: int, request: PublishEvent, now: Instant) -> None:
+        """Write an application event, and respond when it is durable.
+
+        Raises:
+            CollaError: `bad_topic` or `too_large`.
+        """
+        check_topic(request.topic, self._config.topic_chars_max)
+        if len(request.data) > self._config.data_bytes_max:
+            limit = (
+                f"It may have {self._config.data_bytes_max // 1024} KiB; larger things are shared as objects."
+            )
+            raise CollaError("too_large", "The event's data is too long.", limit)
+        event = random_id(self._context.rng)
+        items = [
+            (
+                RecordKey(KIND_PUBLISHED, event),
+                encode_body(ApplicationEventBody(request.topic, request.data, request.service)),
+            )
+        ]
+        self._writes.submit_for_request(
+            request_id, TOPIC_EVENTS, items, lambda copies: EventPublished(event, copies), now
+        )
+
+    def _read_page(self, request: ListEvents) -> EventPage:
+        position = request.after
+        if request.subscriber:
+            # A long poll may outlive its subscriber, in which case it returns nothing.
+            position = self.subscribers.all().get(request.subscriber, self.journal.last_position)
+        limit = max(1, min(request.limit, self._config.results_max))
+        found: list[ListedEvent] = []
+        size = 0
+        for at, record in self.journal.after(position):
+            event = self._try_decode(at, record)
+            if event is None or (request.topics and event.topic not in request.topics):
+                continue
+            size += len(event.data)
+            if len(found) >= limit or (found and size > self._config.result_bytes_max):
+                return EventPage(tuple(found), found[-1].position, last=False)
+            found.append(event)
+        return EventPage(tuple(found), self.journal.last_position, last=True)
+
+    def _try_decode(self, position: int, record: Record) -> ListedEvent | None:
+        quarantine = self._record_set.quarantine
+        return quarantine.try_read(
+            "the event", record.key.subject, lambda: self._decode(position, record), None
+        )
+
+    def _decode(self, position: int, record: Record) -> ListedEvent | None:
+        event, member = decode_event(record), author_of(self._context.membership, record)
+        if event is None or member is None:
+            return None
+        published = (
+            event if isinstance(event, ApplicationEventBody) else ApplicationEventBody(GROUP_TOPIC, b"")
+        )
+        group_event = event if isinstance(event, GroupEvent) else GroupEvent("", "")
+        return ListedEvent(
+            position=position,
+            id=record.key.subject,
+            topic=published.topic,
+            author=record.log.node,
+            member=member,
+            at_ms=record.stamp.wall_ms,
+            data=published.data,
+            kind=group_event.kind,
+            text=group_event.text,
+            service=event.service,
+            about_node=group_event.node,
+            about_member=group_event.member,
+        )
+
+    def _respond(self, request_id: int, result: Any) -> None:
+        self._context.outbox.put(Respond(request_id, result))
+
+    # The audit log.
+
+    @handles(AuditExec)
+    def audit_exec(self, request_id: int, request: AuditExec, now: Instant) -> None:
+        """Record an exec in the audit log, and publish it as a group event.
+
+        The group sees only the program name. The arguments may contain passwords and stay on this node.
+        """
+        context = self._context
+        member = context.membership.owner_of(request.requester) or MemberId(b"")
+        who = f"{_member_name(context, member)} on {context.node_name(request.requester)}"
+        where = f"beside {_service_name(context, request.service)} on {context.node_name(context.me)}"
+        brief, whole = (
+            f"{who} ran {where}: {shlex.join(words)}" for words in (request.command[:1], request.command)
+        )
+        event = GroupEvent("exec", brief, request.service, request.requester, member)
+        self._audit_log.append(AuditRecord(now.wall_ms, context.me, replace(event, text=whole)))
+        self._publish_group_event(event, now)
+        self._respond(request_id, None)
+
+    def audit_records(self) -> list[AuditRecord]:
+        """Return this node's audit log, plus the audited events of other nodes that are still retained."""
+        found = self._audit_log.all()
+        for position, record in self.journal.after(0):
+            one = self._try_decode(position, record)
+            if one is not None and one.kind in AUDITED_KINDS and one.author != self._context.me:
+                event = GroupEvent(one.kind, one.text, one.service, one.about_node, one.about_member)
+                found.append(AuditRecord(one.at_ms, one.author, event))
+        return found
+
+    def unpersisted_write_warnings(self) -> dict[ServiceId, dict[NodeId, str]]:
+        """Return the nodes' warnings, since each service's last update, that it writes outside its volume."""
+        for position, record in self.journal.after(self._warnings_position):
+            one = self._try_decode(position, record)
+            if one is not None and one.kind == "unkept" and self._context.catalog.service(one.service):
+                self._unkept.setdefault(one.service, {})[one.author] = one.text
+            elif one is not None and one.kind in ("updated", "eliminated"):
+                self._unkept.pop(one.service, None)
+        self._warnings_position = self.journal.last_position
+        return self._unkept
+
+    # Publishing group events.
+
+    def on_node_event(self, node_event: LocalEvent, now: Instant) -> None:
+        """Publish a node event as a group event if it concerns the whole group and is within the rate
+        limit.
+        """
+        kind = self._event_filter.event_kind(node_event, now)
+        if kind:
+            event = event_for_node_event(self._context, kind, node_event)
+            if kind in AUDITED_KINDS:
+                self._audit_log.append(AuditRecord(now.wall_ms, self._context.me, event))
+            self._publish_group_event(event, now)
+
+    def on_request(self, request_id: int, request: Any, now: Instant) -> None:
+        """Prepare the group event for an API request that changes the group or a service.
+
+        It is published on success.
+        """
+        change = event_for_request(self._context, request) if self._config.publish_group_events else None
+        if isinstance(request, LeaveGroup) and change is not None:
+            # A node cannot publish after it has left, so publish now.
+            self._publish_group_event(change, now)
+        elif change is not None:
+            self._pending_changes[request_id] = change
+
+    def on_response(self, request_id: int, result: Any, now: Instant) -> None:
+        """Publish the event that was prepared for a request, unless the request was rejected."""
+        change = self._pending_changes.pop(request_id, None)
+        if change is not None and not isinstance(result, RequestRefusal):
+            self._publish_group_event(change, now)
+
+    def _flush(self, now: Instant) -> None:
+        """Publish the queued group events while writes are possible."""
+        context = self._context
+        while self._unpublished and self._record_set.is_writable(TOPIC_GROUP_EVENTS):
+            event = with_service_id(self._context, self._unpublished[0])
+            try:
+                self._writes.submit(
+                    TOPIC_GROUP_EVENTS,
+                    [(RecordKey(KIND_GROUP_EVENT, random_id(context.rng)), encode_body(event))],
+                    now,
+                )
+            except CollaError:
+                return
+            self._unpublished.popleft()
+
+    def _publish_group_event(self, event: GroupEvent, now: Instant) -> None:
+        text = event.text[: self._config.text_chars_max]
+        self._unpublished.append(replace(event, text=text))
+        self._flush(now)
+
+
+def decode_event(record: Record) -> ApplicationEventBody | GroupEvent | None:
+    """Decode the event in a stored record. Return None if its kind is unknown in its topic."""
+    what = (record.log.topic, record.key.kind)
+    if what == (TOPIC_EVENTS, KIND_PUBLISHED):
+        return _application_event_decoder.decode(record.body)
+    if what == (TOPIC_GROUP_EVENTS, KIND_GROUP_EVENT):
+        return _group_event_decoder.decode(record.body)
+    return None
+
+
+def check_topic(topic: str, chars_max: int) -> str:
+    """Return `topic` if applications may use it as a topic name, or else raise `CollaError("bad_topic")`."""
+    if topic == GROUP_TOPIC or len(topic) > chars_max or TOPIC_PATTERN.fullmatch(topic) is None:
+        raise CollaError(
+            "bad_topic",
+            f"{topic!r} cannot name a topic of events.",
+            f"Use 1 to {chars_max} lower-case letters, digits, dots and hyphens, as in 'shop.orders', but "
+            "not 'group'.",
+        )
+    return topic
+
+
+class SubscriberCursors:
+    """Durable cursors that record up to which journal position each local subscriber has acknowledged events.
+
+    A subscriber is a name that an application chooses, and it exists until it is removed. Its cursor moves
+    only on acknowledgment, so delivery is at least once: an application that crashes earlier receives the
+    events again.
+    """
+
+    def __init__(self, subscribers_max: int, outbox: Outbox, durable: DurableState) -> None:
+        self._subscribers_max = subscribers_max
+        self._outbox = outbox
+        self._positions: dict[str, int] = {
+            name.removeprefix(SUBSCRIBER_ENTRY_PREFIX): int.from_bytes(durable.local_entries[name])
+            for name in sorted(durable.local_entries)
+            if name.startswith(SUBSCRIBER_ENTRY_PREFIX)
+        }
+
+    def all(self) -> dict[str, int]:
+        """Return the cursor position of every subscriber, by name."""
+        return dict(self._positions)
+
+    @property
+    def max_position(self) -> int:
+        """The highest position of any cursor, or 0 if there is none."""
+        return max(self._positions.values(), default=0)
+
+    def get_or_create(self, name: str, first: int) -> int:
+        """Return the subscriber's position, creating its cursor at position `first` if it is new.
+
+        Raises:
+            CollaError: `bad_subscriber` for an invalid name, or `busy` if there are too many subscribers.
+        """
+        known = self._positions.get(name)
+        if known is not None:
+            return known
+        if not 1 <= len(name) <= SUBSCRIBER_CHARS_MAX or not name.isprintable():
+            raise CollaError(
+                "bad_subscriber",
+                f"The name of a subscriber has 1 to {SUBSCRIBER_CHARS_MAX} printable characters.",
+                "Choose one that stays the same whenever your program runs.",
+            )
+        if len(self._positions) >= self._subscribers_max:
+            raise CollaError(
+                "busy",
+                "This computer has too many subscribers.",
+                "Forget those that no program uses any more.",
+            )
+        self._put(name, first)
+        return first
+
+    def ack(self, name: str, position: int, last: int) -> int:
+        """Advance a cursor to `position` and return its new position. It never moves backward or beyond
+        `last`.
+
+        Raises:
+            CollaError: `not_found` if there is no such subscriber.
+        """
+        known = self._require(name)
+        if known < position <= last:
+            self._put(name, position)
+        return self._positions[name]
+
+    def remove_subscriber(self, name: str) -> None:
+        """Delete a subscriber's cursor, or raise `CollaError("not_found")`."""
+        self._require(name)
+        del self._positions[name]
+        self._outbox.persist(DropLocalEntry(SUBSCRIBER_ENTRY_PREFIX + name))
+
+    def _require(self, name: str) -> int:
+        if name not in self._positions:
+            raise CollaError("not_found", f"There is no subscriber called {name!r} on this computer.")
+        return self._positions[name]
+
+    def _put(self, name: str, position: int) -> None:
+        self._positions[name] = position
+        self._outbox.persist(
+            StoreLocalEntry(SUBSCRIBER_ENTRY_PREFIX + name, position.to_bytes(POSITION_BYTES))
+        )
+
+
+class LocalAuditLog:
+    """This node's latest audit records of each kind, stored locally so that other events cannot displace
+    them.
+    """
+
+    def __init__(self, config: GroupEventsConfig, outbox: Outbox, durable: DurableState) -> None:
+        self._config = config
+        self._outbox = outbox
+        self._records: dict[int, AuditRecord] = {}
+        for name in sorted(name for name in durable.local_entries if name.startswith(AUDIT_ENTRY_PREFIX)):
+            try:
+                number = int(name.removeprefix(AUDIT_ENTRY_PREFIX), 16)
+                self._records[number] = msgspec.msgpack.decode(durable.local_entries[name], type=AuditRecord)
+            except (ValueError, *DECODE_ERRORS):
+                outbox.notify("trace_damaged", "A line of this computer's audit cannot be read any more.")
+                outbox.persist(DropLocalEntry(name))
+
+    def all(self) -> list[AuditRecord]:
+        """Return all audit records, oldest first."""
+        return list(self._records.values())
+
+    def append(self, audit_record: AuditRecord) -> None:
+        """Persist an audit record, and drop the oldest of its kind beyond the limit."""
+        event, number = audit_record.event, max(self._records, default=0) + 1
+        self._records[number] = audit_record = replace(
+            audit_record, event=replace(event, text=event.text[: self._config.audit_entry_chars_max])
+        )
+        self._outbox.persist(
+            StoreLocalEntry(f"{AUDIT_ENTRY_PREFIX}{number:016x}", msgspec.msgpack.encode(audit_record))
+        )
+        same_kind = [at for at, one in self._records.items() if one.event.kind == event.kind]
+        for old in same_kind[: -self._config.audit_entries_kept]:
+            del self._records[old]
+            self._outbox.persist(DropLocalEntry(f"{AUDIT_ENTRY_PREFIX}{old:016x}"))
+
+
+class GroupEventFilter:
+    """Decides which node events become group events, and rate-limits them.
+
+    A node event concerns the whole group if it comes from the responsible node: the master of a service, the
+    executor of a replica, or the admitting node. A token bucket for each kind and service or node stops a
+    flapping condition from pushing other events out of retention.
+    """
+
+    def __init__(self, config: GroupEventsConfig) -> None:
+        self._config = config
+        self._buckets: dict[tuple[str, bytes], tuple[float, float]] = {}
+
+    def event_kind(self, node_event: LocalEvent, now: Instant) -> str:
+        """Return the kind of group event to publish for `node_event`, or "" if there is none or it is
+        rate-limited.
+        """
+        kind = GROUP_EVENT_KINDS.get(node_event.kind, "") if self._config.publish_group_events else ""
+        if not kind or kind in AUDITED_KINDS:
+            return kind
+        about = (kind, bytes(node_event.service or node_event.node))
+        tokens, at_s = self._buckets.pop(about, (float(self._config.publish_burst_max), now.boot_s))
+        tokens = min(
+            float(self._config.publish_burst_max),
+            tokens + (now.boot_s - at_s) / self._config.publish_interval_s,
+        )
+        enough = tokens >= 1.0
+        self._buckets[about] = (tokens - 1.0 if enough else tokens, now.boot_s)
+        while len(self._buckets) > self._config.rate_limits_max:
+            del self._buckets[next(iter(self._buckets))]
+        return kind if enough else ""
+
+
+# Turning API requests and node events into group events.
+
+
+CREATED = "created"
+
+
+def event_for_request(context: Context, request: Any) -> GroupEvent | None:
+    """Return the group event to publish when an API request succeeds, or None if the request causes none."""
+    me = context.membership.owner_of(context.me)
+    if me is None:
+        return None
+    return _service_change_event(context, me, request) or _membership_change_event(context, me, request)
+
+
+def _service_change_event(context: Context, me: MemberId, request: Any) -> GroupEvent | None:
+    who = _member_name(context, me)
+    match request:
+        case CreateService(specification=specification):
+            return GroupEvent(CREATED, f"{who} created {specification.name}", member=me)
+        case ModifyService(service=service, specification=specification):
+            before = _service_name(context, service)
+            if before == specification.name:
+                return GroupEvent("updated", f"{who} updated {before}", service, member=me)
+            return GroupEvent(
+                "renamed", f"{who} renamed {before} to {specification.name}", service, member=me
+            )
+        case SetActive(service=service, active=False) if request.trashed_ms:
+            return GroupEvent(
+                "deactivated", f"{who} put {_service_name(context, service)} into the bin", service, member=me
+            )
+        case SetActive(service=service, active=active):
+            done = "activated" if active else "deactivated"
+            return GroupEvent(done, f"{who} {done} {_service_name(context, service)}", service, member=me)
+        case SetReplicas(service=service, replicas=replicas):
+            text = f"{who} asked for {replicas} replicas of {_service_name(context, service)}"
+            return GroupEvent("scaled", text, service, member=me)
+        case RemoveService(service=service):
+            return GroupEvent(
+                "eliminated", f"{who} eliminated {_service_name(context, service)}", service, member=me
+            )
+        case SetAllowedNodes(service=service, runs_on=runs_on):
+            whom = "any member" if runs_on.allows_any else "named computers only"
+            return GroupEvent(
+                "entrusted", f"{who} lets {whom} run {_service_name(context, service)}", service, member=me
+            )
+        case ForceFailover(service=service, node=node):
+            text = (
+                f"{who} let {context.node_name(node)} go on with the data of "
+                f"{_service_name(context, service)}"
+            )
+            return GroupEvent("data_taken_over", text, service, node, me)
+        case TransferService(service=service, owner=owner):
+            text = f"{_service_name(context, service)} belongs to {_member_name(context, owner)} now"
+            return GroupEvent("adopted", text, service, member=owner)
+        case _:
+            return None
+
+
+def _membership_change_event(context: Context, me: MemberId, request: Any) -> GroupEvent | None:
+    who = _member_name(context, me)
+    match request:
+        case SetMemberRole(member=member, role=role):
+            text = f"{who} made {_member_name(context, member)} {role.value}"
+            return GroupEvent("role_changed", text, member=member)
+        case RemoveMember(member=member, reason=reason):
+            why = f": {reason}" if reason else ""
+            return GroupEvent("removed", f"{who} removed {_member_name(context, member)}{why}", member=member)
+        case RemoveNode(node=node):
+            return GroupEvent("retired", f"{who} retired {context.node_name(node)}", node=node)
+        case RenameMember(member=member, name=name):
+            return GroupEvent(
+                "renamed", f"{_member_name(context, member)} is called {name} now", member=member
+            )
+        case RenameNode(node=node, name=name):
+            return GroupEvent("renamed", f"{context.node_name(node)} is called {name} now", node=node)
+        case LeaveGroup():
+            node = context.me
+            return GroupEvent("left", f"{who} left with {context.node_name(node)}", node=node, member=me)
+        case _:
+            return None
+
+
+def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) -> GroupEvent:
+    """Build the group event of the given `kind` for one of this node's events."""
+    # A node event that names no node is about this node.
+    about = node_event.node or context.me
+    node, service = context.node_name(about), _service_name(context, node_event.service)
+    owner = context.membership.owner_of(about)
+    match kind:
+        case "joined":
+            others = [
+                info for info in context.membership.nodes() if info.member == owner and info.id != about
+            ]
+            who = _member_name(context, owner) if owner is not None else "somebody"
+            text = f"{who} added the computer {node}" if others else f"{who} joined with {node}"
+        case "role_changed":
+            text = (
+                f"{_member_name(context, owner or MemberId(b''))} is administrator now, since none was left"
+            )
+        case "runs":
+            text = f"{service} runs on {node}"
+        case "stopped":
+            text = f"{node_event.text} (on {node})"
+        case "refused":
+            text = f"{node} refused {node_event.text}"
+        case "took_over":
+            text = f"{node} looks after {service} now"
+        case _:
+            text = f"{service}: {node_event.text}" if node_event.service else node_event.text
+    relevant = owner if node_event.node or kind == "role_changed" else None
+    return GroupEvent(kind, text, node_event.service, node_event.node, relevant or MemberId(b""))
+
+
+def with_service_id(context: Context, event: GroupEvent) -> GroupEvent:
+    """Return `event` with the id of the service filled in, if it reports a service that was just created."""
+    if event.kind != CREATED or event.service:
+        return event
+    name = event.text.rpartition(" ")[2]
+    ours = [one.id for one in context.catalog.services() if one.name == name and one.owner == event.member]
+    return replace(event, service=ours[0]) if ours else event
+
+
+def _member_name(context: Context, member: MemberId) -> str:
+    info = context.membership.member(member)
+    return info.name if info is not None else short_id(member)
+
+
+def _service_name(context: Context, service: ServiceId) -> str:
+    known = context.catalog.service(service)
+    return known.name if known is not None else short_id(service)
+
+
+def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: QuotaConfig) -> None:
+    """Register the separate streams of group events and application events in the record set."""
+    record_set.register(
+        TOPIC_GROUP_EVENTS,
+        check_group_event,
+        retention=StreamRetention(config.group_kept, config.group_bytes),
+        quota=RecordQuota(body_bytes_max=quotas.group_events_body_bytes),
+    )
+    record_set.register(
+        TOPIC_EVENTS,
+        check_application_event,
+        retention=StreamRetention(config.events_kept, config.events_bytes),
+        quota=RecordQuota(body_bytes_max=quotas.events_body_bytes),
+    )
+
+
+def check_application_event(record: Record) -> None:
+    """Raise `ValueError` if an application event is malformed or uses the group's topic. Other kinds pass."""
+    if (
+        record.key.kind == KIND_PUBLISHED
+        and _application_event_decoder.decode(record.body).topic == GROUP_TOPIC
+    ):
+        raise ValueError("no application speaks for the group")
+
+
+def check_group_event(record: Record) -> None:
+    """Raise `ValueError` if a group event's record is malformed. Other kinds pass."""
+    if record.key.kind == KIND_GROUP_EVENT:
+        _group_event_decoder.decode(record.body)

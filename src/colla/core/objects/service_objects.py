@@ -1,0 +1,345 @@
+"""Objects that services store: encryption with service keys, quotas, and cleanup (decision 0033).
+
+`names` decides which name records are valid. This module prepares them, and writes these follow-up records:
+- If an allowed node lacks a service key, any node that has the key wraps it for that node.
+- If a node is no longer allowed, the owner's nodes reissue its records up to its frontier, and then close the
+  frontier.
+- If the service is removed, each node that wrote for it deletes those records with one tombstone.
+
+Invariants: a node encrypts only with a key that it created itself and that, as far as it knows, only
+currently allowed nodes have received. Keys are wrapped only for nodes that may run the service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import CatalogChanged, MembershipChanged, RecordSetWritable, RoundBegan
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.objects.names import (
+    KIND_CLOSED,
+    KIND_ENDED,
+    KIND_KEY,
+    RECIPIENTS_MAX,
+    SUBJECT_BYTES,
+    EncryptedContentKey,
+    FrontierClosureBody,
+    ObjectNameBody,
+    ObjectNames,
+    RecordItems,
+    ServiceKeyGrant,
+    decode_key_grant,
+    name_key,
+    service_of,
+)
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.model.encryption import (
+    CONTENT_KEY_BYTES,
+    EPHEMERAL_BYTES,
+    ContentCipher,
+    DecryptionError,
+    DecryptionKey,
+    wrap_key,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ObjectId, ServiceId, digest
+from colla.model.record import TOPIC_PROGRAMS, RecordKey, encode_body
+from colla.model.service import WRAPPED_KEY_BYTES, Service, WrappedKey
+
+
+class ServiceObjectsDue(Timer, frozen=True):
+    """Timer to write pending key grants, reissued records and tombstones for services' objects."""
+
+
+class ServiceObjects:
+    """Manages the encryption keys, quotas and cleanup of the objects that services store."""
+
+    def __init__(
+        self, context: Context, record_set: RecordSet, names: ObjectNames, writes: RecordWriter
+    ) -> None:
+        self._context = context
+        self._config = context.config.quotas
+        self._record_set = record_set
+        self._names = names
+        self._writes = writes
+        self._own_key = DecryptionKey(context.identity.secret.seed)
+        self._reissued: dict[ServiceId, dict[bytes, None]] = {}
+        self._warned: dict[ServiceId, None] = {}
+        self._timer_set = False
+
+    # Writing and reading.
+
+    def check_write(self, service: ServiceId, path: str) -> None:
+        """Check that this node may write `path` in the service's namespace.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed` or `quota_reached`.
+        """
+        context = self._context
+        known = context.catalog.service(service)
+        if known is None:
+            raise CollaError("not_found", f"{path!r} is of no service that exists.", "Choose another name.")
+        if not self._may_run(known, context.me):
+            text = f"Only computers that may run {known.name} write its names."
+            raise CollaError("not_allowed", text, "Do it on a computer of its owner.")
+        written = self._names.service_name_keys(service)
+        if name_key(path) not in written and len(written) >= self._config.names:
+            text = (
+                f"{known.name} has {self._config.names} names, the removed ones included: as many as a "
+                "service may."
+            )
+            raise CollaError("quota_reached", text, "Use names again, or keep more under each.")
+        versions = self._record_set.versions(TOPIC_PROGRAMS, name_key(path))
+        if all(one.log.node != context.me for one in versions) and self._is_over_quota(known):
+            text = f"The services of who made {known.name} have written as many names from here as they may."
+            raise CollaError("quota_reached", text, "Eliminate one that is not needed: `colla eliminate`.")
+
+    def _is_over_quota(self, service: Service) -> bool:
+        """Return whether the services of this service's creator have used up their quota on this member's
+        nodes.
+        """
+        context = self._context
+        sharer, member = context.quota_member(service.specification.owner), context.require_member()
+        theirs = [
+            one.id
+            for one in context.catalog.services()
+            if context.quota_member(one.specification.owner) == sharer
+        ]
+        mine = [one.id for one in context.membership.nodes() if one.member == member]
+        filled = self._record_set.family_sizes(TOPIC_PROGRAMS, mine)
+        return sum(filled.get(one, 0) for one in theirs) >= self._config.programs_bytes
+
+    def encrypt_content_key(
+        self, service: ServiceId, binding: ObjectNameBody, content_key: bytes
+    ) -> tuple[RecordItems, ObjectNameBody]:
+        """Encrypt an object's content key with a service key, creating that key if needed. Call `check_write`
+        first.
+
+        Returns:
+            The record items to write before the name, and `binding` with the encrypted content key.
+        """
+        known = self._context.catalog.service(service)
+        assert known is not None
+        items: RecordItems = []
+        key = self._usable_key(known)
+        if key is None:
+            key = self._context.rng.randbytes(CONTENT_KEY_BYTES)
+            grant = ServiceKeyGrant(
+                True, self._wrap(service, key, self._allowed_nodes(known)[:RECIPIENTS_MAX])
+            )
+            items.append((RecordKey(KIND_KEY, service + _key_id(key)), encode_body(grant)))
+        encrypted_key = EncryptedContentKey(
+            _key_id(key), _cipher(key, binding.object).encrypt(0, True, content_key)
+        )
+        return items, replace(binding, encryption=None, service_key=encrypted_key)
+
+    def decrypt_content_key(self, binding: ObjectNameBody) -> bytes:
+        """Return the key that decrypts a service's object.
+
+        Raises:
+            CollaError: `not_recipient` if this node may not or cannot decrypt it, or `not_ready` until the
+                service key arrives.
+        """
+        service = service_of(binding.path)
+        known = self._context.catalog.service(service) if service is not None else None
+        if known is None or binding.service_key is None or not self._may_run(known, self._context.me):
+            text = f"{binding.path!r} is sealed for the computers that may run its service."
+            raise CollaError("not_recipient", text, "Ask the service's owner for it.")
+        key = self._unwrap_key(known.id, RecordKey(KIND_KEY, known.id + binding.service_key.key_id))
+        if key is None:
+            hint = f"Try again when a computer is here that could run {known.name} before."
+            raise CollaError("not_ready", f"The key of {binding.path!r} has not come yet.", hint)
+        try:
+            return _cipher(key, binding.object).decrypt(0, True, binding.service_key.ciphertext)
+        except DecryptionError:
+            raise CollaError(
+                "not_recipient", f"{binding.path!r} was sealed wrongly.", "Write it anew."
+            ) from None
+
+    # Follow-up records.
+
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+        """Reissue records at once, because a disallowed node's next write would replace its last
+        valid one.
+        """
+        for service in services:
+            if self._names.service_name_keys(service):
+                self._try_write(self._reissue_records, service, now)
+        self.schedule_maintenance(now)
+
+    @handles(MembershipChanged, RoundBegan, RecordSetWritable)
+    def schedule_maintenance(self, now: Instant) -> None:
+        """Schedule maintenance after a random delay, so that usually only one node shares each key."""
+        if not self._timer_set and self._record_set.summary((TOPIC_PROGRAMS,)):
+            self._timer_set = True
+            pause_s = self._config.programs_pause_s * len(self._context.presence.present())
+            self._context.outbox.wake_in(self._context.rng.random() * pause_s, ServiceObjectsDue(), now)
+
+    @handles(ServiceObjectsDue)
+    def on_timer(self, timer: ServiceObjectsDue, late_s: float, now: Instant) -> None:
+        """Write tombstones for removed services. For the others, reissue records and share missing keys."""
+        self._timer_set = False
+        for service in map(ServiceId, self._record_set.families_without_tombstone(TOPIC_PROGRAMS)):
+            if self._context.catalog.is_removed(service):
+                self._try_write(self._write_tombstone, service, now)
+        for known in self._context.catalog.services():
+            if self._names.service_name_keys(known.id):
+                self._try_write(self._reissue_records, known.id, now)
+                self._try_write(self._share_keys, known.id, now)
+
+    def _try_write(
+        self, write: Callable[[ServiceId, Instant], None], service: ServiceId, now: Instant
+    ) -> None:
+        """Call `write`. A failure is reported once per service and retried in the next round."""
+        if not self._record_set.is_writable(TOPIC_PROGRAMS):
+            return
+        try:
+            write(service, now)
+        except CollaError as error:
+            if service not in self._warned:
+                self._warned[service] = None
+                text = f"Records about what a program keeps cannot be written now. {error.message}"
+                self._context.outbox.notify("names_delayed", text, service=service)
+
+    def _write_tombstone(self, service: ServiceId, now: Instant) -> None:
+        self._writes.submit(TOPIC_PROGRAMS, [(RecordKey(KIND_ENDED, service), b"")], now)
+        self._reissued.pop(service, None)
+        self._warned.pop(service, None)
+
+    def _reissue_records(self, service: ServiceId, now: Instant) -> None:
+        """On the owner's nodes, reissue the records of disallowed nodes and close their frontiers.
+
+        A frontier is only a stopgap, because a disallowed node can replace its records or sign new ones with
+        old numbers.
+        """
+        context = self._context
+        known = context.catalog.service(service)
+        frontiers = self._names.open_frontiers(service)
+        if known is None or not frontiers or known.owner != context.membership.owner_of(context.me):
+            return
+        self._share_keys(service, now)
+        already_reissued = self._reissued.setdefault(service, {})
+        remaining = [
+            one for one in self._names.records_to_reissue(service) if one.digest not in already_reissued
+        ]
+        batch = sorted(remaining, key=lambda one: one.stamp)[-self._config.names_adopted_per_step :]
+        items = [(one.key, one.body) for one in batch]
+        held = {one.log: one.number for one in self._record_set.summary((TOPIC_PROGRAMS,))}
+        complete_logs = [
+            log
+            for log, number in frontiers.items()
+            if held.get(log, 0) >= number and len(batch) == len(remaining)
+        ]
+        items += [
+            (RecordKey(KIND_CLOSED, service + log), encode_body(FrontierClosureBody(frontiers[log])))
+            for log in complete_logs
+        ]
+        self._writes.submit(TOPIC_PROGRAMS, items, now, reissued=batch)
+        already_reissued.update((one.digest, None) for one in batch)
+        if len(complete_logs) == len(frontiers):
+            del self._reissued[service]
+        elif batch:
+            self.schedule_maintenance(now)
+
+    def _share_keys(self, service: ServiceId, now: Instant) -> None:
+        known = self._context.catalog.service(service)
+        assert known is not None
+        readers, items = self._allowed_nodes(known), []
+        for key_id in self._names.keys_used(service):
+            record_key = RecordKey(KIND_KEY, service + key_id)
+            mine, key_holders = self._key_grants(known, record_key)
+            lacking = [node for node in readers if node not in key_holders][: RECIPIENTS_MAX - len(mine.keys)]
+            if lacking and (key := self._unwrap_key(service, record_key)) is not None:
+                more = replace(mine, keys=mine.keys + self._wrap(service, key, lacking))
+                items.append((record_key, encode_body(more)))
+        self._writes.submit(TOPIC_PROGRAMS, items, now)
+
+    # Keys.
+
+    def _may_run(self, service: Service, node: NodeId) -> bool:
+        membership = self._context.membership
+        role = membership.role_of(node)
+        return (
+            role is not None
+            and role.has_permission(Permission.OFFER)
+            and service.allows_node(node, membership.owner_of(node))
+        )
+
+    def _allowed_nodes(self, service: Service) -> list[NodeId]:
+        """Return the nodes that may run the service: this node first, then those of the service's owner."""
+        found = [one for one in self._context.membership.nodes() if self._may_run(service, one.id)]
+        found.sort(key=lambda one: (one.id != self._context.me, one.member != service.owner))
+        return [one.id for one in found]
+
+    def _key_grants(
+        self, service: Service, record_key: RecordKey
+    ) -> tuple[ServiceKeyGrant, dict[NodeId, None]]:
+        """Return this node's grant of a key, and the nodes that have the key according to this and allowed
+        nodes.
+        """
+        mine = ServiceKeyGrant(False, ())
+        key_holders: dict[NodeId, None] = {}
+        for record in self._record_set.versions(TOPIC_PROGRAMS, record_key):
+            own = record.log.node == self._context.me
+            if own or self._may_run(service, record.log.node):
+                grant = decode_key_grant(record.body)
+                key_holders.update((one.node, None) for one in grant.keys)
+                mine = grant if own and len(grant.keys) > len(mine.keys) else mine
+        return mine, key_holders
+
+    def _usable_key(self, service: Service) -> bytes | None:
+        for record_key in self._record_set.keys(TOPIC_PROGRAMS, KIND_KEY):
+            if record_key.subject.startswith(service.id):
+                mine, key_holders = self._key_grants(service, record_key)
+                if mine.created_by_author and all(self._may_run(service, node) for node in key_holders):
+                    return self._unwrap_key(service.id, record_key)
+        return None
+
+    def _unwrap_key(self, service: ServiceId, record_key: RecordKey) -> bytes | None:
+        """Unwrap a service key from any grant for this node, and verify it against its id.
+
+        Return None on failure.
+        """
+        for record in self._record_set.versions(TOPIC_PROGRAMS, record_key):
+            mine = [one for one in decode_key_grant(record.body).keys if one.node == self._context.me]
+            try:
+                key = self._own_key.unwrap(mine[0].wrapped, self._wrap_context(service)) if mine else None
+            except DecryptionError:
+                continue  # The grant is forged; another may be valid.
+            if key is not None and service + _key_id(key) == record_key.subject:
+                return key
+        return None
+
+    def _wrap(self, service: ServiceId, key: bytes, nodes: Sequence[NodeId]) -> tuple[WrappedKey, ...]:
+        found = []
+        for node in nodes:
+            try:
+                wrapped = wrap_key(
+                    node, key, self._wrap_context(service), self._context.rng.randbytes(EPHEMERAL_BYTES)
+                )
+            except ValueError:
+                # A malicious member admitted a node whose id is not a key. List it with a dummy value to stop
+                # retries.
+                wrapped = bytes(WRAPPED_KEY_BYTES)
+            found.append(WrappedKey(node, wrapped))
+        return tuple(found)
+
+    def _wrap_context(self, service: ServiceId) -> bytes:
+        return b"colla service key 1" + self._context.identity.group + service
+
+
+def _key_id(key: bytes) -> bytes:
+    return digest(b"colla service key id 1" + key)[:SUBJECT_BYTES]
+
+
+def _cipher(key: bytes, object_id: ObjectId) -> ContentCipher:
+    """Return a cipher that is used only for the content key of this object."""
+    return ContentCipher(digest(b"colla service content 1" + key + object_id))

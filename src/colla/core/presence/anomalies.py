@@ -1,0 +1,174 @@
+"""Detects two faults that a node can only notice through others: a wrong clock, and a duplicated node key.
+
+Both only produce warnings and affect no decision. The stored state is bounded per node of the group.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.contract.codec import PeerMessage
+from colla.core.contract.config import PresenceConfig
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import NodeResumed, RoundBegan
+from colla.core.contract.outbox import Outbox
+from colla.core.contract.time import NEVER, Instant
+from colla.core.contract.views import MembershipView
+from colla.model.ids import NodeId, short_id
+
+DUPLICATE_KEY_HINT = (
+    "Stop one of them with `colla down` and let it join as a new computer (`colla invite --my-computer`)."
+    " If nobody copied its folder, the key was stolen: `colla node retire`."
+)
+CLOCK_HINT = "Set the clock that is wrong, best from the network: tickets and the order of changes go by it."
+_Ms = Annotated[int, Meta(ge=-(2**62), le=2**62)]
+
+
+class ClockQuery(PeerMessage, frozen=True, tag="clock?"):
+    """Asks a peer for its wall clock time.
+
+    `sent_ms` is the sender's boot clock, for measuring the round trip.
+    """
+
+    sent_ms: _Ms
+
+
+class ClockResponse(PeerMessage, frozen=True, tag="clock!"):
+    """The response to a `ClockQuery`: the responder's Unix time in milliseconds, and the query's
+    `sent_ms`.
+    """
+
+    sent_ms: _Ms
+    wall_ms: _Ms
+
+
+class ClockSkewDetector:
+    """Compares this node's wall clock with those of its ring neighbors, ignoring slow responses."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.presence
+        self._samples: dict[NodeId, Instant] = {}
+        """Pairs of this node's boot clock and a neighbor's wall clock.
+
+        They stay valid if the local wall clock is set.
+        """
+        self._reported: dict[NodeId, str] = {}
+
+    def find_skewed(self, now: Instant) -> dict[NodeId, str]:
+        """Return a warning for each node whose clock is wrong.
+
+        If more than one neighbor and more than half of them differ, only this node is reported.
+        """
+        skewed = {node: ahead_s for node in self._samples if (ahead_s := self._ahead_s(node, now))}
+        if len(skewed) > max(1, len(self._samples) / 2):
+            ahead_s = sorted(skewed.values())[len(skewed) // 2]
+            return {self._context.me: f"This computer's clock is {_describe_skew(-ahead_s)} the others'."}
+        return {
+            node: (
+                f"The clock of {self._context.node_name(node)} is {_describe_skew(ahead_s)} this computer's."
+            )
+            for node, ahead_s in skewed.items()
+        }
+
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> None:
+        """Discard all samples, because some systems' boot clocks do not count all of a sleep."""
+        self._samples.clear()
+
+    @handles(RoundBegan)
+    def compare_clocks(self, now: Instant) -> None:
+        """Warn about newly skewed clocks, and query the neighbors whose samples are old or skewed."""
+        context = self._context
+        near = [node for node in context.online_peers() if context.presence.is_neighbor(node)]
+        self._samples = {node: self._samples[node] for node in near if node in self._samples}
+        before, self._reported = self._reported, self.find_skewed(now)
+        for node, text in self._reported.items():
+            if node not in before:
+                context.outbox.notify("clock_wrong", f"{text} {CLOCK_HINT}", node=node)
+        for node in near:
+            sampled_s = self._samples[node].boot_s if node in self._samples else NEVER
+            if now.boot_s - sampled_s > self._config.clock_interval_s or self._ahead_s(node, now):
+                context.outbox.send(node, ClockQuery(int(now.boot_s * 1000)), unbarriered=True)
+
+    @handles(ClockQuery)
+    def on_query(self, peer: NodeId, query: ClockQuery, now: Instant) -> None:
+        """Respond with this node's wall clock time."""
+        self._context.outbox.send(peer, ClockResponse(query.sent_ms, now.wall_ms), unbarriered=True)
+
+    @handles(ClockResponse)
+    def on_response(self, peer: NodeId, response: ClockResponse, now: Instant) -> None:
+        """Store a neighbor's clock sample if the round trip was short enough."""
+        is_timely = 0 <= now.boot_s - response.sent_ms / 1000 <= self._config.clock_wrong_s / 10
+        if is_timely and self._context.presence.is_neighbor(peer):
+            self._samples[peer] = Instant(now.boot_s, response.wall_ms / 1000)
+
+    def _ahead_s(self, node: NodeId, now: Instant) -> float:
+        """Return by how many seconds the node's clock is ahead of this one, or 0 if it is within the
+        tolerance.
+        """
+        sample = self._samples[node]
+        ahead_s = sample.wall_s + (now.boot_s - sample.boot_s) - now.wall_s
+        return ahead_s if abs(ahead_s) > self._config.clock_wrong_s else 0.0
+
+
+def _describe_skew(ahead_s: float) -> str:
+    units = (("days", 86400), ("hours", 3600))
+    unit, unit_s = next((one for one in units if abs(ahead_s) >= 2 * one[1]), ("minutes", 60))
+    return f"{abs(ahead_s) / unit_s:.0f} {unit} {'ahead of' if ahead_s > 0 else 'behind'}"
+
+
+class _RunHistory(msgspec.Struct):
+    """The start times of a node's recent runs, newest last, and how often and when an earlier run
+    reappeared.
+    """
+
+    started_ms: list[int] = []
+    reappearances: int = 0
+    reappeared_s: float = NEVER
+
+
+class DuplicateKeyDetector:
+    """Detects two processes that run with the same node key.
+
+    Such processes keep superseding each other's announcements, whereas a run that has ended is superseded
+    only once.
+    """
+
+    def __init__(self, config: PresenceConfig, outbox: Outbox, membership: MembershipView) -> None:
+        self._config = config
+        self._outbox = outbox
+        self._membership = membership
+        self._runs: dict[NodeId, _RunHistory] = {}
+
+    def warnings(self, now: Instant) -> list[str]:
+        """Return a warning for each node whose key was recently used by two processes at once."""
+        since_s = now.boot_s - self._config.duplicate_node_window_s
+        return [
+            self._text(node)
+            for node, runs in self._runs.items()
+            if runs.reappearances >= self._config.duplicate_node_flips and runs.reappeared_s > since_s
+        ]
+
+    def on_announcement(self, node: NodeId, started_ms: int, now: Instant) -> None:
+        """Record that the run that started at `started_ms` signed the node's latest announcement.
+
+        The user is warned if earlier runs keep reappearing.
+        """
+        runs = self._runs.setdefault(node, _RunHistory())
+        if started_ms in runs.started_ms[:-1]:
+            recent = now.boot_s - runs.reappeared_s < self._config.duplicate_node_window_s
+            runs.reappearances, runs.reappeared_s = runs.reappearances + 1 if recent else 1, now.boot_s
+            if runs.reappearances == self._config.duplicate_node_flips:
+                self._outbox.notify("key_runs_twice", f"{self._text(node)} {DUPLICATE_KEY_HINT}", node=node)
+        earlier = [one for one in runs.started_ms if one != started_ms]
+        runs.started_ms = [*earlier[-self._config.duplicate_node_flips :], started_ms]
+
+    def _text(self, node: NodeId) -> str:
+        info = self._membership.node(node)
+        name = info.name if info is not None else short_id(node)
+        return f"The key of {name} runs on two computers at once, or did in the last minutes."

@@ -1,0 +1,80 @@
+"""Proof that a peer receives this node's messages, by a nonce echo in the envelope of every frame.
+
+Each frame carries the sender's latest nonce and the latest nonce that it received from the receiver. Any
+traffic therefore proves two-way connectivity, and heartbeats carry the envelope on idle links. A node that
+can send but not receive must neither lead nor be obeyed; subsystems check that through their `Context`.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from random import Random
+
+import msgspec
+
+from colla.core.contract.codec import NONCE_MAX, LivenessProof
+from colla.core.contract.config import PresenceConfig
+from colla.core.contract.time import Instant
+from colla.model.ids import NodeId
+
+
+class PeerEchoState(msgspec.Struct):
+    """The echo state of one peer: its latest nonce, and which of this node's nonces it last echoed,
+    and when.
+    """
+
+    peer_nonce: int = 0
+    echoed_interval: int = -1
+    echoed_s: float = -inf
+
+
+class EchoTracker:
+    """Tracks when each peer last proved that it receives this node's frames, by echoing a recent nonce.
+
+    A nonce is the number of the current time interval plus a random offset. Nonces thus need no storage, and
+    an echo from before a restart rarely matches.
+
+    Invariant: `age_s` is the time since the peer echoed a nonce that was at most `echo_s` old. Each
+    interval's nonce counts once, and no state outlives a link.
+    """
+
+    def __init__(self, config: PresenceConfig, rng: Random) -> None:
+        self._config = config
+        self._first_nonce = rng.randrange(NONCE_MAX)
+        self._peers: dict[NodeId, PeerEchoState] = {}
+
+    def make_proof(self, peer: NodeId, now: Instant) -> LivenessProof:
+        """Return the nonce and the echo to put in a frame to `peer`."""
+        echo = self._peers.get(peer)
+        return LivenessProof(self._nonce(self._interval(now)), 0 if echo is None else echo.peer_nonce)
+
+    def on_frame(self, peer: NodeId, proof: LivenessProof, now: Instant) -> None:
+        """Record the nonce in a frame from `peer`, and its echo if that is recent and new."""
+        if not proof.nonce:
+            return
+        echo = self._peers.setdefault(peer, PeerEchoState())
+        echo.peer_nonce = proof.nonce
+        interval = self._interval(now)
+        intervals_ago = (self._nonce(interval) - proof.echo) % NONCE_MAX
+        fresh = proof.echo and intervals_ago * self._config.nonce_interval_s <= self._config.echo_s
+        if fresh and interval - intervals_ago > echo.echoed_interval:
+            echo.echoed_interval, echo.echoed_s = interval - intervals_ago, now.boot_s
+
+    def age_s(self, peer: NodeId, now_s: float) -> float:
+        """Return the seconds since `peer` last proved that it receives this node's frames, or infinity if it
+        never did.
+        """
+        echo = self._peers.get(peer)
+        return inf if echo is None else now_s - echo.echoed_s
+
+    def forget(self, peer: NodeId) -> None:
+        """Discard the peer's state when its link is closed or replaced, since old echoes prove
+        nothing then.
+        """
+        self._peers.pop(peer, None)
+
+    def _interval(self, now: Instant) -> int:
+        return int(now.boot_s / self._config.nonce_interval_s)
+
+    def _nonce(self, interval: int) -> int:
+        return 1 + (self._first_nonce + interval) % NONCE_MAX

@@ -1,0 +1,990 @@
+"""The records that this node stores, and the only place where they change.
+
+The record set is a state-based CRDT built from signed per-author logs. It owns every topic's logs and
+frontiers and this node's own sequence numbers, in memory and, through `Persist`, on disk.
+
+Invariants:
+- The stored set is a pure function of the records ever received, regardless of order and duplicates.
+- Only verified records are stored, and no sequence number is signed twice.
+- All changes of one step are written in one atomic `Persist`, before any message that reports them.
+- No author's records are stored beyond its quotas.
+- A record's key on disk is its hash, so corruption is detected at startup. The topic's frontiers are then
+  reset, and anti-entropy restores the lost records.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+from typing import TypeVar
+
+import msgspec
+
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.effects import (
+    DiskWrite,
+    DropLocalEntry,
+    DropRecord,
+    DurableState,
+    StoreLocalEntry,
+    StoreRecord,
+)
+from colla.core.contract.outbox import Outbox, OutcomeCallback
+from colla.core.contract.time import Instant
+from colla.core.contract.views import NodeIdentity, RecordChange
+from colla.core.records.topic import (
+    DIGEST_BYTES,
+    ENVELOPE_BYTES_MAX,
+    NO_QUOTA,
+    NUMBER_MAX,
+    UNLIMITED,
+    InventoryPage,
+    LogFrontier,
+    LogSegment,
+    RecordQuota,
+    RecordValidator,
+    SegmentBatch,
+    StoredLog,
+    StreamRetention,
+    TopicRecords,
+    build_version_vector,
+    log_name,
+    next_stamp,
+    parse_and_check_bounds,
+    undominated,
+)
+from colla.model.errors import CollaError, InvariantViolationError
+from colla.model.ids import RANDOM_ID_BYTES, LogId, NodeId, digest, random_id, short_id
+from colla.model.keys import verify
+from colla.model.record import LogName, Record, RecordKey, RecordPayload, SignedRecord, sign_record
+
+OWN_LOG_ENTRY_PREFIX = "records/own/"
+FRONTIER_ENTRY_PREFIX = "records/frontier/"
+RESERVE_DIVISOR = 64
+"""One part in this many of a member's byte quota is reserved for updating existing subjects."""
+REPORTED_MAX = 256
+"""The most quarantined items that are reported to the user."""
+
+T = TypeVar("T")
+
+
+class RecordSet:
+    """Stores, signs, verifies and merges this node's records, and serves the queries of anti-entropy.
+
+    It implements `views.RecordsView`. A topic must be registered before it is used.
+    """
+
+    def __init__(
+        self, identity: NodeIdentity, config: RecordConfig, rng: Random, outbox: Outbox, durable: DurableState
+    ) -> None:
+        self.identity = identity
+        self.quarantine = RecordQuarantine(outbox)
+        self.rejections: dict[str, int] = {}
+        """The number of rejected records, by reason."""
+        self._config = config
+        self._outbox = outbox
+        self._durable = durable
+        self._topics: dict[str, TopicRecords] = {}
+        self._by_name: dict[bytes, StoredLog] = {}
+        self._own = OwnLogs(identity.node, rng, durable)
+        self._writable: dict[str, None] = {}
+        self._byte_quotas = RecordByteQuotas(self._topics, config.unknown_authors_bytes_max)
+        self._over_quota: dict[tuple[NodeId, str], None] = {}
+        """(author, topic) pairs for which no more records are accepted, because the member is over
+        its quota.
+        """
+        self._reported_over_quota: dict[NodeId, None] = {}
+        """Authors whose exceeded quota was already reported."""
+        self._exhausted_topics: dict[str, None] = {}
+        self._changes: list[RecordChange] = []
+        """The keys that changed since the last call of `take_changes`."""
+
+    # Topics and startup.
+
+    def register(
+        self,
+        topic: str,
+        validate: RecordValidator,
+        tombstone: str = "",
+        retention: StreamRetention | None = None,
+        quota: RecordQuota = NO_QUOTA,
+    ) -> None:
+        """Start storing records of `topic`, and load those that are on disk.
+
+        Args:
+            validate: Raises `ValueError` for an invalid body. It must be pure and accept unknown kinds.
+            tombstone: The record kind that supersedes all earlier records of its subject in the same log.
+            retention: If given, the topic is a stream, of which only each log's newest records are retained.
+        """
+        if topic in self._topics:
+            raise InvariantViolationError(f"the topic {topic} is registered twice")
+        held = self._topics[topic] = TopicRecords(topic, validate, tombstone, self._config, retention, quota)
+        drops: list[DiskWrite] = []
+        for (of_topic, slot), signed in self._durable.records.items():
+            if of_topic == topic and not self._restore(held, slot, signed):
+                drops.append(DropRecord(topic, slot))
+        if drops:
+            self._reset_topic(topic, drops)
+        else:
+            self._restore_frontiers(held)
+        self._drop_beyond_bounds(held)
+
+    def _restore(self, topic: TopicRecords, slot: bytes, signed: SignedRecord) -> bool:
+        """Load a record from disk. Return False if it is corrupted."""
+        if storage_key(signed) != slot:
+            return False
+        try:
+            record = parse_and_check_bounds(signed, self._config)
+        except ValueError:
+            return False
+        if topic.quota.earliest_logs or self._make_room_for_log(topic, record.log, _PendingChanges()):
+            topic.add(record)
+            held = topic.get_or_create_log(record.log)
+            self._by_name[held.name] = held
+        return True
+
+    def _drop_beyond_bounds(self, topic: TopicRecords) -> None:
+        """Delete records from disk that exceed this version's retention or quotas, which another version may
+        have allowed.
+        """
+        if topic.retention is None and not topic.has_dropped:
+            return
+        kept = {storage_key(record.signed): None for record in topic.records()}
+        on_disk = [slot for of_topic, slot in self._durable.records if of_topic == topic.name]
+        gone = [DropRecord(topic.name, slot) for slot in on_disk if slot not in kept]
+        if gone:
+            self._outbox.persist(*gone)
+
+    def _reset_topic(self, topic: str, drops: list[DiskWrite]) -> None:
+        """Drop corrupted records and reset the topic's frontiers, so that anti-entropy fetches whatever was
+        lost.
+        """
+        prefix = f"{FRONTIER_ENTRY_PREFIX}{topic}/"
+        drops += [DropLocalEntry(name) for name in self._durable.local_entries if name.startswith(prefix)]
+        if self._own.current(topic) is not None:
+            self._own.start_new_log(topic)
+            drops.append(self._own.to_write(topic))
+        self._outbox.persist(*drops)
+        text = f"Damaged records of {topic} on this disk were dropped; other nodes may have them."
+        self._outbox.notify("records_damaged", text, node=self.identity.node)
+
+    def _restore_frontiers(self, topic: TopicRecords) -> None:
+        for held in topic.logs():
+            value = self._durable.local_entries.get(_frontier_entry_name(topic.name, held))
+            own = self._own.current(topic.name)
+            if own is not None and self._own.is_current(held.log):
+                held.advance(0, own.number)
+            elif value is not None:
+                held.advance(0, int.from_bytes(value))
+
+    def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
+        """From now on, limit the total size of the records whose author `known` returns False for."""
+        self._byte_quotas.limit_unknown_authors(known)
+
+    def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
+        """From now on, limit the records of all nodes of one member to `bytes_max` in total.
+
+        Args:
+            nodes_of_member: Returns the nodes that share a quota with the given node.
+        """
+        self._byte_quotas.limit_members(nodes_of_member, bytes_max)
+
+    def recheck_quotas(self) -> None:
+        """Request records of over-quota authors again, because quotas were regrouped or space was freed."""
+        self._over_quota.clear()
+
+    def allow_writes(self, topics: Sequence[str] | None = None) -> None:
+        """Allow writes to `topics`, or to all topics if None.
+
+        Called after the first session or its timeout.
+        """
+        for topic in self._topics if topics is None else topics:
+            self._writable[topic] = None
+
+    def is_writable(self, topic: str) -> bool:
+        """Return whether this node may write to `topic`.
+
+        It may not while its disk is full, or after a start until it has synchronized, which avoids forking
+        its own log.
+        """
+        return topic in self._writable and not self._outbox.disk_full
+
+    # Reading: views.RecordsView.
+
+    def winner(self, topic: str, key: RecordKey) -> Record | None:
+        concurrent = self.concurrent(topic, key)
+        return concurrent[0] if concurrent else None
+
+    def concurrent(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
+        return tuple(undominated(self._topic(topic).versions(key)))
+
+    def versions(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
+        return tuple(self._topic(topic).versions(key))
+
+    def keys(self, topic: str, kind: str) -> tuple[RecordKey, ...]:
+        return self._topic(topic).keys(kind)
+
+    def all_records(self, topic: str) -> tuple[Record, ...]:
+        return tuple(self._topic(topic).records())
+
+    def content_hash(self, topic: str) -> bytes:
+        return self._topic(topic).contents()
+
+    def find_stored(self, signed: SignedRecord) -> Record | None:
+        """Return the stored record with exactly these bytes, or None if there is none."""
+        try:
+            record = parse_and_check_bounds(signed, self._config)
+        except ValueError:
+            return None
+        held = self._by_name.get(log_name(record.log))
+        return held.record(record.digest) if held is not None and record.digest in held else None
+
+    def contiguous_after(
+        self, topic: str, after: Mapping[LogName, int]
+    ) -> list[tuple[LogName, int, list[Record]]]:
+        """Return (log, frontier, new records) for each log whose frontier is beyond its position in `after`.
+
+        The records lie between that position, 0 by default, and the frontier, in sequence order.
+        """
+        return [
+            (held.log, held.frontier, held.records_between(after.get(held.log, 0), held.frontier))
+            for held in self._topic(topic).logs()
+            if held.frontier > after.get(held.log, 0)
+        ]
+
+    def log_positions(self, nodes: Sequence[NodeId]) -> tuple[tuple[bytes, int], ...]:
+        """Return (log name, highest stored record number) for all logs of `nodes` in all topics."""
+        return tuple(
+            (held.name, held.highest)
+            for topic in self._topics.values()
+            for held in topic.logs()
+            if held.log.node in nodes
+        )
+
+    def family_sizes(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
+        """Return how many bytes of records `nodes` have in each subject family of `topic` (see
+        `RecordQuota`).
+        """
+        found: Counter[bytes] = Counter()
+        for held in self._topic(topic).logs():
+            if held.log.node in nodes:
+                found.update(held.family_sizes)
+        return found
+
+    def families_without_tombstone(self, topic: str) -> list[bytes]:
+        """Return the sorted subject families in which a new tombstone of this node would supersede
+        records.
+        """
+        own = [held for held in self._topic(topic).logs() if self._own.is_current(held.log)]
+        return sorted(family for held in own for family in held.family_sizes)
+
+    # Writing.
+
+    def write(
+        self,
+        topic: str,
+        items: Sequence[tuple[RecordKey, bytes]],
+        now: Instant,
+        on_persisted: OutcomeCallback | None = None,
+        reissued: Sequence[Record] = (),
+    ) -> tuple[list[Record], int]:
+        """Sign, store and persist one record for each (key, body) item.
+
+        Args:
+            on_persisted: Called with the outcome of the disk write.
+            reissued: Records that the first items repeat. Each such item takes its original's timestamp and
+                causal position, so it wins no conflict that the original lost.
+        Returns:
+            The new records, and the id of their `Persist` effect.
+        Raises:
+            CollaError: `not_ready` if the topic is not writable yet, `too_large` for an oversized body, or
+                `quota_reached`.
+        """
+        if not self.is_writable(topic):
+            raise CollaError(
+                "not_ready",
+                "This node has just started and has met nobody yet.",
+                "Try again in a few seconds.",
+            )
+        bytes_max = min(self._config.body_bytes_max, self._topic(topic).quota.body_bytes_max)
+        for key, body in items:
+            if len(body) > bytes_max:
+                limit = f"It may have {bytes_max} bytes at most."
+                raise CollaError("too_large", f"The record {key.kind!r} is too large.", limit)
+        self._check_quota(topic, items)
+        merge = _PendingChanges()
+        records = [
+            self._write_one(topic, key, body, now, merge, reissued[nth : nth + 1])
+            for nth, (key, body) in enumerate(items)
+        ]
+        persist_id = self._persist(merge, on_persisted)
+        if persist_id is None:
+            raise InvariantViolationError("a write changed nothing")
+        self._changes += [RecordChange(topic, key) for key in dict.fromkeys(key for key, _ in items)]
+        return records, persist_id
+
+    def _write_one(
+        self,
+        topic: str,
+        key: RecordKey,
+        body: bytes,
+        now: Instant,
+        merge: _PendingChanges,
+        reissued: Sequence[Record],
+    ) -> Record:
+        held = self._topic(topic)
+        log = self._own.log(topic)
+        number = self._own.next_number(topic)
+        if held.retention is not None:
+            before = held.get_or_create_log(log).records()
+            seen = held.retention.truncation_marker(before, len(body))
+            # Timestamps in a stream increase along the log, even if the clock goes backward.
+            stamp = next_stamp(before[-1:], now.wall_ms)
+        else:
+            versions = reissued or held.versions(key)
+            seen = build_version_vector(versions, held.highest, self._config.seen_entries_max)
+            stamp = reissued[0].stamp if reissued else next_stamp(versions, now.wall_ms)
+        return self._sign(RecordPayload(log, number, key, stamp, seen, body), merge)
+
+    def _sign(self, payload: RecordPayload, merge: _PendingChanges) -> Record:
+        record = sign_record(self.identity.group, self.identity.secret, payload)
+        try:
+            self._topic(payload.log.topic).validate(record)
+        except ValueError as error:
+            raise InvariantViolationError(
+                f"this node wrote a record that no node accepts: {error}"
+            ) from error
+        merge.own[payload.log.topic] = None
+        self._apply(record, merge)
+        return record
+
+    def _check_quota(self, topic: str, items: Sequence[tuple[RecordKey, bytes]]) -> None:
+        """Raise `CollaError` if other nodes would drop these items as over quota.
+
+        Existing subjects are exempt from the subject limit, since all of this node's subjects fit in one log.
+        """
+        held, me = self._topic(topic), self.identity.node
+        new = held.count_new_subjects(me, [key.subject for key, _ in items])
+        size = sum(len(body) + ENVELOPE_BYTES_MAX for _, body in items)
+        own = self._own.current(topic)
+        ending = all(held.is_family_tombstone(self._own.log(topic), key) for key, _ in items)
+        fits = (
+            (
+                ending
+                or not new
+                or new + held.count_subjects(me, items[0][0].subject) <= held.quota.subjects_max
+            )
+            and (own.number if own is not None else 0) + len(items) <= held.quota.numbers_max
+            and (
+                ending
+                or self._byte_quotas.has_capacity(
+                    me, size + (self._byte_quotas.reserve_bytes if new else 0), held
+                )
+            )
+            and held.accepts_log(self._own.log(topic))
+            and topic not in self._exhausted_topics
+        )
+        if not fits:
+            raise CollaError(
+                "quota_reached",
+                f"This computer has written as much about {topic} as one computer may.",
+                "Another computer of yours can go on. Many files fit under one name, as a folder.",
+            )
+
+    def record_ack(self, log: LogId, number: int) -> None:
+        """Record that another node durably stores record `number` of this node's log `log`."""
+        self._own.record_ack(log, number)
+
+    def confirm_own_logs(self, topics: Sequence[str]) -> None:
+        """Mark this node's logs in `topics` as fully replicated, after a session found a peer's records
+        equal.
+        """
+        changed_topics = [topic for topic in topics if self._own.confirm_all(topic)]
+        if changed_topics:
+            self._outbox.persist(*[self._own.to_write(topic) for topic in changed_topics])
+
+    # Merging records from other nodes.
+
+    def receive(
+        self,
+        signed: Sequence[SignedRecord],
+        segments: Sequence[LogSegment] = (),
+        topics: Sequence[str] | None = None,
+    ) -> RecordMergeResult:
+        """Verify, merge and persist records from another node. Invalid records are counted and raise no
+        error.
+
+        Args:
+            segments: Log ranges whose live records are all in `signed`. The frontiers advance over them,
+                unless a record fails verification.
+            topics: The only topics to accept, or None for all.
+        """
+        merge = _PendingChanges()
+        admitted: list[Record] = []
+        for one in signed:
+            record = self._admit(one, topics, merge)
+            if record is not None:
+                admitted.append(record)
+        for topic in self._find_forked_topics(admitted):
+            self._recover_from_fork(topic, merge)
+        for record in admitted:
+            self._apply(record, merge)
+        for segment in segments:
+            held = self._by_name.get(segment.log)
+            if held is not None and segment.log not in merge.tainted_logs and not merge.malformed:
+                merge.touch(held)
+                held.advance(segment.after, segment.through)
+        self._persist(merge)
+        changes = [RecordChange(topic, key) for topic, key in merge.changed]
+        self._changes += changes
+        return RecordMergeResult(changes, merge.rejected)
+
+    def take_changes(self) -> tuple[RecordChange, ...]:
+        """Return and clear the list of keys that were written or merged since the last call."""
+        changes, self._changes = self._changes, []
+        return tuple(changes)
+
+    def _admit(
+        self, signed: SignedRecord, topics: Sequence[str] | None, merge: _PendingChanges
+    ) -> Record | None:
+        """Decode and validate one record. Return None if it is already stored, superseded or rejected."""
+        try:
+            record = parse_and_check_bounds(signed, self._config)
+        except ValueError:
+            merge.malformed = True
+            self._reject("malformed", merge)
+            return None
+        if self._is_known_or_superseded(record):
+            return None
+        fault = self._rejection_reason(record, topics)
+        if fault == "":
+            return record
+        if fault == "over_quota":
+            # The author is at fault, not the node that forwarded the record.
+            self._report_over_quota(record.log.node)
+            return None
+        self._reject(fault, merge)
+        if fault != "invalid_body":
+            # The author signed the invalid body, so no peer has a better one and it must not block the
+            # segment.
+            merge.tainted_logs[log_name(record.log)] = None
+        return None
+
+    def _is_known_or_superseded(self, record: Record) -> bool:
+        """Return whether the record would change nothing, so that signature verification can be skipped."""
+        topic = self._topics.get(record.log.topic)
+        held = None if topic is None else topic.find(record.log)
+        if held is None or self._own.is_current(record.log):
+            return held is not None and record.digest in held
+        return record.digest in held or (record.number <= held.frontier and held.is_superseded(record))
+
+    def _rejection_reason(self, record: Record, topics: Sequence[str] | None) -> str:
+        """Return the code of the reason why the record cannot be stored, or "" if it can."""
+        topic = self._topics.get(record.log.topic)
+        node = record.log.node
+        if topic is None or (topics is not None and record.log.topic not in topics):
+            return "other_topic"
+        if topic.quota.earliest_logs and not topic.accepts_log(record.log):
+            return "too_many_logs"
+        if not verify(node, self.identity.group + record.signed.payload, record.signed.signature):
+            return "bad_signature"
+        if record.number > topic.quota.numbers_max or len(record.body) > topic.quota.body_bytes_max:
+            return "over_quota"
+        validity = self.quarantine.try_read(
+            "the record", record.digest, lambda: _validity(topic, record), "invalid_body"
+        )
+        if validity:
+            return validity
+        if topic.is_family_tombstone(record.log, record.key):
+            self.recheck_quotas()
+        elif not self._byte_quotas.has_capacity(node, record.size, topic):
+            self._over_quota[node, topic.name] = None
+            return "over_quota"
+        return "" if self._byte_quotas.charge_unknown_author(record) else "unknown_author"
+
+    def _reject(self, reason: str, merge: _PendingChanges) -> None:
+        merge.rejected += 1
+        self.rejections[reason] = self.rejections.get(reason, 0) + 1
+
+    def _apply(self, record: Record, merge: _PendingChanges) -> None:
+        topic = self._topics[record.log.topic]
+        if not self._make_room_for_log(topic, record.log, merge):
+            return
+        held = topic.get_or_create_log(record.log)
+        self._by_name[held.name] = held
+        if record.digest in held:
+            return
+        merge.touch(held)
+        replaced = topic.add(record)
+        if replaced is None:
+            return
+        if any(old.digest == record.digest for old in replaced):
+            self._report_over_quota(record.log.node)
+        slot = storage_key(record.signed)
+        merge.stored[slot] = StoreRecord(topic.name, slot, record.signed)
+        merge.changed[topic.name, record.key] = None
+        for old in replaced:
+            self._drop(topic, old, merge)
+
+    def _make_room_for_log(self, topic: TopicRecords, log: LogName, merge: _PendingChanges) -> bool:
+        """Return whether `log` may be stored, evicting another log of the same author if necessary."""
+        if not topic.accepts_log(log):
+            topic.has_dropped = True
+            self._report_over_quota(log.node)
+            return False
+        evicted = topic.evict_log_for(log)
+        if evicted is not None:
+            held, records = evicted
+            del self._by_name[held.name]
+            merge.frontiers.pop(held.log, None)
+            merge.dropped[held.name] = DropLocalEntry(_frontier_entry_name(topic.name, held))
+            for record in records:
+                self._drop(topic, record, merge)
+            self._report_over_quota(log.node)
+        return True
+
+    def _report_over_quota(self, author: NodeId) -> None:
+        """Count a record that was dropped as over quota, and warn once per author."""
+        self.rejections["over_quota"] = self.rejections.get("over_quota", 0) + 1
+        if author not in self._reported_over_quota:
+            self._reported_over_quota[author] = None
+            text = f"What {short_id(author)} wrote beyond its quota was dropped."
+            self._outbox.notify("quota_exceeded", text, node=author)
+
+    def _drop(self, topic: TopicRecords, record: Record, merge: _PendingChanges) -> None:
+        slot = storage_key(record.signed)
+        merge.dropped[slot] = DropRecord(topic.name, slot)
+        merge.changed[topic.name, record.key] = None
+
+    def _persist(self, merge: _PendingChanges, on_persisted: OutcomeCallback | None = None) -> int | None:
+        """Emit one `Persist` with all changes of this step and return its id, or None if nothing changed."""
+        writes: list[DiskWrite] = []
+        for slot, drop in merge.dropped.items():
+            # A record that was added and dropped in the same step is never written.
+            if merge.stored.pop(slot, None) is None:
+                writes.append(drop)
+        writes += merge.stored.values()
+        for held, before in merge.frontiers.values():
+            if held.frontier != before and not self._own.is_current(held.log):
+                entry_name = _frontier_entry_name(held.log.topic, held)
+                writes.append(StoreLocalEntry(entry_name, held.frontier.to_bytes(8)))
+        writes += [self._own.to_write(topic) for topic in merge.own]
+        return self._outbox.persist(*writes, then=on_persisted) if writes else None
+
+    # Forks, which occur when this node's disk is restored from an old copy.
+
+    def _find_forked_topics(self, records: Sequence[Record]) -> list[str]:
+        """Return the topics in which `records` contain entries of this node's current log that it did not
+        write.
+        """
+        topics: dict[str, None] = {}
+        for record in records:
+            if self._own.is_current(record.log):
+                own = self._own.current(record.log.topic)
+                held = self._topics[record.log.topic].find(record.log)
+                foreign = (
+                    held is None or held.has_conflicting_number(record) or not held.is_superseded(record)
+                )
+                if own is not None and (record.number > own.number or foreign):
+                    topics[record.log.topic] = None
+        return list(topics)
+
+    def _recover_from_fork(self, topic: str, merge: _PendingChanges) -> None:
+        """Start a new log, and reissue the local branch's unconfirmed records in it.
+
+        They keep their timestamps and version vectors, so they remain concurrent with the other branch.
+        """
+        own = self._own.current(topic)
+        if own is None or topic in self._exhausted_topics or self._outbox.disk_full:
+            return
+        if self._topic(topic).is_at_log_limit(self.identity.node):
+            # This log has duplicate numbers and no further log is allowed, so the topic becomes read-only
+            # here.
+            self._exhausted_topics[topic] = None
+            return
+        old_log = self._own.log(topic)
+        held = self._topic(topic).find(old_log)
+        branch = [] if held is None else held.records_between(own.confirmed, own.number)
+        branch = [record for record in branch if record in self.concurrent(topic, record.key)]
+        self._own.start_new_log(topic)
+        merge.own[topic] = None
+        if held is not None:
+            # Once a log is no longer the current own log, its frontier needs a local entry of its own.
+            merge.frontiers[old_log] = (held, -1)
+        for record in branch:
+            log = self._own.log(topic)
+            number = self._own.next_number(topic)
+            self._sign(RecordPayload(log, number, record.key, record.stamp, record.seen, record.body), merge)
+        text = f"An old disk came back: {topic} has two branches, {len(branch)} records were kept beside."
+        self._outbox.notify("log_forked", text, node=self.identity.node)
+
+    # Queries for anti-entropy.
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The registered topics, in registration order."""
+        return tuple(self._topics)
+
+    def fingerprint(self, topics: Sequence[str]) -> bytes:
+        """Return a hash of the frontiers and live records of `topics`.
+
+        Nodes with equal hashes are in sync.
+        """
+        return digest(b"".join(self._topic(topic).fingerprint() for topic in sorted(topics)))
+
+    def summary(self, topics: Sequence[str], *, hashes: bool = False) -> tuple[LogFrontier, ...]:
+        """Return the frontier of every log in `topics`, sorted by log name within each topic.
+
+        With `hashes`, each frontier includes the hash of the log's content.
+        """
+        return tuple(
+            LogFrontier(held.name, held.frontier, held.hash if hashes else b"")
+            for topic in topics
+            for held in self._topic(topic).logs()
+        )
+
+    def hash_of(self, log: bytes) -> bytes:
+        """Return the content hash of the log named `log`, or b"" if the log is unknown."""
+        held = self._by_name.get(log)
+        return b"" if held is None else held.hash
+
+    def missing_segments(self, peer_frontiers: Sequence[LogFrontier]) -> list[LogSegment]:
+        """Return the log ranges that a peer has and this node lacks, judging by the peer's frontiers."""
+        found = []
+        for frontier in peer_frontiers:
+            held = self._by_name.get(frontier.log)
+            own = 0 if held is None else held.frontier
+            if held is not None and (held.log.node, held.log.topic) in self._over_quota:
+                continue
+            if own < frontier.number <= NUMBER_MAX:
+                found.append(LogSegment(frontier.log, own, frontier.number))
+        return found
+
+    def read_segments(
+        self, wanted: Sequence[LogSegment], topics: Sequence[str], bytes_max: int, records_max: int
+    ) -> SegmentBatch:
+        """Return the live records for as many of the `wanted` ranges, in order, as fit in the limits.
+
+        The last range may be shortened. A range is empty if its log is unknown or not in `topics`. At least
+        one record is returned if any exists.
+        """
+        segments: list[LogSegment] = []
+        records: list[SignedRecord] = []
+        for want in wanted:
+            held = self._find_log(want.log, topics)
+            through = want.after if held is None else max(want.after, min(want.through, held.frontier))
+            for record in () if held is None else held.records_between(want.after, through):
+                if records and (record.size > bytes_max or len(records) >= records_max):
+                    if record.number - 1 > want.after:
+                        segments.append(LogSegment(want.log, want.after, record.number - 1))
+                    return SegmentBatch(tuple(segments), tuple(records))
+                records.append(record.signed)
+                bytes_max -= record.size
+            segments.append(LogSegment(want.log, want.after, through))
+        return SegmentBatch(tuple(segments), tuple(records))
+
+    def inventory_page(self, log: bytes, after: int, topics: Sequence[str]) -> InventoryPage:
+        """Return one page of the inventory of the log named `log`, starting after record number `after`.
+
+        The page is empty if the log is unknown or not in `topics`.
+        """
+        held = self._find_log(log, topics)
+        return (
+            InventoryPage(after, b"", False)
+            if held is None
+            else held.inventory_page(after, self._config.inventory_entries_max)
+        )
+
+    def missing_digests(self, log: bytes, digests: Sequence[bytes]) -> list[bytes]:
+        """Return those of `digests` that this node lacks in the log named `log`.
+
+        Empty if its author is over quota.
+        """
+        held = self._by_name.get(log)
+        if held is not None and (held.log.node, held.log.topic) in self._over_quota:
+            return []
+        return [one for one in digests if held is None or one not in held]
+
+    def read_by_digests(
+        self, log: bytes, digests: Sequence[bytes], topics: Sequence[str], bytes_max: int
+    ) -> tuple[int, tuple[SignedRecord, ...]]:
+        """Look up records of the log named `log` by digest, in order, up to about `bytes_max`.
+
+        Returns:
+            The number of digests processed, at least 1, and the stored records among them.
+        """
+        held = self._find_log(log, topics)
+        records: list[SignedRecord] = []
+        for index, one in enumerate(digests):
+            if held is None or one not in held:
+                continue
+            record = held.record(one)
+            if records and record.size > bytes_max:
+                return index, tuple(records)
+            records.append(record.signed)
+            bytes_max -= record.size
+        return len(digests), tuple(records)
+
+    def _topic(self, topic: str) -> TopicRecords:
+        found = self._topics.get(topic)
+        if found is None:
+            raise InvariantViolationError(f"the topic {topic} is not registered")
+        return found
+
+    def _find_log(self, log: bytes, topics: Sequence[str]) -> StoredLog | None:
+        """Return the log named `log` if it is known and belongs to one of `topics`."""
+        held = self._by_name.get(log)
+        return held if held is not None and held.log.topic in topics else None
+
+
+class RecordMergeResult(msgspec.Struct, frozen=True):
+    """The result of merging a batch of records: the keys that changed, and the number of rejected records."""
+
+    changes: list[RecordChange]
+    rejected: int
+
+
+class _PendingChanges:
+    """The changes of one step to the record set, collected until they are persisted."""
+
+    def __init__(self) -> None:
+        self.stored: dict[bytes, StoreRecord] = {}
+        self.dropped: dict[bytes, DropRecord | DropLocalEntry] = {}
+        self.changed: dict[tuple[str, RecordKey], None] = {}
+        self.frontiers: dict[LogName, tuple[StoredLog, int]] = {}
+        self.own: dict[str, None] = {}
+        self.tainted_logs: dict[bytes, None] = {}
+        self.malformed = False
+        self.rejected = 0
+
+    def touch(self, held: StoredLog) -> None:
+        """Remember the log's frontier from before this step."""
+        self.frontiers.setdefault(held.log, (held, held.frontier))
+
+
+def _validity(topic: TopicRecords, record: Record) -> str:
+    try:
+        topic.validate(record)
+    except (ValueError, RecursionError):
+        return "invalid_body"
+    return ""
+
+
+def is_log_position_entry(entry_name: str) -> bool:
+    """Return whether a local entry tracks a log position, and so is invalid if records may have been lost."""
+    return entry_name.startswith((OWN_LOG_ENTRY_PREFIX, FRONTIER_ENTRY_PREFIX))
+
+
+def storage_key(signed: SignedRecord) -> bytes:
+    """Return a record's key on disk, which is a hash of the record so that corruption can be detected."""
+    return digest(signed.payload + signed.signature)[:DIGEST_BYTES]
+
+
+def _frontier_entry_name(topic: str, held: StoredLog) -> str:
+    return f"{FRONTIER_ENTRY_PREFIX}{topic}/{held.name.hex()}"
+
+
+class OwnLogState(msgspec.Struct, array_like=True):
+    """One of this node's logs: its id, its last used number, and the number up to which peers are known to
+    store it.
+    """
+
+    id: LogId
+    number: int = 0
+    confirmed: int = 0
+
+    def to_write(self, topic: str) -> StoreLocalEntry:
+        """Return the write that persists this state as the own log of `topic`."""
+        return StoreLocalEntry(OWN_LOG_ENTRY_PREFIX + topic, msgspec.msgpack.encode(self))
+
+
+class OwnLogs:
+    """This node's current log in each topic, with its sequence numbers and their replication state.
+
+    If the record set receives records of an own log that this node did not write, its disk was restored from
+    an old copy and the log has forked. The node then starts a new log and reissues its unconfirmed records
+    there, so that both branches survive as concurrent changes. The caller persists each change with
+    `to_write`.
+    """
+
+    def __init__(self, node: NodeId, rng: Random, durable: DurableState) -> None:
+        """Load the stored logs. A malformed entry is ignored, and its log is never written again."""
+        self._node = node
+        self._rng = rng
+        self._logs: dict[str, OwnLogState] = {}
+        self._confirmed_ahead: dict[str, dict[int, None]] = {}
+        self._confirmed_on_disk: dict[str, int] = {}
+        for name, value in durable.local_entries.items():
+            if name.startswith(OWN_LOG_ENTRY_PREFIX):
+                self._restore(name.removeprefix(OWN_LOG_ENTRY_PREFIX), value)
+
+    def _restore(self, topic: str, value: bytes) -> None:
+        try:
+            own = msgspec.msgpack.decode(value, type=OwnLogState)
+        except msgspec.DecodeError:
+            return
+        if len(own.id) == RANDOM_ID_BYTES and 0 <= own.confirmed <= own.number:
+            self._logs[topic] = own
+            self._confirmed_on_disk[topic] = own.confirmed
+
+    def current(self, topic: str) -> OwnLogState | None:
+        """Return the state of this node's current log in `topic`, or None if it has none."""
+        return self._logs.get(topic)
+
+    def log(self, topic: str) -> LogName:
+        """Return this node's current log in `topic`, creating one if necessary."""
+        own = self._logs.get(topic)
+        if own is None:
+            own = self.start_new_log(topic)
+        return LogName(self._node, own.id, topic)
+
+    def next_number(self, topic: str) -> int:
+        """Allocate the next record number in this node's log in `topic`, which must exist."""
+        own = self._logs[topic]
+        own.number += 1
+        return own.number
+
+    def start_new_log(self, topic: str) -> OwnLogState:
+        """Replace this node's current log in `topic` with a new, empty one."""
+        own = self._logs[topic] = OwnLogState(LogId(random_id(self._rng)))
+        self._confirmed_ahead[topic] = {}
+        return own
+
+    def is_current(self, log: LogName) -> bool:
+        """Return whether `log` is the one that this node currently writes in its topic."""
+        own = self._logs.get(log.topic)
+        return own is not None and log.node == self._node and own.id == log.id
+
+    def record_ack(self, log: LogId, number: int) -> None:
+        """Record that a peer stores record `number` of `log`.
+
+        `confirmed` advances only over contiguous numbers.
+        """
+        for topic, own in self._logs.items():
+            if own.id == log and own.confirmed < number <= own.number:
+                ahead = self._confirmed_ahead.setdefault(topic, {})
+                ahead[number] = None
+                while own.confirmed + 1 in ahead:
+                    own.confirmed += 1
+                    del ahead[own.confirmed]
+
+    def confirm_all(self, topic: str) -> bool:
+        """Mark the whole own log of `topic` as stored by a peer.
+
+        Return whether that still has to be persisted.
+        """
+        own = self._logs.get(topic)
+        if own is None:
+            return False
+        own.confirmed = own.number
+        self._confirmed_ahead[topic] = {}
+        return self._confirmed_on_disk.get(topic, 0) != own.confirmed
+
+    def to_write(self, topic: str) -> StoreLocalEntry:
+        """Return the write that persists the numbers of this node's log in `topic`."""
+        self._confirmed_on_disk[topic] = self._logs[topic].confirmed
+        return self._logs[topic].to_write(topic)
+
+
+class RecordByteQuotas:
+    """Limits the total size of stored records per member, with a small shared limit for unknown authors.
+
+    Unlike `RecordQuota`, these limits depend on the order of arrival: an older, smaller record may fit where
+    a newer one did not. They are a last resort against attempts to exhaust disk or memory. No limit applies
+    until `limit_unknown_authors` and `limit_members` are called.
+    """
+
+    def __init__(self, topics: dict[str, TopicRecords], unknown_bytes_max: int) -> None:
+        self._topics = topics
+        self._unknown_bytes_max = unknown_bytes_max
+        self._knows_author: Callable[[NodeId], bool] | None = None
+        self._unknown_bytes: dict[NodeId, int] = {}
+        self._nodes_of_member: Callable[[NodeId], Sequence[NodeId]] = lambda node: (node,)
+        self._member_bytes_max = UNLIMITED
+
+    def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
+        """From now on, limit the total size of the records whose author `known` returns False for."""
+        self._knows_author = known
+        for topic in self._topics.values():
+            for record in topic.records():
+                self.charge_unknown_author(record)
+
+    def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
+        """From now on, limit the records of all nodes of one member to `bytes_max` in total."""
+        self._nodes_of_member, self._member_bytes_max = nodes_of_member, bytes_max
+
+    @property
+    def reserve_bytes(self) -> int:
+        """The part of a member's quota that is reserved for updating existing subjects."""
+        return self._member_bytes_max // RESERVE_DIVISOR
+
+    def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:
+        """Return whether the member who owns `node` may store `size` more bytes in the topic `target`."""
+        topics = [one for one in self._topics.values() if one.quota.family_bytes == target.quota.family_bytes]
+        if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
+            return True
+        nodes = self._nodes_of_member(node)
+        held = sum(topic.bytes_of.get(one, 0) for topic in topics for one in nodes)
+        return held + size <= self._member_bytes_max
+
+    def charge_unknown_author(self, record: Record) -> bool:
+        """Charge the record to the limit for unknown authors if its author is unknown.
+
+        Return False if it does not fit.
+        """
+        known = self._knows_author
+        if known is None or known(record.log.node):
+            return True
+        bytes_max = self._unknown_bytes_max
+        if sum(self._unknown_bytes.values()) + record.size > bytes_max:
+            still = {node: size for node, size in self._unknown_bytes.items() if not known(node)}
+            self._unknown_bytes = still
+        if sum(self._unknown_bytes.values()) + record.size > bytes_max:
+            return False
+        self._unknown_bytes[record.log.node] = self._unknown_bytes.get(record.log.node, 0) + record.size
+        return True
+
+
+class RecordQuarantine:
+    """Isolates exceptions from reading records, so that a poison record cannot crash the node (decision
+    0021).
+
+    Views read one item at a time through this class: a service, a path, a message or a membership fact. An
+    exception is always a bug in colla, whatever the record contains. The item is then skipped as if its
+    records were of an unknown kind. They are still stored and forwarded, and are read again after a change or
+    an upgrade.
+
+    The user is notified once, and the simulator treats that as an invariant violation. Without an outbox,
+    exceptions propagate.
+    """
+
+    def __init__(self, outbox: Outbox | None = None) -> None:
+        self._outbox = outbox
+        self._reported: dict[tuple[str, bytes], None] = {}
+
+    def try_read(self, description: str, subject: bytes, read: Callable[[], T], default: T) -> T:
+        """Return the result of `read`, or report the exception and return `default` if it raises.
+
+        Args:
+            description: The kind of item, such as "the name", for the report.
+            subject: The id of the item.
+        """
+        try:
+            return read()
+        except Exception as fault:
+            if self._outbox is None:
+                raise
+            self._report(self._outbox, description, subject, fault)
+            return default
+
+    def _report(self, outbox: Outbox, description: str, subject: bytes, fault: Exception) -> None:
+        if (description, subject) in self._reported or len(self._reported) >= REPORTED_MAX:
+            return
+        self._reported[description, subject] = None
+        reason = f"{type(fault).__name__}: {fault}"[:200]
+        records = f"Records about {description} {short_id(subject)} are passed over"
+        outbox.notify("record_quarantined", f"{records}, since colla fails to read them ({reason}).")
+
+
+NO_QUARANTINE = RecordQuarantine()

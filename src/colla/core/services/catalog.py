@@ -1,0 +1,864 @@
+"""The service catalog, derived from the catalog records and the membership.
+
+A service's desired state is split over several record keys that share its id as subject, so that concurrent
+changes to different aspects do not conflict:
+
+- `spec`: the specification.
+- `before`: the specification before the last update, for rollback.
+- `wanted`: whether the service is active, inactive or in the trash.
+- `replicas`: the desired number of replicas.
+- `adopted`: the current owner, after a transfer.
+- `delegates`: the other members who may change the service.
+- `runs_on`: the nodes that may run it.
+- `origin`: the node on which its volume is bootstrapped.
+- `gone`: the tombstone, which has no body.
+- `secret`: one key per secret, with the secret's name appended to the id.
+
+The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
+unchecked.
+
+A service id is a hash of the creator's key and 16 random bytes that every specification carries, so nobody
+can take a service over by writing a specification for its id. Authorization is checked when the catalog is
+read, never when records are merged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import CatalogChanged, InternalEvent, MembershipChanged, RecordsChanged
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.contract.views import MembershipView, RecordChange, RecordsView
+from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
+from colla.core.records.topic import NAME_BYTES, NO_QUOTA, NUMBER_MAX, RecordQuota, undominated
+from colla.model.encryption import TAG_BYTES
+from colla.model.errors import CollaError
+from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
+from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
+from colla.model.service import (
+    EPOCH_MAX,
+    REPLICAS_MAX,
+    SECRETS_MAX,
+    AllowedNodes,
+    EncryptedSecret,
+    Service,
+    SignedSpecification,
+    VolumeOrigin,
+    WrappedKey,
+    check_secret_name,
+    is_disputed,
+    is_secret_name,
+)
+
+KIND_SPEC = "spec"
+KIND_BEFORE = "before"
+KIND_WANTED = "wanted"
+KIND_REPLICAS = "replicas"
+KIND_TOMBSTONE = "gone"
+KIND_ADOPTED = "adopted"
+KIND_DELEGATES = "delegates"
+KIND_RUNS_ON = "runs_on"
+KIND_ORIGIN = "origin"
+KIND_SECRET = "secret"
+KINDS: tuple[str, ...] = (
+    *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
+    *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
+)
+DELEGATES_MAX = 64
+FRONTIERS_MAX = 1024
+REVISION_MAX = 2**31
+MEMBERSHIP_HEADS_MAX = 64
+KEYS_MAX = 64
+"""The most nodes for which one secret's content key is wrapped."""
+VERSION_MAX = 2**53
+TRASHED_MS_MAX = 2**47
+
+
+class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of `spec` and `before` records.
+
+    `claimed` is the stamp at which the service first claimed its name, or None for this record's own stamp.
+    The specification's `runs_on` is empty here, because `runs_on` records define it.
+    """
+
+    nonce: bytes
+    claimed: Stamp | None
+    specification: SignedSpecification
+
+
+class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `wanted` record. Each activation sets `epoch` one higher than any earlier record."""
+
+    active: bool
+    epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+    trashed_ms: Annotated[int, Meta(ge=0, le=TRASHED_MS_MAX)] = 0
+
+
+class ReplicaCountBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `replicas` record: the desired number of replicas."""
+
+    count: int
+
+
+_Member = Annotated[MemberId, KEY]
+Frontiers = tuple[
+    tuple[
+        Annotated[bytes, Meta(min_length=NAME_BYTES, max_length=NAME_BYTES)],
+        Annotated[int, Meta(ge=1, le=NUMBER_MAX)],
+    ],
+    ...,
+]
+
+
+class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `runs_on` record: the nodes that may run the service. Only the owner may write it."""
+
+    runs_on: AllowedNodes
+    frontiers: Annotated[Frontiers, Meta(max_length=FRONTIERS_MAX)] = ()
+    """How far the service's object names were valid in each log when this record was written.
+
+    See `Service.frontiers`.
+    """
+
+
+class TransferBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of an `adopted` record: the new owner, and the allowed nodes until that owner changes them."""
+
+    owner: _Member
+    allowed_nodes: AllowedNodesBody
+
+
+class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `delegates` record: the members who may change the service like its owner."""
+
+    members: Annotated[tuple[_Member, ...], Meta(max_length=DELEGATES_MAX)]
+
+
+class SecretBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `secret` record.
+
+    `ciphertext` is the value, encrypted with its own content key, and is empty if the secret was removed.
+    `keys` holds that content key, wrapped for each reader. `revision` grows with each change, which also
+    raises the service's version. `membership_heads` are the latest membership operations that the author
+    knew.
+    """
+
+    revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
+    keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=KEYS_MAX)] = ()
+    ciphertext: bytes = b""
+    membership_heads: Annotated[tuple[bytes, ...], Meta(max_length=MEMBERSHIP_HEADS_MAX)] = ()
+
+
+_decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
+decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode
+"""Like the other decoders below, this raises `ValueError` for a malformed body."""
+decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
+decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
+decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
+decode_delegates = msgspec.msgpack.Decoder(DelegatesBody).decode
+decode_allowed_nodes = msgspec.msgpack.Decoder(AllowedNodesBody).decode
+decode_origin = msgspec.msgpack.Decoder(VolumeOrigin).decode
+decode_secret = msgspec.msgpack.Decoder(SecretBody).decode
+
+
+def new_service_id(rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
+    """Return a new service id for `owner`, and the random nonce from which it is derived."""
+    nonce = rng.randbytes(RANDOM_ID_BYTES)
+    return service_id(owner, nonce), nonce
+
+
+def service_id(owner: MemberId, nonce: bytes) -> ServiceId:
+    """Return the service id derived from the owner's key and the nonce."""
+    return ServiceId(digest(owner + nonce)[:RANDOM_ID_BYTES])
+
+
+def secret_key(service: ServiceId, name: str) -> RecordKey:
+    """Return the record key of a service's secret."""
+    return RecordKey(KIND_SECRET, service + name.encode())
+
+
+def parse_secret_key(key: RecordKey) -> tuple[ServiceId, str]:
+    """Return the service id and secret name in a record key. Raises `ValueError` if the key is malformed."""
+    service, name = key.subject[:RANDOM_ID_BYTES], key.subject[RANDOM_ID_BYTES:].decode()
+    try:
+        return ServiceId(service), check_secret_name(name)
+    except CollaError as error:
+        raise ValueError(str(error)) from None
+
+
+def check_record(record: Record) -> None:
+    """Validate a catalog record. Raises `ValueError` if it has a known kind and an invalid body."""
+    kind, subject, body = record.key.kind, record.key.subject, record.body
+    if kind == KIND_SECRET:
+        check_secret(record)
+    if kind not in KINDS:
+        return
+    if len(subject) != RANDOM_ID_BYTES:
+        raise ValueError("the subject is no service's id")
+    if kind in (KIND_SPEC, KIND_BEFORE):
+        _check_spec(decode_spec(body), ServiceId(subject))
+    elif kind == KIND_WANTED:
+        decode_activation(body)
+    elif kind == KIND_REPLICAS:
+        if not 1 <= decode_replicas(body).count <= REPLICAS_MAX:
+            raise ValueError("the number of replicas is out of bounds")
+    elif kind == KIND_ADOPTED:
+        decode_transfer(body)
+    elif kind == KIND_DELEGATES:
+        decode_delegates(body)
+    elif kind == KIND_RUNS_ON:
+        decode_allowed_nodes(body)
+    elif kind == KIND_ORIGIN:
+        decode_origin(body)
+    elif body:
+        raise ValueError("a tombstone has no body")
+
+
+def check_specification(specification: SignedSpecification) -> None:
+    """Validate a service specification.
+
+    Raises:
+        CollaError: `bad_name` or `bad_specification`.
+    """
+    check_name("service", specification.name)
+    faults = {
+        "its owner is no member's key": len(specification.owner) != KEY_BYTES,
+        "its object's id is malformed": len(specification.object) != KEY_BYTES,
+        "it names no environment": not specification.environment,
+        "its version is out of bounds": not 1 <= specification.version <= VERSION_MAX,
+        "its health check has no interval": specification.healthcheck.interval_s == 0,
+        "its secrets are malformed": not all(map(is_secret_name, specification.secrets)),
+    }
+    for fault, applies in faults.items():
+        if applies:
+            raise _bad_specification(fault)
+    try:
+        # msgspec checks field constraints only when decoding, so round-trip a locally built specification.
+        _decode_specification(encode_body(specification))
+    except (msgspec.MsgspecError, OverflowError) as error:
+        raise _bad_specification(str(error)) from None
+
+
+def _bad_specification(fault: str) -> CollaError:
+    return CollaError("bad_specification", f"The specification cannot be: {fault}.", "Correct it.")
+
+
+def _check_spec(body: SpecificationBody, service: ServiceId) -> None:
+    if len(body.nonce) != RANDOM_ID_BYTES or service_id(body.specification.owner, body.nonce) != service:
+        raise ValueError("the service's id is not its owner's")
+    try:
+        check_specification(body.specification)
+    except CollaError as error:
+        raise ValueError(str(error)) from None
+
+
+def check_secret(record: Record) -> None:
+    """Validate a `secret` record. Raises `ValueError` if its key or body is malformed."""
+    parse_secret_key(record.key)
+    body = decode_secret(record.body)
+    if not body.ciphertext and body.keys:
+        raise ValueError("there are keys and nothing that they open")
+    if 0 < len(body.ciphertext) < TAG_BYTES:
+        raise ValueError("what is sealed is too short")
+
+
+# Authorization.
+
+
+def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) -> bool:
+    """Return whether `member` may change a service: as an administrator, or as one of `owners` and no
+    guest.
+    """
+    info = membership.member(member)
+    if info is None or not info.has_permission(Permission.OFFER):
+        return False
+    return member in owners or info.has_permission(Permission.ADMINISTER)
+
+
+def authorized_records(
+    membership: MembershipView, records: Sequence[Record], *owners: MemberId
+) -> list[Record]:
+    """Return those records of one service that one of `owners` or an administrator wrote.
+
+    The author's role at the time of writing applies. Records from guests and from unknown authors are
+    excluded.
+    """
+    found = []
+    for record in records:
+        writer = membership.author_of(record)
+        if writer is None or not writer.role.has_permission(Permission.OFFER):
+            continue
+        if writer.member in owners or writer.role.has_permission(Permission.ADMINISTER):
+            found.append(record)
+    return found
+
+
+# The view.
+
+
+RecordItems = list[tuple[RecordKey, bytes]]
+
+
+def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> None:
+    """Register the catalog topic, with its validation and quota, in the record set."""
+    record_set.register(TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota)
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """A merged service and the data needed to change it. `version` excludes the revisions of secrets."""
+
+    service: Service
+    claimed: Stamp
+    nonce: bytes
+    version: int
+    allowed_nodes: AllowedNodesBody
+
+
+class ServiceCatalog:
+    """Implements `views.CatalogView`, and builds the records that change the catalog.
+
+    Invariants:
+
+    - The catalog is a pure function of the stored records and the membership.
+    - Only records from authors who may change the service count, and a tombstone overrides all other records
+      of its id.
+    - Among services with the same name, the lowest (claim stamp, id) gets the short name. Authors can forge
+      stamps, so if another member would take the name from a service with restricted nodes this way, no
+      service gets it.
+    - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
+      record is known, only the owner's nodes may run it.
+    - A service's version is the specification's version plus the revisions of all its secrets, so it grows
+      whenever either changes.
+    """
+
+    def __init__(
+        self,
+        records: RecordsView,
+        membership: MembershipView,
+        quarantine: RecordQuarantine = NO_QUARANTINE,
+        frontiers_of: Callable[[ServiceId], Frontiers] = lambda service: (),
+    ) -> None:
+        """Build the catalog. `frontiers_of` returns how far a service's object names extend in each log."""
+        self._frontiers_of = frontiers_of
+        self._records = records
+        self._quarantine = quarantine
+        self._membership = membership
+        self._entries: dict[ServiceId, _Entry] = {}
+        self._by_name: dict[str, list[ServiceId]] = {}
+        self._gone: dict[ServiceId, None] = {}
+        self._sorted: tuple[Service, ...] | None = None
+        self._refresh(self._all())
+
+    # Queries (views.CatalogView).
+
+    def services(self) -> tuple[Service, ...]:
+        """Return all existing services, sorted by id."""
+        if self._sorted is None:
+            self._sorted = tuple(self._entries[service].service for service in sorted(self._entries))
+        return self._sorted
+
+    def service(self, service: ServiceId) -> Service | None:
+        entry = self._entries.get(service)
+        return None if entry is None else entry.service
+
+    def by_name(self, name: str) -> Service | None:
+        plain, separator, member = name.partition("--")
+        rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
+        if not separator:
+            return rivals[0] if rivals and rivals[0].has_short_name else None
+        # Anyone can transfer a service to a member, so prefer a service that the member created.
+        for found in sorted(rivals, key=lambda one: one.owner != one.specification.owner):
+            owner = self._membership.member(found.owner)
+            if owner is not None and owner.name == member:
+                return found
+        return None
+
+    def is_removed(self, service: ServiceId) -> bool:
+        return service in self._gone
+
+    def previous_specification(self, service: ServiceId) -> SignedSpecification | None:
+        """Return the service's specification and version from before its last update, or None if there is
+        none.
+        """
+        existing = self._entries[service].service
+        editors = (existing.specification.owner, existing.owner, *existing.delegates)
+        records = self._valid(KIND_BEFORE, service, *editors)
+        return decode_spec(records[0].body).specification if records else None
+
+    def fingerprint(self) -> bytes:
+        return self._records.content_hash(TOPIC_CATALOG)
+
+    # Keeping up to date.
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
+        """Rebuild the affected services, and emit `CatalogChanged` if any was added, changed, renamed or
+        removed.
+        """
+        touched = {
+            # A secret's key has the secret's name after the service id.
+            ServiceId(
+                one.key.subject[:RANDOM_ID_BYTES] if one.key.kind == KIND_SECRET else one.key.subject
+            ): None
+            for one in changes
+            if one.topic == TOPIC_CATALOG
+        }
+        return self._changed(list(touched))
+
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
+        """Check the authorization of all records again, and emit `CatalogChanged` if any service changed."""
+        return self._changed(self._all())
+
+    def _changed(self, subjects: Sequence[ServiceId]) -> list[InternalEvent]:
+        changed = self._refresh(subjects) if subjects else ()
+        return [CatalogChanged(tuple(changed))] if changed else []
+
+    def _all(self) -> list[ServiceId]:
+        """Return the ids of all services that have an entry, a specification or a tombstone."""
+        subjects = dict.fromkeys(self._entries)
+        for kind in (KIND_SPEC, KIND_TOMBSTONE):
+            subjects.update((ServiceId(key.subject), None) for key in self._records.keys(TOPIC_CATALOG, kind))
+        return list(subjects)
+
+    # Operations. Each returns the (key, body) pairs to write, or raises `CollaError`.
+
+    def create(
+        self, rng: Random, specification: SignedSpecification, active: bool, replicas: int, author: MemberId
+    ) -> tuple[ServiceId, RecordItems]:
+        """Return the id of a new service owned by `author`, and the records that create it.
+
+        Raises:
+            CollaError: `bad_name`, `bad_specification`, `name_taken`, `not_owner`, `guest`, `bad_replicas` or
+                `too_many_replicas`.
+        """
+        specification = msgspec.structs.replace(specification, version=1)
+        self._check_change(specification, author, None)
+        _check_replicas(replicas)
+        service, nonce = new_service_id(rng, specification.owner)
+        allowed_nodes = AllowedNodesBody(specification.runs_on)
+        specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
+        return service, [
+            (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
+            (RecordKey(KIND_SPEC, service), encode_body(SpecificationBody(nonce, None, specification))),
+            (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
+            (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas))),
+        ]
+
+    def modify(
+        self,
+        service: ServiceId,
+        specification: SignedSpecification,
+        author: MemberId,
+        *,
+        remember: bool = True,
+    ) -> RecordItems:
+        """Return the records that replace the service's specification, keeping its owner and raising its
+        version.
+
+        A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
+        service to all nodes. If `remember` is true, the current specification is saved for rollback.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification` or `name_taken`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        before = entry.service.specification
+        named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
+        allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
+        version = max(entry.version, self._highest_version(service, before.owner)) + 1
+        specification = msgspec.structs.replace(
+            specification, owner=before.owner, version=version, runs_on=AllowedNodes()
+        )
+        self._check_change(specification, author, service)
+        claimed = entry.claimed if specification.name == before.name else None
+        body = encode_body(SpecificationBody(entry.nonce, claimed, specification))
+        former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
+        remembered = [former] if remember and is_update(before, specification) else []
+        return [*allowed_items, *remembered, (RecordKey(KIND_SPEC, service), body)]
+
+    def set_allowed_nodes(self, service: ServiceId, runs_on: AllowedNodes, author: MemberId) -> RecordItems:
+        """Return the records that restrict the service to the nodes in `runs_on`.
+
+        An active service is reactivated, which invalidates all earlier mastership claims.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        if author != entry.service.owner:
+            message = f"Only its owner says whose computers may run {entry.service.name}."
+            raise CollaError("not_owner", message, "Ask the owner: `colla show` says who it is.")
+        items = [
+            (
+                RecordKey(KIND_RUNS_ON, service),
+                encode_body(AllowedNodesBody(runs_on, self._frontiers_of(service))),
+            )
+        ]
+        return items + (self.activate(service, author) if entry.service.active else [])
+
+    def activate(self, service: ServiceId, author: MemberId) -> RecordItems:
+        """Return the records that activate the service in a new epoch, which also forces a new master
+        election.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        epoch = min(self._require_changeable_entry(service, author).service.epoch + 1, EPOCH_MAX)
+        return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]
+
+    def deactivate(self, service: ServiceId, author: MemberId, trashed_ms: int = 0) -> RecordItems:
+        """Return the records that stop the service's replicas without removing the service.
+
+        A nonzero `trashed_ms` (Unix time in milliseconds) also moves the service to the trash.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        existing = self._require_changeable_entry(service, author).service
+        wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms)
+        return [(RecordKey(KIND_WANTED, service), encode_body(wanted))]
+
+    def scale(self, service: ServiceId, replicas: int, author: MemberId) -> RecordItems:
+        """Return the records that set the service's desired number of replicas.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `bad_replicas` or `too_many_replicas`.
+        """
+        self._require_changeable_entry(service, author)
+        _check_replicas(replicas)
+        return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas)))]
+
+    def transfer(self, service: ServiceId, owner: MemberId, author: MemberId) -> RecordItems:
+        """Return the records that transfer the service to the member `owner`.
+
+        Raises:
+            CollaError: `not_found`, `not_owner` or `guest`.
+        """
+        entry = self._entries.get(service)
+        info = self._membership.member(owner)
+        if entry is None or info is None:
+            what = "service" if entry is None else "member"
+            raise CollaError("not_found", f"There is no such {what}.", f"`colla {what}s` lists them.")
+        if not may_change(self._membership, author, entry.service.owner):
+            message = "Only its owner or an administrator can give a service to somebody."
+            raise CollaError("not_owner", message, "`colla members` shows who is administrator.")
+        if not info.has_permission(Permission.OFFER):
+            raise CollaError("guest", f"{info.name} is a guest, who cannot own services.")
+        allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
+        return [(RecordKey(KIND_ADOPTED, service), encode_body(TransferBody(owner, allowed_nodes)))]
+
+    def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:
+        """Return the records that set which other members may change the service.
+
+        Raises:
+            CollaError: `not_found`, `not_owner` or `too_many_delegates`.
+        """
+        self._require_changeable_entry(service, author)
+        if len(delegates) > DELEGATES_MAX:
+            raise CollaError("too_many_delegates", f"A service has {DELEGATES_MAX} delegates at most.")
+        if any(self._membership.member(one) is None for one in delegates):
+            raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
+        return [
+            (RecordKey(KIND_DELEGATES, service), encode_body(DelegatesBody(tuple(sorted(set(delegates))))))
+        ]
+
+    def remove(self, service: ServiceId, author: MemberId) -> RecordItems:
+        """Return the records that permanently remove the service and its secrets.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        secrets = self._require_changeable_entry(service, author).service.secrets
+        tombstone: RecordItems = [(RecordKey(KIND_TOMBSTONE, service), b"")]
+        return tombstone + [
+            (secret_key(service, one.name), self._secret_tombstone(service, one.name)) for one in secrets
+        ]
+
+    def _secret_tombstone(self, service: ServiceId, name: str) -> bytes:
+        return encode_body(SecretBody(self.next_secret_revision(service, name)))
+
+    def require_changeable(self, service: ServiceId, author: MemberId) -> Service:
+        """Return the service after checking that `author` may change it.
+
+        Raises:
+            CollaError: `not_found`, `guest` or `not_owner`.
+        """
+        return self._require_changeable_entry(service, author).service
+
+    def next_secret_revision(self, service: ServiceId, name: str) -> int:
+        """Return the revision number for the next change of the secret, counting only authorized records."""
+        existing = self._entries[service].service
+        editors = (existing.specification.owner, existing.owner, *existing.delegates)
+        records = authorized_records(self._membership, self._versions_of(secret_key(service, name)), *editors)
+        highest = max((decode_secret(record.body).revision for record in records), default=0)
+        return min(highest + 1, REVISION_MAX)
+
+    # Merging.
+
+    def _refresh(self, subjects: Sequence[ServiceId]) -> list[ServiceId]:
+        before: dict[ServiceId, Service | None] = {}
+        names: dict[str, None] = {}
+        secrets: dict[ServiceId, list[RecordKey]] = {}
+        for key in self._records.keys(TOPIC_CATALOG, KIND_SECRET):
+            secrets.setdefault(parse_secret_key(key)[0], []).append(key)
+        for service in subjects:
+            old = self._entries.pop(service, None)
+            before[service] = None if old is None else old.service
+            new = self._read(service, secrets.get(service, ()))
+            if new is not None:
+                self._entries[service] = new
+            for entry in (old, new):
+                if entry is not None:
+                    names[entry.service.name] = None
+        self._resolve_names(names, before)
+        self._sorted = None
+        return sorted(service for service, old_one in before.items() if self.service(service) != old_one)
+
+    def _read(self, service: ServiceId, secret_keys: Sequence[RecordKey]) -> _Entry | None:
+        return self._quarantine.try_read(
+            "the service", service, lambda: self._merge(service, secret_keys), None
+        )
+
+    def _merge(self, service: ServiceId, secret_keys: Sequence[RecordKey] = ()) -> _Entry | None:
+        """Merge the service's records into an entry, or return None if the service does not exist."""
+        specs = self._versions(KIND_SPEC, service)
+        tombstones = self._versions(KIND_TOMBSTONE, service)
+        self._gone.pop(service, None)
+        if not specs:
+            # A tombstone replaces the specification in its own log, so it may be the only record left.
+            if tombstones:
+                self._gone[service] = None
+            return None
+        # All specifications of one id name the same creator, because the id is a hash of the creator's key.
+        creator = decode_spec(specs[0].body).specification.owner
+        adopted, delegates = self._transfer_and_delegates(service, creator)
+        owner = adopted.owner if adopted is not None else creator
+        editors = (creator, owner, *delegates)
+        if authorized_records(self._membership, tombstones, *editors):
+            self._gone[service] = None
+            return None
+        valid = undominated(authorized_records(self._membership, specs, *editors))
+        if not valid:
+            return None
+        body = decode_spec(valid[0].body)
+        revisions, secrets = self._merge_secrets(secret_keys, editors)
+        version = body.specification.version
+        activations = authorized_records(self._membership, self._versions(KIND_WANTED, service), *editors)
+        wanted = undominated(activations)
+        replicas = self._valid(KIND_REPLICAS, service, *editors)
+        owner_records = undominated(self._written_by(owner, self._versions(KIND_RUNS_ON, service)))
+        allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
+        kinds = (
+            (KIND_SPEC, valid),
+            (KIND_WANTED, wanted),
+            (KIND_REPLICAS, replicas),
+            (KIND_RUNS_ON, owner_records),
+        )
+        origins = authorized_records(self._membership, self._versions(KIND_ORIGIN, service), *editors)
+        merged = Service(
+            id=service,
+            specification=msgspec.structs.replace(
+                body.specification, version=version + revisions, runs_on=allowed_nodes.runs_on
+            ),
+            # A service whose owner left or was removed stays stopped until it is transferred.
+            active=bool(wanted)
+            and decode_activation(wanted[0].body).active
+            and self._membership.member(owner) is not None,
+            replicas=decode_replicas(replicas[0].body).count
+            if replicas and not body.specification.volume
+            else 1,
+            # Include activations that lost to a concurrent change, because a master may have used their
+            # epoch.
+            epoch=max((decode_activation(record.body).epoch for record in activations), default=0),
+            conflicts=tuple(kind for kind, records in kinds if _in_conflict(records)),
+            adopted_by=adopted.owner if adopted is not None else MemberId(b""),
+            delegates=delegates,
+            secrets=secrets,
+            trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
+            frontiers=allowed_nodes.frontiers
+            + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
+            origin=max((decode_origin(record.body) for record in origins), default=VolumeOrigin()),
+        )
+        return _Entry(merged, body.claimed or valid[0].stamp, body.nonce, version, allowed_nodes)
+
+    def _merge_secrets(
+        self, keys: Sequence[RecordKey], editors: Sequence[MemberId]
+    ) -> tuple[int, tuple[EncryptedSecret, ...]]:
+        """Return the sum of the secrets' highest revisions, and the secrets that are set, sorted by name."""
+        revisions = 0
+        found: list[EncryptedSecret] = []
+        for key in keys:
+            records = authorized_records(self._membership, self._versions_of(key), *editors)
+            if not records:
+                continue
+            revisions += max(decode_secret(record.body).revision for record in records)
+            winner = undominated(records)[0]
+            body = decode_secret(winner.body)
+            if body.ciphertext and len(found) < SECRETS_MAX:
+                name, set_ms = parse_secret_key(key)[1], winner.stamp.wall_ms
+                found.append(
+                    EncryptedSecret(
+                        name,
+                        winner.digest,
+                        body.keys,
+                        body.ciphertext,
+                        set_ms,
+                        winner.log.node,
+                        body.membership_heads,
+                    )
+                )
+        return revisions, tuple(found)
+
+    def _resolve_names(self, names: dict[str, None], before: dict[ServiceId, Service | None]) -> None:
+        """Decide which service gets each short name, and add the old value of each affected service to
+        `before`.
+        """
+        claims: dict[str, list[tuple[Stamp, ServiceId]]] = {name: [] for name in names}
+        for service, entry in self._entries.items():
+            if entry.service.name in claims:
+                claims[entry.service.name].append((entry.claimed, service))
+        for name, found in claims.items():
+            found.sort()
+            self._by_name[name] = [service for _, service in found]
+            if not found:
+                del self._by_name[name]
+            disputed = is_disputed([self._entries[service].service for _, service in found])
+            for place, (_, service) in enumerate(found):
+                entry, short = self._entries[service], place == 0 and not disputed
+                if entry.service.has_short_name != short:
+                    before.setdefault(service, entry.service)
+                    renamed = msgspec.structs.replace(entry.service, has_short_name=short)
+                    self._entries[service] = msgspec.structs.replace(entry, service=renamed)
+
+    def _versions(self, kind: str, service: ServiceId) -> tuple[Record, ...]:
+        return self._versions_of(RecordKey(kind, service))
+
+    def _versions_of(self, key: RecordKey) -> tuple[Record, ...]:
+        return self._records.versions(TOPIC_CATALOG, key)
+
+    def _valid(self, kind: str, service: ServiceId, *editors: MemberId) -> list[Record]:
+        """Return the authorized records that no other authorized record supersedes, with the winner first."""
+        return undominated(authorized_records(self._membership, self._versions(kind, service), *editors))
+
+    def _written_by(self, member: MemberId, records: Sequence[Record]) -> list[Record]:
+        """Return the records that this member wrote personally, excluding those of administrators."""
+        return [
+            record
+            for record in authorized_records(self._membership, records, member)
+            if (writer := self._membership.author_of(record)) is not None and writer.member == member
+        ]
+
+    def _transfer_and_delegates(
+        self, service: ServiceId, creator: MemberId
+    ) -> tuple[TransferBody | None, tuple[MemberId, ...]]:
+        """Return the service's latest transfer, if any, and its delegates."""
+        adoptions = self._valid(KIND_ADOPTED, service, creator)
+        adopted = decode_transfer(adoptions[0].body) if adoptions else None
+        owners = (creator, adopted.owner) if adopted is not None else (creator,)
+        delegations = self._valid(KIND_DELEGATES, service, *owners)
+        delegates = decode_delegates(delegations[0].body).members if delegations else ()
+        return adopted, delegates
+
+    # Helpers for the operations.
+
+    def _require_changeable_entry(self, service: ServiceId, author: MemberId) -> _Entry:
+        entry = self._entries.get(service)
+        if entry is None:
+            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+        _refuse_guests(self._membership, author)
+        owner = entry.service.owner
+        if not may_change(self._membership, author, owner, *entry.service.delegates):
+            message = f"The service {entry.service.name!r} belongs to another member."
+            raise CollaError("not_owner", message, "Ask its owner or an administrator.")
+        return entry
+
+    def _highest_version(self, service: ServiceId, owner: MemberId) -> int:
+        adopted, delegates = self._transfer_and_delegates(service, owner)
+        versions = self._versions(KIND_SPEC, service)
+        owners = (owner, adopted.owner) if adopted is not None else (owner,)
+        specs = authorized_records(self._membership, versions, *owners, *delegates)
+        return max((decode_spec(record.body).specification.version for record in specs), default=0)
+
+    def _check_change(
+        self, specification: SignedSpecification, author: MemberId, service: ServiceId | None
+    ) -> None:
+        _refuse_guests(self._membership, author)
+        if service is None and not may_change(self._membership, author, specification.owner):
+            raise CollaError("not_owner", "A service can be created for oneself only.")
+        check_specification(specification)
+        if specification.name not in self._by_name:
+            return
+        if service is not None and self._entries[service].service.name == specification.name:
+            return
+        message = f"The name {specification.name!r} is taken by another service."
+        raise CollaError("name_taken", message, "Choose another name.")
+
+
+def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:
+    """Return `specification` with the files and runtime settings of `other`, as for a rollback.
+
+    The name, owner, version, volume, allowed nodes and access settings stay those of `specification`.
+    """
+    staying = (
+        "name",
+        "owner",
+        "version",
+        "volume",
+        "runs_on",
+        "public",
+        "domains",
+        "used_by",
+        "allowed_origins",
+    )
+    return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})
+
+
+def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
+    """Return whether two specifications differ in anything that a rollback would restore."""
+    return with_program(before, after) != before
+
+
+def _allowed_nodes(
+    owner_records: Sequence[Record], adopted: TransferBody | None, owner: MemberId
+) -> AllowedNodesBody:
+    """Return the allowed nodes from the owner's latest record, else from the transfer, else the owner's
+    nodes.
+    """
+    if owner_records:
+        return decode_allowed_nodes(owner_records[0].body)
+    return (
+        adopted.allowed_nodes
+        if adopted is not None
+        else AllowedNodesBody(AllowedNodes(members=(owner.hex(),)))
+    )
+
+
+def _refuse_guests(membership: MembershipView, author: MemberId) -> None:
+    info = membership.member(author)
+    if info is not None and not info.has_permission(Permission.OFFER):
+        raise CollaError(
+            "guest",
+            "Guests use services; they cannot offer or change any.",
+            "Ask an administrator for another role: `colla member role NAME member`.",
+        )
+
+
+def _check_replicas(replicas: int) -> None:
+    if replicas < 1:
+        raise CollaError("bad_replicas", "A service has at least one replica.", "Deactivate it to stop it.")
+    if replicas > REPLICAS_MAX:
+        message = f"{replicas} replicas are too many."
+        raise CollaError("too_many_replicas", message, f"Ask for {REPLICAS_MAX} at most.")
+
+
+def _in_conflict(records: Sequence[Record]) -> bool:
+    """Return whether a concurrent record that lost has a different body than the winner."""
+    return any(record.body != records[0].body for record in records[1:])

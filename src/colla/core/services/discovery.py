@@ -1,0 +1,527 @@
+"""Service discovery: how user agents learn where replicas run and why, and how dispatchers respond.
+
+The master responds authoritatively and pushes every change to its subscribers. A secondary responds with the
+state that it received from the master, and any other dispatcher names the master that it knows. These queries
+and responses never wait for a disk write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Any
+
+import msgspec
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import RequestRefusal, Respond
+from colla.core.contract.events import CatalogChanged, CoreRequest, NodeResumed, PresenceChanged
+from colla.core.contract.time import Instant, IterationSchedule
+from colla.core.contract.views import PresenceChange
+from colla.core.services.mastership import NO_NODE, SERVING, Mastership, MastershipPhase, MastershipTable
+from colla.core.services.messages import (
+    ExplainQuery,
+    LocateQuery,
+    LocateResponse,
+    LocationFailed,
+    PlacementExplanation,
+    PlacementReason,
+    StrandedQuery,
+    StrandedResponse,
+)
+from colla.core.services.placement import PlacementVerdict
+from colla.core.services.supervision import ReplicaSupervisor
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.location import ReplicaLocation
+from colla.model.rendezvous import rank_nodes_by_hash
+
+NO_LINES: tuple[PlacementReason, ...] = ()
+
+
+class LocationServer:
+    """The dispatcher's side of service discovery, which responds to the queries of user agents.
+
+    A subscription expires after `location_ttl_s` unless another query renews it. At most `subscribers_max`
+    subscriptions are kept across all services, and those that expire first are evicted first.
+    """
+
+    def __init__(self, context: Context, masterships: MastershipTable, supervisor: ReplicaSupervisor) -> None:
+        self._context = context
+        self._config = context.config
+        self._masterships = masterships
+        self._supervisor = supervisor
+        self._subscribers: dict[tuple[ServiceId, NodeId], float] = {}
+
+    def on_locate(self, peer: NodeId, message: LocateQuery, now: Instant) -> None:
+        """Send a user agent the service's locations, and subscribe it to changes if this node is the
+        master.
+        """
+        mastership = self._masterships.get(message.service)
+        if mastership is None or mastership.phase is not MastershipPhase.ACTING:
+            self._context.outbox.send(peer, self._cached_response(message.service, now), unbarriered=True)
+            return
+        if message.subscribe:
+            self._subscribe(message.service, peer, now)
+        locations = self._supervisor.locations(mastership, now)
+        located = LocateResponse(message.service, self._context.me, locations, True)
+        self._context.outbox.send(peer, located, unbarriered=True)
+
+    def on_location_failed(self, message: LocationFailed, now: Instant) -> None:
+        """Request a fresh report from the executor of a replica that a user agent could not reach."""
+        mastership = self._masterships.mine.get(message.service)
+        for node, reported in mastership.replicas.items() if mastership is not None else ():
+            if reported.replica.id == message.replica:
+                self._supervisor.probe(node, now)
+
+    def flush(self, now: Instant) -> None:
+        """Push the new locations to the subscribers of each service whose locations changed."""
+        if not self._config.access.push_changes:
+            return
+        for service, mastership in self._masterships.mine.items():
+            locations = self._supervisor.locations(mastership, now)
+            if mastership.phase is not MastershipPhase.ACTING or mastership.published_locations == locations:
+                continue
+            mastership.published_locations = locations
+            located = LocateResponse(service, self._context.me, locations, True)
+            for (wanted, node), until_s in list(self._subscribers.items()):
+                if wanted == service and until_s >= now.boot_s:
+                    self._context.outbox.send(node, located, unbarriered=True)
+
+    def expire(self, now: Instant) -> None:
+        """Drop subscriptions that have expired or whose service this node no longer masters."""
+        for key, until_s in list(self._subscribers.items()):
+            if until_s < now.boot_s or key[0] not in self._masterships.mine:
+                del self._subscribers[key]
+
+    def on_explain(self, peer: NodeId, message: ExplainQuery, now: Instant) -> None:
+        """Send a user agent the reasons for the service's placement, or name the master if it is another
+        node.
+        """
+        mastership = self._masterships.mine.get(message.service)
+        if mastership is None:
+            master = self._masterships.master(message.service, now)
+            answer = PlacementExplanation(message.service, message.nonce, master, 0, 0, 0, NO_LINES)
+        else:
+            answer = PlacementExplanation(
+                message.service,
+                message.nonce,
+                self._context.me,
+                mastership.ballot.term,
+                mastership.wanted,
+                len(self._supervisor.locations(mastership, now)),
+                tuple(self._lines(mastership, now)[: self._config.supervision.why_lines_max]),
+                tuple(mastership.history),
+                self._supervisor.forecast(mastership, message.without, now) if message.without else None,
+                tuple(one.replica for one in mastership.replicas.values() if one.stop_ordered_s is None),
+                tuple((replica, now.boot_s - at_s) for replica, at_s in mastership.failed.values()),
+            )
+        self._context.outbox.send(peer, answer, unbarriered=True)
+
+    def _cached_response(self, service: ServiceId, now: Instant) -> LocateResponse:
+        mastership = self._masterships.get(service)
+        master_state = mastership.master_state if mastership is not None else None
+        replicas = master_state.replicas if master_state is not None else ()
+        locations = tuple(
+            ReplicaLocation(service, replica.id, replica.node)
+            for replica in replicas
+            if replica.phase in SERVING
+        )
+        return LocateResponse(service, self._masterships.master(service, now), locations, False)
+
+    def _subscribe(self, service: ServiceId, peer: NodeId, now: Instant) -> None:
+        self._subscribers.pop((service, peer), None)
+        self._subscribers[service, peer] = now.boot_s + self._config.access.location_ttl_s
+        if len(self._subscribers) > self._config.access.subscribers_max:
+            del self._subscribers[next(iter(self._subscribers))]
+
+    def _lines(self, mastership: Mastership, now: Instant) -> list[PlacementReason]:
+        """Return one line per node: those with a replica, those with an offer, then the rest in placement
+        order.
+        """
+        lines: list[PlacementReason] = []
+        verdicts = self._supervisor.verdicts(mastership, now)
+        by_node = {verdict.node: verdict for verdict in verdicts}
+        for node in sorted(mastership.replicas):
+            lines.append(self._running_line(mastership, node, by_node.get(node), now))
+        for node in mastership.offers:
+            lines.append(PlacementReason(node, "chosen", "a replica is offered, its answer is awaited"))
+        for verdict in verdicts:
+            if verdict.node in mastership.replicas or verdict.node in mastership.offers:
+                continue
+            refused = mastership.refusals.get(verdict.node)
+            if refused is not None:
+                lines.append(PlacementReason(verdict.node, "refused", f"{refused.code}: {refused.reason}"))
+            elif verdict.fit:
+                lines.append(PlacementReason(verdict.node, "candidate", verdict.reason, verdict.score))
+            else:
+                lines.append(PlacementReason(verdict.node, "unfit", verdict.reason))
+        return lines
+
+    def _running_line(
+        self, mastership: Mastership, node: NodeId, verdict: PlacementVerdict | None, now: Instant
+    ) -> PlacementReason:
+        reported = mastership.replicas[node]
+        score = verdict.score if verdict is not None else 0.0
+        if self._supervisor.last_contact.is_suspect(node, now):
+            return PlacementReason(node, "late", "runs, but its node has not been heard lately", score)
+        parts = [reported.replica.phase.value, f"version {reported.replica.version}", reported.replica.detail]
+        if reported.stop_ordered_s is not None:
+            parts.append(f"told to stop: {reported.why}")
+        verb = "spare" if reported.spare else "runs"
+        return PlacementReason(node, verb, ", ".join(part for part in parts if part), score)
+
+
+class LocateService(CoreRequest, frozen=True):
+    """A request to look up a service's replicas. Response: `ServiceLocated`, at the latest on timeout."""
+
+    service: ServiceId
+
+
+class ServiceLocated(msgspec.Struct, frozen=True):
+    """The response to `LocateService`. Read the locations with `UserAgent.locations`.
+
+    `fresh` is true if the master responded in time.
+    """
+
+    service: ServiceId
+    fresh: bool
+
+
+class ExplainService(CoreRequest, frozen=True):
+    """A request for the reasons behind a service's placement. Response: `PlacementExplanation`.
+
+    If `without` is set, the response also predicts what would happen if that node failed now.
+    """
+
+    service: ServiceId
+    without: NodeId | None = None
+
+
+class RefreshDue(Timer, frozen=True):
+    """A timer for refreshing a service's locations. It is stale unless `epoch` is the latest."""
+
+    service: ServiceId
+    epoch: int
+
+
+class RequestDue(Timer, frozen=True):
+    """A timer for retrying or ending a lookup that dispatchers have not responded to."""
+
+    request: int
+    attempt: int
+
+
+class CachedLocations(msgspec.Struct):
+    """The user agent's cache entry for one service's locations."""
+
+    interest_until_s: float
+    epoch: int = 0
+    queried: dict[NodeId, float] = {}
+    """The dispatchers that were queried, and when (boot clock). Responses from other nodes are ignored."""
+    master: NodeId = NO_NODE
+    locations: tuple[ReplicaLocation, ...] = ()
+    refreshed_s: float = -inf
+    failure_refresh_s: float = -inf
+    stranded: dict[NodeId, ReplicaId | None] = {}
+    """The queried nodes with full disks, and the replica that each still runs, if any."""
+
+
+class PendingLookup(msgspec.Struct):
+    """An API request that is waiting for responses from dispatchers."""
+
+    service: ServiceId
+    explain: bool
+    until_s: float
+    attempt: int = 0
+    without: NodeId | None = None
+
+
+class UserAgent:
+    """The user agent, which resolves services to replica locations and requests placement explanations.
+
+    Locations are soft state. For each service in use on this node, the user agent subscribes to the master's
+    updates. It repeats the query every `refresh_interval_s`, and also asks other dispatchers when the master
+    stops responding, so that it finds a new master. Locations on offline nodes are dropped at once. Between a
+    master's failure and its successor's first response, the last known locations stay in use, because
+    availability comes first.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.access
+        self._known: dict[ServiceId, CachedLocations] = {}
+        iterations = context.config.iterations
+        self._schedule = IterationSchedule(iterations, iterations.access_at_s, context.rng)
+        self._lookups: dict[int, PendingLookup] = {}
+
+    # Queries for the API and the gateway.
+
+    def locations(self, service: ServiceId) -> tuple[ReplicaLocation, ...]:
+        """Return the cached locations of the service's replicas on online nodes, which may be none."""
+        known = self._known.get(service)
+        if known is None:
+            return ()
+        return self._mastered_locations(service, known) or tuple(
+            ReplicaLocation(service, replica, node)
+            for node, replica in known.stranded.items()
+            if replica is not None and self._context.may_run(node, service, stranded=True)
+        )
+
+    def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
+        matching = (item for item in known.locations if item.service == service)
+        return tuple(item for item in matching if self._context.may_run(item.node, service))
+
+    def master_of(self, service: ServiceId) -> NodeId:
+        """Return the service's cached master, or b"" if none is known."""
+        known = self._known.get(service)
+        return known.master if known is not None else NO_NODE
+
+    def look_for_master(self, service: ServiceId, now: Instant) -> NodeId:
+        """Return the service's cached master or b"", and start watching the service so that it is
+        known soon.
+        """
+        self.watch(service, now)
+        return self.master_of(service)
+
+    def is_watching(self, service: ServiceId) -> bool:
+        """Return whether this user agent is already keeping the service's locations fresh."""
+        return service in self._known
+
+    def watch(self, service: ServiceId, now: Instant) -> None:
+        """Keep the service's locations fresh for the next `interest_s` seconds."""
+        known = self._known.get(service)
+        until = now.boot_s + self._config.interest_s
+        if known is not None:
+            known.interest_until_s = until
+            return
+        if len(self._known) >= self._config.services_watched_max:
+            oldest = min(self._known, key=lambda item: self._known[item].interest_until_s)
+            del self._known[oldest]
+        self._known[service] = CachedLocations(until)
+        self._refresh(service, now)
+
+    def report_failure(self, service: ServiceId, replica: ReplicaId, now: Instant) -> None:
+        """Report an unreachable replica to the master, and refresh the service's locations."""
+        known = self._known.get(service)
+        if known is None:
+            return
+        if known.master:
+            self._context.outbox.send(known.master, LocationFailed(service, replica))
+        pause_s = self._config.failed_refresh_s
+        if now.boot_s - known.refreshed_s > pause_s and now.boot_s - known.failure_refresh_s > pause_s:
+            # The master may have failed together with the replica, and other dispatchers may know its
+            # successor.
+            known.failure_refresh_s = now.boot_s
+            self._refresh(service, now, after_failure=True)
+
+    # Changes in the node's state.
+
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> None:
+        for service, known in self._known.items():
+            known.refreshed_s = -inf
+            self._refresh(service, now)
+
+    @handles(RefreshDue)
+    def on_refresh_due(self, timer: RefreshDue, late_s: float, now: Instant) -> None:
+        """Refresh the service's locations, or drop them if nobody has used them recently."""
+        known = self._known.get(timer.service)
+        if known is not None and known.epoch == timer.epoch:
+            if known.interest_until_s < now.boot_s:
+                del self._known[timer.service]
+            else:
+                self._refresh(timer.service, now)
+
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        for change in changes:
+            if self._context.presence.is_present(change.node):
+                continue
+            for service, known in self._known.items():
+                if known.master == change.node:
+                    known.master = NO_NODE
+                    if not self._schedule.is_enabled:
+                        self._refresh(service, now)
+
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+        for service in services:
+            existing = self._context.catalog.service(service)
+            if service in self._known and (existing is None or not existing.active):
+                self._known[service].locations = ()
+                self._known[service].stranded = {}
+
+    # Requests.
+
+    @handles(LocateService)
+    def on_locate_request(self, request_id: int, request: LocateService, now: Instant) -> None:
+        """Start looking up the service's locations for an API request.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
+        self._check(request.service)
+        self.watch(request.service, now)
+        self._start_lookup(
+            request_id, PendingLookup(request.service, False, now.boot_s + self._config.locate_timeout_s), now
+        )
+
+    @handles(ExplainService)
+    def on_explain_request(self, request_id: int, request: ExplainService, now: Instant) -> None:
+        """Start asking the service's master for a placement explanation for an API request.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
+        self._check(request.service)
+        until_s = now.boot_s + self._config.locate_timeout_s
+        self._start_lookup(
+            request_id, PendingLookup(request.service, True, until_s, without=request.without), now
+        )
+
+    def _check(self, service: ServiceId) -> None:
+        self._context.require_member()
+        if self._context.catalog.service(service) is None:
+            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+
+    # Locations.
+
+    def _dispatchers(self, service: ServiceId, known: NodeId) -> list[NodeId]:
+        """Return the distinct dispatchers to query: the known master, the nearest one, and a random one."""
+        present = self._context.dispatchers_for(service)
+        if not present:
+            return []
+        chosen = [known] if known in present else []
+        chosen.append(rank_nodes_by_hash(service, present)[0])
+        others = [node for node in present if node not in chosen]
+        if others:
+            chosen.append(self._context.rng.choice(others))
+        return list(dict.fromkeys(chosen))
+
+    def _refresh(self, service: ServiceId, now: Instant, *, after_failure: bool = False) -> None:
+        known = self._known[service]
+        known.epoch += 1
+        self._query_stranded(service)
+        fresh = now.boot_s - known.refreshed_s < 2 * self._config.refresh_interval_s
+        asked = self._dispatchers(service, known.master)
+        for node in asked[: 1 if fresh and known.master and not after_failure else 3]:
+            self._send_locate(service, node, now)
+        pause = self._config.refresh_interval_s if fresh else self._config.locate_timeout_s
+        if self._schedule.is_enabled:
+            pause = self._schedule.wait_s(now)
+        self._context.outbox.wake_in(pause, RefreshDue(service, known.epoch), now)
+
+    def _send_locate(self, service: ServiceId, node: NodeId, now: Instant) -> None:
+        """Query the node for the service's locations, and accept its responses until the subscription
+        expires.
+        """
+        known = self._known.get(service)
+        if known is not None:
+            since_s = now.boot_s - self._config.location_ttl_s
+            known.queried = {one: at_s for one, at_s in known.queried.items() if at_s >= since_s}
+            known.queried[node] = now.boot_s
+        self._context.outbox.send(node, LocateQuery(service, True), unbarriered=True)
+
+    def _query_stranded(self, service: ServiceId) -> None:
+        """If no replica is known, query the nodes with full disks, whose replicas masters ignore but may
+        still serve.
+        """
+        known, context = self._known.get(service), self._context
+        if known is None or self._mastered_locations(service, known):
+            return
+        full = [node for node in context.presence.present() if context.may_run(node, service, stranded=True)]
+        known.stranded = {
+            node: known.stranded.get(node) for node in full[: self._config.full_disks_asked_max]
+        }
+        for node in known.stranded:
+            context.outbox.send(node, StrandedQuery(service), unbarriered=True)
+
+    @handles(StrandedResponse)
+    def on_stranded_response(self, peer: NodeId, answer: StrandedResponse, now: Instant) -> None:
+        known = self._known.get(answer.service)
+        if known is not None and peer in known.stranded:
+            known.stranded[peer] = answer.replica
+
+    @handles(LocateResponse)
+    def on_locations(self, peer: NodeId, answer: LocateResponse, now: Instant) -> None:
+        known = self._known.get(answer.service)
+        if known is None or not self._context.may_master(answer.service, peer):
+            return
+        if known.queried.get(peer, -inf) < now.boot_s - self._config.location_ttl_s:
+            return
+        stale = now.boot_s - known.refreshed_s > 2 * self._config.refresh_interval_s
+        if answer.authoritative:
+            known.master = peer
+            known.locations = answer.locations
+            known.refreshed_s = now.boot_s
+            self._finish_lookups(answer.service, fresh=True)
+            return
+        if stale and answer.locations and not self.locations(answer.service):
+            known.locations = answer.locations
+        if answer.master and answer.master != peer and answer.master != known.master:
+            if answer.master not in self._context.dispatchers_for(answer.service):
+                return
+            # The known master may have just failed, so let the other node's own response decide.
+            if not known.master or stale:
+                known.master = answer.master
+            self._send_locate(answer.service, answer.master, now)
+
+    def _finish_lookups(self, service: ServiceId, *, fresh: bool) -> None:
+        for request_id, lookup in list(self._lookups.items()):
+            if lookup.service == service and not lookup.explain:
+                del self._lookups[request_id]
+                self._respond(request_id, ServiceLocated(service, fresh))
+
+    def _start_lookup(self, request_id: int, lookup: PendingLookup, now: Instant) -> None:
+        self._lookups[request_id] = lookup
+        self._query_stranded(lookup.service)
+        known = self._known.get(lookup.service)
+        master = known.master if known is not None else NO_NODE
+        for node in self._dispatchers(lookup.service, master):
+            self._query_node(request_id, lookup, node, now)
+        self._context.outbox.wake_in(self._config.retry_s, RequestDue(request_id, lookup.attempt), now)
+
+    def _query_node(self, request_id: int, lookup: PendingLookup, node: NodeId, now: Instant) -> None:
+        if lookup.explain:
+            self._context.outbox.send(
+                node, ExplainQuery(lookup.service, request_id, lookup.without), unbarriered=True
+            )
+        else:
+            self._send_locate(lookup.service, node, now)
+
+    @handles(PlacementExplanation)
+    def on_explanation(self, peer: NodeId, answer: PlacementExplanation, now: Instant) -> None:
+        lookup = self._lookups.get(answer.nonce)
+        if lookup is None or not lookup.explain or lookup.service != answer.service:
+            return
+        if answer.master == peer and self._context.may_master(answer.service, peer):
+            del self._lookups[answer.nonce]
+            self._respond(answer.nonce, answer)
+        elif answer.master in self._context.dispatchers_for(answer.service) and now.boot_s < lookup.until_s:
+            lookup.attempt += 1
+            self._query_node(answer.nonce, lookup, answer.master, now)
+            self._context.outbox.wake_in(self._config.retry_s, RequestDue(answer.nonce, lookup.attempt), now)
+
+    @handles(RequestDue)
+    def on_request_due(self, timer: RequestDue, late_s: float, now: Instant) -> None:
+        lookup = self._lookups.get(timer.request)
+        if lookup is None or lookup.attempt != timer.attempt:
+            return
+        if now.boot_s < lookup.until_s:
+            # The service may not have had a master yet, or a message was lost.
+            lookup.attempt += 1
+            self._start_lookup(timer.request, lookup, now)
+            return
+        del self._lookups[timer.request]
+        if lookup.explain:
+            hint = "An inactive service has no master; otherwise try again in a few seconds."
+            refusal = RequestRefusal("no_master", "No dispatcher masters this service right now.", hint)
+            self._respond(timer.request, refusal)
+        else:
+            self._respond(timer.request, ServiceLocated(lookup.service, fresh=False))
+
+    def _respond(self, request_id: int, result: Any) -> None:
+        self._context.outbox.put(Respond(request_id, result, unbarriered=True))

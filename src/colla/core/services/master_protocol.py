@@ -1,0 +1,500 @@
+"""The protocol by which dispatchers agree on masters: claims, state for secondaries, handover and gossip.
+
+A new master announces its claim to all online dispatchers. When two masters meet, only the one with the lower
+ballot decides: it either continues with a ballot above the other's (more ready replicas win, then proximity)
+or steps down. This way, both never yield at once.
+
+A higher ballot learned through gossip only triggers a query. If a dispatcher or an executor rejects this
+master because of a higher ballot, that ballot's node is queried too, and the ballot is outbid once no node
+masters the service with it. An excessive ballot is believed only when it comes from its own node.
+
+Periodic traffic grows with the number of node pairs, not services. Secondaries receive the master's state on
+every change. Every `gossip_interval_s`, two random dispatchers compare their known masters, which repairs
+lost claims.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from colla.core.contract.codec import PeerMessage
+from colla.core.contract.context import Context
+from colla.core.contract.time import Instant
+from colla.core.services.election import ElectionRule, MasterCandidacies
+from colla.core.services.mastership import NO_NODE, Mastership, MastershipTable
+from colla.core.services.messages import (
+    ClaimResponse,
+    HandoffHint,
+    HandoverRequest,
+    MasterClaim,
+    MasterDelta,
+    MasterQuery,
+    MasterResponse,
+    MastershipEntry,
+    MastershipList,
+    MastershipResponse,
+    MasterState,
+    MasterSummary,
+    digest_of,
+)
+from colla.model.ids import NodeId, ServiceId
+from colla.model.location import NO_BALLOT, Ballot
+
+CONFLICT_CLAIM_INTERVAL_S = 1.0
+"""The minimum interval, in seconds and per service, between claims sent to a competing master."""
+
+
+class MasterProtocol:
+    """Exchanges claims, secondary state, handovers and gossip with other dispatchers."""
+
+    def __init__(
+        self,
+        context: Context,
+        rule: Callable[[], ElectionRule],
+        masterships: MastershipTable,
+        candidacies: MasterCandidacies,
+    ) -> None:
+        self._context = context
+        self._config = context.config.election
+        self._rule = rule
+        self._masterships = masterships
+        self._candidacies = candidacies
+        self._sent_digests: dict[NodeId, bytes] = {}
+        self._received_lists: dict[NodeId, tuple[bytes, tuple[MastershipEntry, ...]]] = {}
+
+    # Services that this node masters.
+
+    def announce_claim(self, mastership: Mastership, now: Instant) -> None:
+        """Choose secondaries, and announce this node's new ballot to all dispatchers allowed for the
+        service.
+        """
+        self._choose_secondaries(mastership, now)
+        for node in self._context.dispatchers_for(mastership.service):
+            self._send_claim(node, mastership, now)
+
+    def on_presence_changed(self, appeared: Sequence[NodeId], now: Instant) -> None:
+        """Choose secondaries again, and send this node's masterships to dispatchers that just came online."""
+        for mastership in self._masterships.mine.values():
+            self._choose_secondaries(mastership, now)
+        dispatchers = self._context.dispatchers()
+        for node in appeared:
+            if node in dispatchers and node != self._context.me:
+                self._send_own_masterships(node, now)
+
+    def flush(self, now: Instant) -> None:
+        """Send the master's state to the secondaries of each service whose state has changed."""
+        for mastership in self._masterships.mine.values():
+            replicas = tuple(mastership.replicas[node].replica for node in sorted(mastership.replicas))
+            if mastership.published_replicas != replicas:
+                mastership.published_replicas = replicas
+                mastership.revision += 1
+            if mastership.sent_revision != mastership.revision:
+                mastership.sent_revision = mastership.revision
+                for node in mastership.secondaries:
+                    self._send_state(node, mastership, now)
+
+    def on_interval(self, now: Instant) -> None:
+        """Send each secondary the services that this node still masters, and start any handovers that are
+        due.
+        """
+        shared: dict[NodeId, list[MastershipEntry]] = {node: [] for node in self._sent_digests}
+        for mastership in self._masterships.mine.values():
+            for node in mastership.secondaries:
+                shared.setdefault(node, []).append(_entry(mastership))
+        for node in sorted(shared):
+            self._send_mastership(node, shared[node], now)
+            if not shared[node]:
+                del self._sent_digests[node]
+        for mastership in self._masterships.mine.values():
+            successor = self._rule().preferred_master(mastership.service, now.boot_s)
+            if successor is not None and now.boot_s - mastership.handed_s >= self._config.handover_interval_s:
+                self._hand_over(successor, mastership, self._context.catalog.fingerprint(), now)
+
+    def resign(self, now: Instant) -> None:
+        """Hand each mastered service over to its first secondary, so that no failure detection is needed."""
+        for mastership in self._masterships.mine.values():
+            if mastership.secondaries:
+                self._hand_over(mastership.secondaries[0], mastership, b"", now)
+
+    def gossip(self, now: Instant) -> None:
+        """Send a digest of the known masters to a random dispatcher for comparison."""
+        others = [node for node in self._context.dispatchers() if node != self._context.me]
+        if others:
+            peer = self._context.rng.choice(others)
+            self._send(peer, MasterSummary(digest_of(self._entries(peer))))
+
+    def clear(self) -> None:
+        """Forget which mastership lists were sent to and received from peers."""
+        self._sent_digests.clear()
+        self._received_lists.clear()
+
+    # Conflicts between two masters.
+
+    def on_claim(self, peer: NodeId, message: MasterClaim, now: Instant) -> None:
+        """Handle another dispatcher's claim to master a service."""
+        is_valid = self._context.has_liveness_proof(peer, now) and message.ballot.node == peer
+        mine = self._masterships.mine.get(message.service)
+        authorized = self._context.may_master(message.service, peer)
+        if mine is not None and is_valid and authorized and message.ballot < mine.next_epoch_ballot:
+            mine.denied.pop(peer, None)
+            self._resolve_conflict(peer, message, mine, now)
+            return
+        if is_valid:
+            self._masterships.record_claim(message.service, message.ballot, now)
+        answer = ClaimResponse(
+            message.service,
+            self._ballot(message.service),
+            mine is not None,
+            is_valid,
+        )
+        self._send(peer, answer)
+
+    def on_claim_response(self, peer: NodeId, message: ClaimResponse, now: Instant) -> None:
+        """Handle the response to this node's claim: repeat an uncounted claim, or outbid an abandoned
+        ballot.
+        """
+        mine = self._masterships.mine.get(message.service)
+        if mine is None:
+            return
+        if not message.counted:
+            self._send_claim(peer, mine, now)
+            return
+        if not message.mastering:
+            mine.denied[peer] = None
+        has_resigned = message.ballot.node == peer and not message.mastering
+        if self._should_outbid(mine, message.ballot, now, has_resigned=has_resigned):
+            self._candidacies.claim_above(mine, message.ballot)
+
+    def on_higher_ballots(self, entries: Sequence[tuple[ServiceId, Ballot]], now: Instant) -> None:
+        """Handle ballots reported by a peer that may outrank this node's mastership.
+
+        This node outbids such a ballot if its owner no longer masters the service, and otherwise sends its
+        own claim to that owner.
+        """
+        for service, ballot in entries:
+            mine = self._masterships.mine.get(service)
+            if mine is not None and self._should_outbid(mine, ballot, now):
+                self._candidacies.claim_above(mine, ballot)
+
+    def on_executor_ballot(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
+        """Step down if an executor follows a higher ballot, and return whether this node stepped down.
+
+        This node does not step down if that ballot's node has denied being master or is not authorized.
+        """
+        mine = self._masterships.mine.get(service)
+        if mine is None or ballot.is_excessive or not mine.ballot < ballot < mine.next_epoch_ballot:
+            return False
+        if ballot.node in mine.denied or not self._context.may_master(service, ballot.node):
+            self.on_higher_ballots([(service, ballot)], now)
+            return False
+        self._yield_to(mine, ballot.node, "an executor obeys another master", now)
+        self._masterships.record_unconfirmed(service, ballot, now)
+        self._request_confirmation(service, ballot.node)
+        return True
+
+    def _resolve_conflict(self, peer: NodeId, message: MasterClaim, mine: Mastership, now: Instant) -> None:
+        """Resolve a conflict with another master. More ready replicas win, then proximity.
+
+        The master with the lower ballot makes the decision.
+        """
+        if message.ballot <= mine.ballot:
+            self._send_claim(peer, mine, now)
+            return
+        theirs = (message.running, message.ballot.proximity, message.ballot.node)
+        wins = (mine.ready_count(), mine.ballot.proximity, mine.ballot.node) > theirs
+        recently_reclaimed = now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s
+        if wins and not recently_reclaimed and mine.handed_to != peer and not message.ballot.is_excessive:
+            mine.reclaimed_s = now.boot_s
+            self._candidacies.claim_above(mine, message.ballot)
+            return
+        self._masterships.record_claim(message.service, message.ballot, now)
+        self._send(peer, ClaimResponse(message.service, message.ballot, False, True))
+        self._yield_to(mine, peer, f"{self._context.node_name(peer)} masters it", now)
+
+    def _should_outbid(
+        self, mine: Mastership, ballot: Ballot, now: Instant, *, has_resigned: bool = False
+    ) -> bool:
+        """Return whether to claim above `ballot`, because it is higher and no node masters with it
+        anymore.
+        """
+        if ballot.is_excessive or not mine.ballot < ballot < mine.next_epoch_ballot:
+            return False
+        other = ballot.node
+        gone = other == self._context.me or other not in self._context.dispatchers_for(mine.service)
+        if gone or has_resigned or other in mine.denied:
+            if now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s:
+                return False
+            mine.reclaimed_s = now.boot_s
+            return True
+        if now.boot_s - mine.conflict_claim_s >= CONFLICT_CLAIM_INTERVAL_S:
+            mine.conflict_claim_s = now.boot_s
+            self._send_claim(other, mine, now)
+        return False
+
+    def _yield_to(self, mine: Mastership, successor: NodeId, why: str, now: Instant) -> None:
+        """Step down, and tell the new master on which nodes this node started replicas."""
+        self.send_handoff_hint(mine.service, successor, mine.occupied_nodes(), now)
+        self._masterships.step_down(mine, why, now)
+
+    # Messages from other masters and dispatchers.
+
+    def on_master_query(self, peer: NodeId, message: MasterQuery, now: Instant) -> None:
+        """Tell a dispatcher how long ago this node last had contact with the service's master."""
+        mastership = self._masterships.get(message.service)
+        heard_age_s = -1.0
+        if mastership is not None and mastership.is_mine:
+            heard_age_s = 0.0
+            # The peer may still consider itself a secondary and this node silent.
+            self._send_state(peer, mastership, now)
+        elif mastership is not None:
+            heard_age_s = self._masterships.master_silence_s(mastership, peer, now)
+        ballot = self._ballot(message.service)
+        self._send(peer, MasterResponse(message.service, ballot, heard_age_s))
+
+    def on_mastership_list(self, peer: NodeId, message: MastershipList, now: Instant) -> list[ServiceId]:
+        """Handle a master's periodic list of the services for which this node is a secondary.
+
+        Returns:
+            The services that the master has released, which may need an election.
+        """
+        before_digest, before = self._received_lists.get(peer, (b"", ()))
+        entries = message.entries
+        unknown = not self._context.has_liveness_proof(peer, now)
+        if not entries and message.digest == before_digest:
+            entries = before
+        elif message.digest != digest_of(entries):
+            unknown = True
+        if unknown:
+            self._send(peer, MastershipResponse(True, (), ()))
+            return []
+        entries = tuple(entry for entry in entries if entry.ballot.node == peer)
+        self._received_lists[peer] = (message.digest, entries)
+        wants, refused = self._compare(peer, entries, now)
+        listed = {entry.service for entry in entries}
+        released = [
+            e
+            for e in before
+            if e.service not in listed and self._masterships.record_release(e.service, e.ballot, now)
+        ]
+        # Without heartbeats, this response is the only liveness proof between the two nodes.
+        if wants or refused or not self._context.config.presence.heartbeats:
+            self._send(peer, MastershipResponse(False, tuple(wants), tuple(refused)))
+        return [entry.service for entry in released]
+
+    def on_mastership_response(self, peer: NodeId, message: MastershipResponse, now: Instant) -> None:
+        """Handle a secondary's report that it lacks state or knows higher ballots."""
+        mine = self._masterships.mine
+        if message.unknown:
+            self._sent_digests.pop(peer, None)
+            entries = [_entry(mastership) for mastership in mine.values() if peer in mastership.secondaries]
+            self._send_mastership(peer, entries, now)
+        for service in message.wants:
+            if service in mine and self._context.may_master(service, peer):
+                self._send_state(peer, mine[service], now)
+        self.on_higher_ballots(
+            [(entry.service, entry.ballot) for entry in self._authorized_entries(peer, message.refused)], now
+        )
+
+    def on_master_state(self, peer: NodeId, message: MasterState, now: Instant) -> None:
+        """Store the state that a master sent to this node as its secondary."""
+        if message.ballot.node != peer or message.service in self._masterships.mine:
+            return
+        if self._context.has_liveness_proof(peer, now):
+            self._masterships.record_master_state(message, now)
+        else:
+            self._request_state(peer, [message.service], now)
+
+    def on_summary(self, peer: NodeId, message: MasterSummary, now: Instant) -> None:
+        """Compare a gossip digest with the local one, and send the known masters if they differ."""
+        entries = self._entries(peer)
+        if message.digest == digest_of(entries):
+            return
+        self._send_own_masterships(peer, now)
+        window = self._config.entries_per_message_max
+        first = self._context.rng.randrange(len(entries)) if len(entries) > window else 0
+        chosen = tuple(entries[first : first + window])
+        self._send(peer, MasterDelta(chosen, False, True))
+
+    def on_delta(self, peer: NodeId, message: MasterDelta, now: Instant) -> list[ServiceId]:
+        """Merge the masters that another dispatcher knows, and return the services to review."""
+        if message.mine and not self._context.has_liveness_proof(peer, now):
+            self._send(peer, MasterSummary(b""))
+            return []
+        touched: list[ServiceId] = []
+        better: list[MastershipEntry] = []
+        wants: list[ServiceId] = []
+        for entry in self._authorized_entries(peer, message.entries):
+            service = entry.service
+            mine, known = self._masterships.mine.get(service), self._ballot(service)
+            if entry.ballot < known:
+                better.append(MastershipEntry(service, known))
+                if mine is not None and message.mine:
+                    self._send_claim(peer, mine, now)
+            elif mine is not None:
+                if known < entry.ballot < mine.next_epoch_ballot:
+                    # The response will show whether the peer rejects this master.
+                    self._send_claim(peer, mine, now)
+            elif self._record_entry(peer, message, entry, now):
+                touched.append(service)
+                mastership = self._masterships.get(service) if message.mine else None
+                secondary = mastership is not None and self._masterships.is_secondary(mastership)
+                if mastership is not None and secondary and self._is_outdated(mastership, entry):
+                    # This node may no longer be a secondary, because it missed updates while it was offline.
+                    wants.append(service)
+        if wants:
+            self._request_state(peer, wants, now)
+        if message.reply:
+            listed = {entry.service for entry in message.entries}
+            better += [entry for entry in self._entries(peer) if entry.service not in listed]
+            chosen = tuple(better[: self._config.entries_per_message_max])
+            if chosen:
+                self._send(peer, MasterDelta(chosen, False, False))
+        return touched
+
+    def _record_entry(self, peer: NodeId, message: MasterDelta, entry: MastershipEntry, now: Instant) -> bool:
+        if message.mine and entry.ballot.node == peer:
+            return self._masterships.record_claim(entry.service, entry.ballot, now)
+        service, vacant = entry.service, self._masterships.master(entry.service, now) == NO_NODE
+        is_new = vacant and self._masterships.record_unconfirmed(service, entry.ballot, now)
+        if is_new or NO_BALLOT < self._ballot(service) < entry.ballot:
+            self._request_confirmation(service, entry.ballot.node)
+        return is_new
+
+    def _request_confirmation(self, service: ServiceId, node: NodeId) -> None:
+        """Ask a node that others report as master to confirm. If it is master, it responds with its state."""
+        if node != self._context.me and node in self._context.dispatchers_for(service):
+            self._send(node, MasterQuery(service))
+
+    def _authorized_entries(self, peer: NodeId, entries: Sequence[MastershipEntry]) -> list[MastershipEntry]:
+        """Return the entries for the services that `peer` is authorized to master."""
+        return [entry for entry in entries if self._context.may_master(entry.service, peer)]
+
+    def _compare(
+        self, peer: NodeId, entries: Sequence[MastershipEntry], now: Instant
+    ) -> tuple[list[ServiceId], list[MastershipEntry]]:
+        """Return the services whose state this node lacks, and those for which it knows a higher ballot."""
+        wants: list[ServiceId] = []
+        refused: list[MastershipEntry] = []
+        for entry in self._authorized_entries(peer, entries):
+            mastership = self._masterships.get(entry.service)
+            if mastership is None:
+                continue
+            if mastership.is_mine:
+                self._send_claim(peer, mastership, now)
+            elif not self._masterships.record_claim(entry.service, entry.ballot, now):
+                refused.append(MastershipEntry(entry.service, mastership.ballot))
+            elif self._is_outdated(mastership, entry):
+                wants.append(entry.service)
+        return wants, refused
+
+    def _is_outdated(self, mastership: Mastership, entry: MastershipEntry) -> bool:
+        """Return whether this node lacks the master's latest state revision."""
+        return mastership.master_state is None or mastership.master_state.revision != entry.revision
+
+    # Handover.
+
+    def on_handover(self, peer: NodeId, message: HandoverRequest, now: Instant) -> Mastership | None:
+        """Validate a master's handover request, and return the mastership to claim, or None to ignore it."""
+        mastership = self._masterships.get(message.service)
+        if (
+            mastership is not None
+            and not mastership.is_mine
+            and self._context.has_liveness_proof(peer, now)
+            and message.ballot.node == peer
+            and message.ballot >= mastership.ballot
+            and message.fingerprint in (b"", self._context.catalog.fingerprint())
+        ):
+            return mastership
+        return None
+
+    def send_handoff_hint(
+        self, service: ServiceId, successor: NodeId, nodes: tuple[NodeId, ...], now: Instant
+    ) -> None:
+        """Tell the service's new master on which `nodes` this node started replicas while it was master."""
+        if nodes and successor not in (NO_NODE, self._context.me):
+            self._send(successor, HandoffHint(service, nodes))
+
+    def on_handoff_hint(self, peer: NodeId, message: HandoffHint, now: Instant) -> tuple[NodeId, ...]:
+        """Return the hinted nodes if this node masters the service.
+
+        Otherwise forward the hint to the master, once.
+        """
+        master = self._masterships.master(message.service, now)
+        if master == self._context.me:
+            return message.nodes
+        if not message.forwarded and master not in (NO_NODE, peer):
+            self._send(master, HandoffHint(message.service, message.nodes, forwarded=True))
+        return ()
+
+    # Sending.
+
+    def _choose_secondaries(self, mastership: Mastership, now: Instant) -> None:
+        chosen = self._rule().secondaries(mastership.service, mastership.secondaries, now.boot_s)
+        if chosen == mastership.secondaries:
+            return
+        dropped = [node for node in mastership.secondaries if node not in chosen]
+        mastership.secondaries = chosen
+        mastership.revision += 1
+        for node in dropped:
+            self._send_state(node, mastership, now)
+
+    def _ballot(self, service: ServiceId) -> Ballot:
+        """Return the highest ballot known for the service."""
+        mastership = self._masterships.get(service)
+        return mastership.ballot if mastership is not None else NO_BALLOT
+
+    def _entries(self, peer: NodeId) -> list[MastershipEntry]:
+        """Return the confirmed ballot of each active service that both nodes may master, sorted by
+        service.
+        """
+        entries = []
+        for mastership in self._masterships.all():
+            if not self._context.may_master(mastership.service, peer):
+                continue
+            if mastership.is_mine:
+                entries.append(MastershipEntry(mastership.service, mastership.ballot))
+            elif mastership.known_master is not None and mastership.known_master.ballot == mastership.ballot:
+                entries.append(MastershipEntry(mastership.service, mastership.known_master.ballot))
+        return entries
+
+    def _hand_over(self, successor: NodeId, mastership: Mastership, fingerprint: bytes, now: Instant) -> None:
+        mastership.handed_to, mastership.handed_s = successor, now.boot_s
+        self._send(successor, HandoverRequest(mastership.service, mastership.ballot, fingerprint))
+
+    def _send_own_masterships(self, node: NodeId, now: Instant) -> None:
+        may_master, mine = self._context.may_master, self._masterships.mine.values()
+        entries = [_entry(mastership) for mastership in mine if may_master(mastership.service, node)]
+        step = self._config.entries_per_message_max
+        for first in range(0, len(entries), step):
+            chosen = tuple(entries[first : first + step])
+            self._send(node, MasterDelta(chosen, True, False))
+
+    def _send_claim(self, node: NodeId, mastership: Mastership, now: Instant) -> None:
+        if node != self._context.me:
+            self._send(node, MasterClaim(mastership.service, mastership.ballot, mastership.ready_count()))
+
+    def _send_state(self, node: NodeId, mastership: Mastership, now: Instant) -> None:
+        state = MasterState(
+            mastership.service,
+            mastership.ballot,
+            mastership.revision,
+            mastership.secondaries,
+            mastership.published_replicas,
+        )
+        self._send(node, state)
+
+    def _request_state(self, node: NodeId, services: Sequence[ServiceId], now: Instant) -> None:
+        self._send(node, MastershipResponse(False, tuple(services), ()))
+
+    def _send_mastership(self, node: NodeId, entries: list[MastershipEntry], now: Instant) -> None:
+        sent_digest = digest_of(entries)
+        carried = () if self._sent_digests.get(node) == sent_digest else tuple(sorted(entries))
+        self._sent_digests[node] = sent_digest
+        self._send(node, MastershipList(sent_digest, carried))
+
+    def _send(self, node: NodeId, message: PeerMessage) -> None:
+        self._context.outbox.send(node, message)
+
+
+def _entry(mastership: Mastership) -> MastershipEntry:
+    return MastershipEntry(mastership.service, mastership.ballot, mastership.revision)

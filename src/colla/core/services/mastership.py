@@ -1,0 +1,619 @@
+"""A dispatcher's state for each active service: its master, its election, and its replicas.
+
+Transitions of one mastership:
+
+    -                              the service becomes active          -> following
+    following                      no master; this node's turn         -> asking      queries witnesses
+    following                      just activated; this node is first  -> claiming    needs no witness
+    following                      the master hands it over            -> claiming
+    asking                         a witness saw the master recently   -> following   waits for a timeout
+    asking                         survey over; contention election    -> contending
+    asking                         survey over; hashing election       -> claiming    persists its ballot
+    contending                     the random delay is over            -> claiming    persists its ballot
+    asking, contending             a master or a better rival exists   -> following
+    claiming                       Persisted                           -> inventory   announces its claim
+    claiming                       Persisted, but outbid meanwhile     -> following
+    inventory                      all executors replied, or timeout   -> acting      may start replicas
+    inventory, acting              a master has a higher ballot        -> following   replicas keep running
+    claiming, inventory, acting    this node slept or stalled          -> following   replicas keep running
+    asking, contending             the service is reactivated          -> following   old claims are void
+    claiming, inventory, acting    the service is reactivated          -> following   replicas keep running
+    following, asking, contending  the service becomes inactive        -> -
+    claiming, inventory, acting    the service becomes inactive        -> -           executors stop replicas
+
+The dispatcher owns this state. `election` advances it until this node is master, `master_protocol` shares it
+with other dispatchers, and `supervision` maintains the replicas of the services that this node masters. All
+of it is soft state, so a restarted node masters nothing.
+
+Invariants: while a service is active, its known ballot never decreases and belongs to its latest activation.
+A claim counts only if its master has a liveness proof (`Context.has_liveness_proof`); reports from third
+parties neither raise nor refresh the ballot. A node that sends heartbeats is still no master if it has
+restarted, runs no dispatcher anymore, or has not claimed the service for `claim_stale_s`.
+"""
+
+from __future__ import annotations
+
+import enum
+from math import inf
+
+import msgspec
+
+from colla.core.contract.context import Context
+from colla.core.contract.time import Instant
+from colla.core.contract.views import PresencePhase
+from colla.core.services.ballots import report_excessive_ballot
+from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState
+from colla.model.ids import NodeId, ServiceId
+from colla.model.location import NO_BALLOT, Ballot, Replica, ReplicaLocation, ReplicaPhase, first_ballot
+
+NO_NODE = NodeId(b"")
+UNCONFIRMED_EXPIRY_FACTOR = 1.5
+"""An unconfirmed master expires after this multiple of `unconfirmed_master_s`, which leaves ample time for
+its confirmation to arrive.
+"""
+EARLY_CLAIMS_MAX = 512
+"""The most claims that are kept for services that the local catalog does not show as active yet."""
+SERVING = (ReplicaPhase.READY, ReplicaPhase.DRAINING)
+
+
+# The state of one service.
+
+
+class MastershipPhase(enum.StrEnum):
+    """This dispatcher's phase for one service. The module docstring lists the transitions."""
+
+    FOLLOWING = "following"
+    ASKING = "asking"
+    CONTENDING = "contending"
+    CLAIMING = "claiming"
+    INVENTORY = "inventory"
+    ACTING = "acting"
+
+
+class Mastership(msgspec.Struct):
+    """This dispatcher's state for one active service, whichever node is its master.
+
+    A reset replaces the whole object, so that the callback of a pending disk write can detect that it is
+    stale.
+    """
+
+    service: ServiceId
+    since_s: float
+    """The boot clock time at which the service was activated, or since which its master has been unknown."""
+    activated: bool = False
+    """Whether this node saw the activation happen, in which case the service cannot have had a master yet."""
+    phase: MastershipPhase = MastershipPhase.FOLLOWING
+    ballot: Ballot = NO_BALLOT
+    """The highest ballot of this activation that its own node claimed directly.
+
+    It is this node's ballot while this node is master.
+    """
+    known_master: KnownMaster | None = None
+    """The other node that is master, or that was master before this node."""
+
+    # State while this node is a candidate.
+    hold_until_s: float = -inf
+    survey: MasterSurvey | None = None
+    """The witness survey, which is kept until the inventory is complete."""
+    contending: ContentionState | None = None
+
+    # State while this node is master: the replicas.
+    replicas: dict[NodeId, ReportedReplica] = {}
+    offers: dict[NodeId, PendingOffer] = {}
+    refusals: dict[NodeId, OfferRefusal] = {}
+    holders: dict[NodeId, bool] = {}
+    """Whether each executor has the service's object."""
+    prefetched: dict[NodeId, int] = {}
+    next_prefetch_s: float = -inf
+    """The boot clock time of the next check for an executor that should prefetch the object."""
+    wanted: int = 0
+    """The desired number of replicas at the last reconciliation."""
+    surplus_since_s: float | None = None
+    short_since_s: float | None = None
+    reported_missing: int = 0
+    trim_now: bool = False
+    failed: dict[NodeId, tuple[Replica, float]] = {}
+    """The last failed replica on each of a few nodes, and when it failed (boot clock)."""
+    history: list[str] = []
+    """Recent events as text, for `colla why`."""
+
+    # State while this node is master: what it has sent to other nodes.
+    published_locations: tuple[ReplicaLocation, ...] | None = None
+    """The locations that were last pushed to user agents."""
+    secondaries: tuple[NodeId, ...] = ()
+    published_replicas: tuple[Replica, ...] = ()
+    """The replica list that secondaries receive in the current `revision`."""
+    revision: int = 0
+    sent_revision: int = -1
+    handed_to: NodeId = NO_NODE
+    handed_s: float = -inf
+    reclaimed_s: float = -inf
+    conflict_claim_s: float = -inf
+    denied: dict[NodeId, None] = {}
+    """The dispatchers that responded to this node's claim and said that they do not master the service."""
+
+    @property
+    def next_epoch_ballot(self) -> Ballot:
+        """The lowest ballot of the next activation.
+
+        Ballots from here on are invalid until the catalog shows it.
+        """
+        return first_ballot(self.ballot.epoch + 1)
+
+    @property
+    def is_mine(self) -> bool:
+        """Whether this node is the service's master."""
+        return self.phase in (MastershipPhase.INVENTORY, MastershipPhase.ACTING)
+
+    @property
+    def master_state(self) -> MasterState | None:
+        """The latest state that another master sent for the service, or None."""
+        return self.known_master.master_state if self.known_master is not None else None
+
+    def become_observer(self) -> None:
+        """Abandon any attempt by this node to become master."""
+        self.phase, self.survey, self.contending = MastershipPhase.FOLLOWING, None, None
+
+    def ready_count(self) -> int:
+        """Return how many of the service's replicas are serving requests."""
+        return sum(1 for one in self.replicas.values() if one.replica.phase in SERVING)
+
+    def occupied_nodes(self) -> tuple[NodeId, ...]:
+        """Return the nodes that have a replica or a pending offer, sorted."""
+        return tuple(sorted({**self.replicas, **self.offers}))
+
+    def location(self, node: NodeId) -> ReplicaLocation:
+        """Return the location of the service's replica on `node`."""
+        return ReplicaLocation(self.service, self.replicas[node].replica.id, node)
+
+
+class VacancyKind(enum.StrEnum):
+    """The reason why a dispatcher believes that an active service has no master."""
+
+    ACTIVATED = "activated"
+    """The service was just activated, so this activation has never had a master."""
+    UNKNOWN = "unknown"
+    """This dispatcher knows of no master, because it just started or lost track."""
+    SILENT = "silent"
+    """The master has been silent, or has not claimed the service, for too long."""
+    GONE = "gone"
+    """The master is offline or no longer runs a dispatcher."""
+    RELEASED = "released"
+    """The master left, restarted, or announced that it no longer masters the service."""
+
+
+class MasterVacancy(msgspec.Struct, frozen=True):
+    """Describes an active service's lack of a master.
+
+    `since_s` (boot clock) is the last contact with the master, or when the vacancy was detected. `master` is
+    the previous master, or b"" if there is none. `secondary` is true if this node is one of its secondaries.
+    """
+
+    kind: VacancyKind
+    since_s: float
+    master: NodeId
+    secondary: bool
+
+
+class KnownMaster(msgspec.Struct):
+    """What this node knows about another dispatcher as a service's master.
+
+    `claimed_s` is the boot clock time of its last valid claim, and `start` is its node's start number at that
+    time.
+    """
+
+    ballot: Ballot
+    claimed_s: float = -inf
+    start: int = 0
+    master_state: MasterState | None = None
+    """The state that the master sent to this node as its secondary."""
+    released_s: float | None = None
+    gone_s: float | None = None
+    learned_s: float = inf
+    """The boot clock time at which a third party reported this master.
+
+    Such a report expires unless the master confirms it.
+    """
+    confirmation_requested: bool = False
+    """Whether the reported master has been asked to confirm."""
+
+
+class MasterSurvey(msgspec.Struct):
+    """A candidate's query to all online executors and some dispatchers (the witnesses) before it claims.
+
+    The responses show both whether the old master is alive and which replicas run, so the new master has its
+    inventory by the time its ballot is durable. Only one response per queried node counts, and ballots of
+    another `epoch` are ignored.
+    """
+
+    vacancy: MasterVacancy
+    epoch: int
+    began_s: float
+    executors: tuple[NodeId, ...]
+    dispatchers: tuple[NodeId, ...]
+    entries: dict[NodeId, InventoryEntry] = {}
+    witnesses: dict[NodeId, MasterResponse] = {}
+    given_up: dict[NodeId, None] = {}
+
+    def unanswered(self) -> list[NodeId]:
+        """Return the nodes whose responses are still expected, which never include the lost master."""
+        waiting = [node for node in self.executors if node not in self.entries]
+        waiting += [node for node in self.dispatchers if node not in self.witnesses]
+        return [node for node in dict.fromkeys(waiting) if not self._is_given_up(node)]
+
+    def is_complete(self) -> bool:
+        """Return whether all executors that are still expected to respond have responded."""
+        return all(node in self.entries or self._is_given_up(node) for node in self.executors)
+
+    def stop_waiting(self, *, executors: bool) -> None:
+        """Stop waiting for nodes that have not responded. A late response still counts.
+
+        If `executors` is false, keep waiting for executors, because only they know what they run.
+        """
+        for node in self.unanswered():
+            if executors or node not in self.executors:
+                self.given_up[node] = None
+
+    def _answers(self) -> list[tuple[float, Ballot]]:
+        answers = [(entry.contact_age_s, entry.ballot) for entry in self.entries.values()]
+        answers += [(answer.contact_age_s, answer.ballot) for answer in self.witnesses.values()]
+        return [answer for answer in answers if answer[1].epoch == self.epoch and not answer[1].is_excessive]
+
+    def highest_ballot(self) -> Ballot:
+        """Return the highest valid ballot in any response."""
+        return max((ballot for _, ballot in self._answers()), default=NO_BALLOT)
+
+    def master_contacts(self) -> list[tuple[float, Ballot]]:
+        """Return (seconds since contact, master's ballot) for each witness that has had contact with a
+        master.
+
+        A master that has itself denied being master is excluded, because executors still receive its
+        heartbeats after it steps down.
+        """
+        return [item for item in self._answers() if item[0] >= 0 and not self._is_denied(item[1].node)]
+
+    def _is_given_up(self, node: NodeId) -> bool:
+        return node == self.vacancy.master or node in self.given_up
+
+    def _is_denied(self, node: NodeId) -> bool:
+        """Return whether the node itself responded that it does not master the service."""
+        answer = self.witnesses.get(node)
+        return answer is not None and (answer.ballot.node != node or answer.contact_age_s < 0)
+
+
+class ContentionState(msgspec.Struct):
+    """This dispatcher's state in a contention round.
+
+    `wait_s` is its random delay, which ends at `until_s` (boot clock). `answered` holds the rivals that were
+    sent this delay, and whether each had a liveness proof at the time.
+    """
+
+    wait_s: float
+    until_s: float
+    answered: dict[NodeId, bool] = {}
+
+
+class ReportedReplica(msgspec.Struct):
+    """One replica as its executor last reported it. Times are in seconds of the boot clock.
+
+    `ballot` is the ballot that the executor followed then. `stop_ordered_s` is when the replica was told to
+    stop, and `resend_s` when to repeat that order. `spare` is true if it was started for a suspect replica.
+    """
+
+    replica: Replica
+    ballot: Ballot
+    phase_since_s: float
+    stop_ordered_s: float | None = None
+    resend_s: float = inf
+    why: str = ""
+    spare: bool = False
+
+
+class PendingOffer(msgspec.Struct):
+    """An offer of a replica to which the executor has not responded yet."""
+
+    offer: int
+    version: int
+    due_s: float
+    holders: tuple[NodeId, ...]
+    repeats: int = 0
+    spare: bool = False
+
+
+class OfferRefusal(msgspec.Struct, frozen=True):
+    """Why an executor did not take a replica, and the boot clock time from which to ask it again."""
+
+    code: str
+    reason: str
+    retry_s: float
+
+
+# The state of all services.
+
+
+class MastershipTable:
+    """Tracks the master of every active service, and detects when a service has none.
+
+    `mine` holds the services that this node masters, in the order in which it became their master.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.election
+        self._all: dict[ServiceId, Mastership] = {}
+        self.mine: dict[ServiceId, Mastership] = {}
+        self._early_claims: dict[ServiceId, tuple[Ballot, float]] = {}
+        self._partners: dict[NodeId, None] | None = None
+        """The cached result of `partners`, which is called after every step."""
+
+    def get(self, service: ServiceId) -> Mastership | None:
+        """Return the service's mastership state, or None if the service is not active."""
+        return self._all.get(service)
+
+    def all(self) -> list[Mastership]:
+        """Return the mastership state of all active services, sorted by service id."""
+        return [self._all[service] for service in sorted(self._all)]
+
+    def begin(
+        self, service: ServiceId, epoch: int, now: Instant, *, activated: bool, listen_s: float = 0.0
+    ) -> None:
+        """Start tracking a service that is active in the activation `epoch`.
+
+        Args:
+            activated: Whether the activation has just happened, so that there cannot be a master yet.
+            listen_s: How long, in seconds, to wait before the lack of a master counts.
+        """
+        before = self._all.get(service)
+        if before is not None and before.ballot.epoch != epoch:
+            self.end(service)
+        if service in self._all or len(self._all) >= self._context.config.supervision.services_max:
+            return
+        self._all[service] = Mastership(service, now.boot_s + listen_s, activated, ballot=first_ballot(epoch))
+        ballot, at_s = self._early_claims.pop(service, (NO_BALLOT, -inf))
+        if now.boot_s - at_s <= self._config.claim_stale_s:
+            self.record_claim(service, ballot, now)
+
+    def end(self, service: ServiceId) -> None:
+        """Stop tracking a service that is inactive or removed."""
+        self._all.pop(service, None)
+        self.mine.pop(service, None)
+        self._partners = None
+
+    def become_master(self, mastership: Mastership) -> None:
+        """Record that this node is now the service's master, starting with the inventory phase."""
+        mastership.phase, mastership.contending = MastershipPhase.INVENTORY, None
+        self.mine[mastership.service] = mastership
+
+    def step_down(self, mastership: Mastership, why: str, now: Instant) -> None:
+        """Record that this node no longer masters the service, and publish the reason.
+
+        Its replicas keep running.
+        """
+        service, known = mastership.service, mastership.known_master
+        if known is not None and known.ballot.node == self._context.me:
+            known, self._partners = None, None
+        del self.mine[service]
+        self._all[service] = Mastership(service, now.boot_s, ballot=mastership.ballot, known_master=known)
+        text = f"masters the service no more: {why}"
+        self._context.outbox.notify("stepped_down", text, service=service, node=self._context.me)
+
+    def forget_masters(self, why: str, now: Instant, listen_s: float) -> None:
+        """Step down from all services and forget all known masters, as after a sleep.
+
+        The ballots are kept.
+        """
+        for service in sorted(self.mine):
+            self.step_down(self.mine[service], why, now)
+        self._partners = None
+        for service, mastership in self._all.items():
+            self._all[service] = Mastership(service, now.boot_s + listen_s, ballot=mastership.ballot)
+
+    # Recording what peers report.
+
+    def record_unconfirmed(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
+        """Record a master that a third party reported, and return whether the report was new.
+
+        The reported master is trusted for a limited time, and any direct claim takes precedence.
+        """
+        mastership = self._all.get(service)
+        if (
+            mastership is None
+            or not ballot.node
+            or not mastership.ballot <= ballot < mastership.next_epoch_ballot
+        ):
+            return False
+        if ballot.is_excessive or not self._context.may_master(service, ballot.node):
+            return False
+        if mastership.known_master is not None and ballot <= mastership.known_master.ballot:
+            return False
+        mastership.known_master = KnownMaster(ballot, learned_s=now.boot_s)
+        self._partners = None
+        return True
+
+    def record_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
+        """Record a claim that came directly from the ballot's node, which has a liveness proof.
+
+        Returns:
+            True if the claim is authorized and no higher ballot is known.
+        """
+        mastership = self._all.get(service)
+        if mastership is None or ballot >= mastership.next_epoch_ballot:
+            self._record_early_claim(service, ballot, now)
+            return mastership is None
+        if ballot < mastership.ballot or not self._context.may_master(service, ballot.node):
+            return False
+        known = mastership.known_master
+        if known is None or known.ballot != ballot:
+            known = mastership.known_master = KnownMaster(ballot)
+            self._partners = None
+            report_excessive_ballot(self._context, service, ballot)
+        mastership.ballot = ballot
+        known.claimed_s = now.boot_s
+        known.start = self._context.start_number_of(ballot.node)
+        known.released_s = known.gone_s = None
+        return True
+
+    def record_master_state(self, message: MasterState, now: Instant) -> None:
+        """Record a master's claim, and store the state that it sent to this node as a secondary."""
+        known_before = self.record_claim(message.service, message.ballot, now)
+        mastership = self._all.get(message.service)
+        if known_before and mastership is not None and mastership.known_master is not None:
+            mastership.known_master.master_state = message
+            self._partners = None
+
+    def record_release(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
+        """Record that a master has dropped a service for which this node is a secondary.
+
+        Returns:
+            False if this node is not a secondary under that ballot, so that nothing was recorded.
+        """
+        mastership = self._all.get(service)
+        known = mastership.known_master if mastership is not None else None
+        if mastership is None or known is None or known.ballot != ballot or not self.is_secondary(mastership):
+            return False
+        if known.released_s is None:
+            known.released_s = now.boot_s
+        return True
+
+    def _record_early_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> None:
+        """Keep a claim that arrived before the catalog update, so that this node does not claim the service
+        too.
+        """
+        if ballot < self._early_claims.get(service, (NO_BALLOT, 0.0))[0]:
+            return
+        self._early_claims.pop(service, None)
+        self._early_claims[service] = (ballot, now.boot_s)
+        if len(self._early_claims) > EARLY_CLAIMS_MAX:
+            del self._early_claims[next(iter(self._early_claims))]
+
+    # Derived state.
+
+    def master(self, service: ServiceId, now: Instant) -> NodeId:
+        """Return the node believed to master the service, which may be this node, or b"" if there is none."""
+        mastership = self._all.get(service)
+        if mastership is None:
+            return NO_NODE
+        if mastership.is_mine:
+            return self._context.me
+        known = mastership.known_master
+        return known.ballot.node if known is not None and self.vacancy(mastership, now) is None else NO_NODE
+
+    def is_secondary(self, mastership: Mastership) -> bool:
+        """Return whether the service's master has chosen this node as a secondary."""
+        master_state = mastership.master_state
+        return master_state is not None and self._context.me in master_state.secondaries
+
+    def vacancy(self, mastership: Mastership, now: Instant) -> MasterVacancy | None:
+        """Return why the service seems to have no master, or None if another node masters it."""
+        known = mastership.known_master
+        if known is None or known.ballot.node == self._context.me:
+            fresh = mastership.activated and known is None
+            kind = VacancyKind.ACTIVATED if fresh else VacancyKind.UNKNOWN
+            return MasterVacancy(kind, mastership.since_s, NO_NODE, False)
+        master, secondary = known.ballot.node, self.is_secondary(mastership)
+        lost = self._loss_kind(known, now)
+        if lost is not None:
+            if known.gone_s is None:
+                known.gone_s = now.boot_s
+            return MasterVacancy(lost, known.gone_s, master, secondary)
+        known.gone_s = None
+        if now.boot_s >= self._unconfirmed_expiry_s(known):
+            return MasterVacancy(VacancyKind.UNKNOWN, self._unconfirmed_expiry_s(known), master, secondary)
+        if secondary:
+            silence_s = self._silence_s(known, now)
+            if silence_s >= self._config.master_timeout_s:
+                return MasterVacancy(VacancyKind.SILENT, now.boot_s - silence_s, master, True)
+        return None
+
+    def next_check_s(self, mastership: Mastership, now: Instant) -> float:
+        """Return the earliest boot clock time at which the master could count as lost if no message
+        arrives.
+        """
+        known = mastership.known_master
+        if known is None:
+            return inf
+        if known.ballot.node not in self._context.dispatchers_for(mastership.service):
+            return max(now.boot_s, known.claimed_s + self._config.master_timeout_s)
+        if known.claimed_s == -inf:
+            asks_s = known.learned_s + self._config.unconfirmed_master_s
+            return max(
+                now.boot_s, self._unconfirmed_expiry_s(known) if known.confirmation_requested else asks_s
+            )
+        if not self.is_secondary(mastership):
+            return inf
+        return now.boot_s + max(0.0, self._config.master_timeout_s - self._silence_s(known, now))
+
+    def take_unconfirmed_master(self, mastership: Mastership, now: Instant) -> NodeId:
+        """Return, only once, a master that third parties reported and that should now confirm.
+
+        Otherwise return b"".
+        """
+        known = mastership.known_master
+        if (
+            known is None
+            or known.confirmation_requested
+            or now.boot_s < known.learned_s + self._config.unconfirmed_master_s
+        ):
+            return NO_NODE
+        known.confirmation_requested = True
+        return known.ballot.node if known.claimed_s == -inf else NO_NODE
+
+    def master_silence_s(self, mastership: Mastership, asker: NodeId, now: Instant) -> float:
+        """Return the seconds since the last contact with the service's master.
+
+        The result is negative if there was no contact, the master is lost, or the master is `asker` itself.
+        """
+        known = mastership.known_master
+        if known is None or known.ballot.node == asker or self._loss_kind(known, now) is not None:
+            return -1.0
+        silence_s = self._silence_s(known, now)
+        return -1.0 if silence_s == inf else silence_s
+
+    def partners(self) -> dict[NodeId, None]:
+        """Return the masters and other secondaries of all services for which this node is a secondary."""
+        if self._partners is None:
+            self._partners = {}
+            for known in (one.master_state for one in self._all.values() if self.is_secondary(one)):
+                if known is not None:
+                    self._partners |= dict.fromkeys((known.ballot.node, *known.secondaries))
+            self._partners.pop(self._context.me, None)
+        return self._partners
+
+    def _silence_s(self, known: KnownMaster, now: Instant) -> float:
+        """Return the seconds since the last valid sign of the master, or infinity if it is no longer
+        master.
+        """
+        if known.released_s is not None or self._has_restarted(known):
+            return inf
+        master = known.ballot.node
+        claim_age_s = now.boot_s - known.claimed_s
+        if claim_age_s > self._config.claim_stale_s:
+            return claim_age_s
+        contact_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
+        silence_s = claim_age_s if contact_age_s is None else min(claim_age_s, contact_age_s)
+        echo_age_s = self._context.presence.echo_age_s(master, now.boot_s)
+        return max(silence_s, echo_age_s) if echo_age_s > self._config.echo_silence_s else silence_s
+
+    def _unconfirmed_expiry_s(self, known: KnownMaster) -> float:
+        """Return the boot clock time at which a master that never claimed directly stops being trusted."""
+        return (
+            known.learned_s + UNCONFIRMED_EXPIRY_FACTOR * self._config.unconfirmed_master_s
+            if known.claimed_s == -inf
+            else inf
+        )
+
+    def _loss_kind(self, known: KnownMaster, now: Instant) -> VacancyKind | None:
+        """Return the kind of vacancy if the master is offline, has restarted or has released the service."""
+        entry = self._context.presence.entry(known.ballot.node)
+        if entry is not None and entry.phase is PresencePhase.LEFT:
+            return VacancyKind.RELEASED
+        if known.ballot.node not in self._context.dispatchers():
+            # A claim may arrive before the news that its node is online.
+            fresh = now.boot_s - known.claimed_s < self._config.master_timeout_s
+            return None if fresh else VacancyKind.GONE
+        if known.released_s is not None or self._has_restarted(known):
+            return VacancyKind.RELEASED
+        return None
+
+    def _has_restarted(self, known: KnownMaster) -> bool:
+        return known.start != 0 and self._context.start_number_of(known.ballot.node) > known.start

@@ -1,0 +1,380 @@
+"""Pure functions that decide which replicas to start or stop, and where. The supervisor executes the result.
+
+A master classifies each replica by the first category that applies:
+
+- Stop ordered: it was already told to stop, and is not counted.
+- Outgoing: it is outdated, on a draining node, or unhealthy for too long. It serves until it is replaced.
+- Suspect: its node has been silent for `spare_after_s`, so it is neither healthy nor lost.
+- Staying: any other replica, whether starting or ready.
+
+A lost replica is replaced at once. Suspect replicas may get one spare per service. An outgoing replica is
+replaced before it stops, and outdated ones are replaced one at a time (a rolling update). If no executor is
+free, one replica stops first; where two or more are desired, at least one keeps serving, unless no more than
+one has been available for a long time. A surplus is removed only after it has been stable for a long time,
+only on executors that acknowledged the current ballot, and without counting suspect replicas as healthy.
+
+A service with a volume runs one replica and has no spares. Its successor may be prepared while a draining
+node still serves. The primary lease lets the successor start only after the old replica has stopped, and also
+resolves the case in which two run.
+
+Placement filters and then scores, like the Kubernetes scheduler. An executor is unfit if its announced
+contribution violates a hard constraint; the executor itself makes the final check (`replicas`). Among fit
+executors, replicas spread first over members and then over sites. After that, an executor scores higher if it
+has the service's object, a lower load and a longer uptime. `choose_executor` picks randomly among the best
+three with equal spread, so that masters that decide at the same time do not all pick the same executor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+import msgspec
+
+from colla.core.services.messages import ExecutorCapacity
+from colla.model.contribution import Contribution, check_policy
+from colla.model.ids import MemberId, NodeId
+from colla.model.service import SignedSpecification
+
+SITE_LABEL = "site"
+SPREAD_MEMBER = 4.0
+SPREAD_SITE = 2.0
+HOLDS_OBJECT = 1.0
+FREE = 1.0
+PRESENCE = 0.5
+LONG_PRESENCE_S = 3600.0
+
+
+class ObservedReplica(msgspec.Struct, frozen=True):
+    """One replica as its master sees it.
+
+    `acknowledged` is true if its executor follows the master's current ballot, and `serving` if it handles
+    requests as far as the master knows. `rank` is its node's position in the placement order; the highest
+    rank is stopped first.
+    """
+
+    node: NodeId
+    ready: bool
+    serving: bool
+    acknowledged: bool
+    suspect: bool = False
+    stop_ordered: bool = False
+    outdated: bool = False
+    draining: bool = False
+    unhealthy: bool = False
+    rank: int = 0
+    launched: bool = True
+
+    @property
+    def outgoing(self) -> bool:
+        """Whether the replica must be replaced because it is outdated, draining or unhealthy."""
+        return self.outdated or self.draining or self.unhealthy
+
+
+class ReconcileInput(msgspec.Struct, frozen=True):
+    """All inputs of `plan_replicas` for one service.
+
+    `has_free_executor` is true if an executor could take another replica now. `expects_free_executor` is true
+    if one that just failed or did not respond may do so soon. `short_for_long` is true if replicas have been
+    missing for so long that no more executors are expected.
+    """
+
+    wanted: int
+    replicas: tuple[ObservedReplica, ...]
+    offers: int
+    has_free_executor: bool
+    may_spare: bool
+    trim_now: bool
+    expects_free_executor: bool = False
+    short_for_long: bool = False
+    has_volume: bool = False
+
+
+class ReconcilePlan(msgspec.Struct, frozen=True):
+    """The actions that bring a service to its desired number of replicas.
+
+    `starts` counts the replicas to start because others are missing or outgoing, and `spares` those to start
+    for suspect replicas. `stops` and `trims` are the nodes whose outgoing and surplus replicas stop now.
+    `surplus` counts healthy replicas above the desired number, even if they may not be stopped yet, and
+    `missing` counts the shortfall.
+    """
+
+    starts: int = 0
+    spares: int = 0
+    stops: tuple[NodeId, ...] = ()
+    trims: tuple[NodeId, ...] = ()
+    surplus: int = 0
+    missing: int = 0
+
+
+def plan_replicas(situation: ReconcileInput) -> ReconcilePlan:
+    """Return how many replicas of a service to start and which ones to stop now.
+
+    The module docstring describes the rules.
+    """
+    if situation.has_volume:
+        return _plan_stateful_replica(situation)
+    alive = [item for item in situation.replicas if not item.stop_ordered]
+    outgoing = [item for item in alive if item.outgoing]
+    staying = [item for item in alive if not item.outgoing]
+    reachable = [item for item in staying if not item.suspect]
+    suspect_count = len(staying) - len(reachable)
+    healthy = [item for item in reachable if item.ready and item.acknowledged]
+    still_serving = [item for item in outgoing if item.serving and not item.suspect]
+    wanted, coming = situation.wanted, len(reachable) + situation.offers
+
+    absent = max(0, wanted - coming - suspect_count - len(still_serving))
+    replacements = _replacements(
+        situation, outgoing, reachable, wanted - coming - suspect_count - absent, absent
+    )
+    spares = 0
+    uncertain = wanted - coming - len(still_serving) - absent
+    if suspect_count and situation.may_spare and uncertain > 0 and coming + suspect_count <= wanted:
+        spares = 1
+
+    surplus = max(0, len(healthy) - wanted)
+    stops = _outgoing_stops(situation, outgoing, healthy, still_serving, absent + replacements)
+    trims: tuple[NodeId, ...] = ()
+    if surplus and situation.trim_now:
+        worst_first = sorted(healthy, key=lambda item: (-item.rank, item.node))
+        trims = tuple(item.node for item in worst_first[:surplus])
+    return ReconcilePlan(
+        starts=absent + replacements,
+        spares=spares,
+        stops=stops,
+        trims=trims,
+        surplus=surplus,
+        missing=max(0, wanted - len(healthy) - len(still_serving)),
+    )
+
+
+def _plan_stateful_replica(situation: ReconcileInput) -> ReconcilePlan:
+    alive = [item for item in situation.replicas if not item.stop_ordered]
+    staying = [item for item in alive if not item.draining]
+    acknowledged = [item for item in alive if item.acknowledged and not item.suspect]
+    runs = any(item.launched and not item.outgoing for item in acknowledged)
+    stops = [
+        item.node
+        for item in acknowledged
+        if item.unhealthy or (not item.launched and (runs or item.draining))
+    ]
+    # A node whose replica is stopping has the most recent data, so wait until it is free.
+    stopping = any(
+        item.stop_ordered and not (item.draining or item.suspect or item.unhealthy)
+        for item in situation.replicas
+    )
+    starts = not (staying or situation.offers or stopping)
+    return ReconcilePlan(
+        starts=int(starts), stops=tuple(stops), missing=int(not any(item.serving for item in acknowledged))
+    )
+
+
+def _replacements(
+    situation: ReconcileInput,
+    outgoing: Sequence[ObservedReplica],
+    reachable: Sequence[ObservedReplica],
+    headroom: int,
+    absent: int,
+) -> int:
+    """Return how many replacements to start now: all for draining nodes, and otherwise one at a time."""
+    if headroom <= 0 or not outgoing:
+        return 0
+    leaving = min(headroom, sum(1 for item in outgoing if item.draining))
+    # If more new replicas have started than old ones have stopped, the next old one stops first.
+    overlap = len(reachable) + len(outgoing) > situation.wanted
+    stopping = overlap or any(item.stop_ordered for item in situation.replicas)
+    under_way = absent > 0 or situation.offers > 0 or stopping or any(not item.ready for item in reachable)
+    others = 1 if headroom > leaving and not under_way else 0
+    return leaving + others
+
+
+def _outgoing_stops(
+    situation: ReconcileInput,
+    outgoing: Sequence[ObservedReplica],
+    healthy: Sequence[ObservedReplica],
+    still_serving: Sequence[ObservedReplica],
+    starting: int,
+) -> tuple[NodeId, ...]:
+    """Return the nodes of the outgoing replicas to stop now: non-serving first, then draining, then
+    outdated.
+    """
+    # An executor that has not acknowledged this ballot may follow another master, and an order to a suspect
+    # node would be lost.
+    stoppable = [item for item in outgoing if item.acknowledged and not item.suspect]
+    stoppable.sort(
+        key=lambda item: (item.serving, not item.unhealthy, not item.draining, item.rank, item.node)
+    )
+    excess = len(healthy) + len(still_serving) - situation.wanted
+    chosen: list[NodeId] = []
+    for item in stoppable:
+        if not item.serving:
+            replaced = len(healthy) + situation.offers >= situation.wanted or not situation.has_free_executor
+            if replaced:
+                chosen.append(item.node)
+        elif excess > 0:
+            excess -= 1
+            chosen.append(item.node)
+    if (
+        chosen
+        or not starting
+        or situation.has_free_executor
+        or situation.expects_free_executor
+        or situation.offers
+    ):
+        return tuple(chosen)
+    # No executor will become free, so stop one replica to restart it in place. A draining node could not
+    # restart it.
+    stopping = any(item.stop_ordered for item in situation.replicas)
+    unready = any(
+        not item.outgoing and not item.ready for item in situation.replicas if not item.stop_ordered
+    )
+    serving = len(healthy) + len(still_serving)
+    least = 0 if situation.short_for_long else min(1, situation.wanted - 1)
+    if stopping or unready or serving - 1 < least:
+        return ()
+    for item in stoppable:
+        if item.serving and not item.draining:
+            return (item.node,)
+    return ()
+
+
+# Placement.
+
+
+class PlacementCandidate(msgspec.Struct, frozen=True):
+    """An online executor that is considered for a replica. `capacity` is None until it has reported one."""
+
+    node: NodeId
+    member: MemberId
+    contribution: Contribution
+    environments: tuple[str, ...]
+    capacity: ExecutorCapacity | None
+    has_object: bool
+    present_s: float
+
+
+class PlacementVerdict(msgspec.Struct, frozen=True):
+    """The result of evaluating one executor for a replica.
+
+    `reason` is an explanation for users. `spread` counts the service's replicas on nodes of the same member
+    and at the same site.
+    """
+
+    node: NodeId
+    fit: bool
+    score: float
+    reason: str
+    spread: tuple[int, int] = (0, 0)
+
+
+def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecification, owner_name: str) -> str:
+    """Return the first hard constraint that the executor violates, as a clause for users, or "" if it is fit.
+
+    `owner_name` is the name of the service's owner, which is checked against the executor's deny list.
+    """
+    contribution, limits = candidate.contribution, specification.limits
+    labels = [
+        f"{key}={value}" for key, value in specification.labels.items() if contribution.label(key) != value
+    ]
+    capacity = candidate.capacity
+    if contribution.paused:
+        return "its owner paused it"
+    if contribution.draining:
+        return "it is draining"
+    if specification.environment not in contribution.environments:
+        return f"its owner does not give the environment {specification.environment}"
+    if specification.environment not in candidate.environments:
+        return f"the environment {specification.environment} is not attached there"
+    if labels:
+        return f"it lacks the label {labels[0]}"
+    refused = check_policy(contribution, candidate.member, specification, owner_name, None)
+    if refused is not None:
+        return refused.reason
+    if contribution.cpus <= 0:
+        return "it gives no CPU"
+    if capacity is None:
+        return ""
+    if capacity.replicas >= capacity.replicas_max:
+        return f"it runs {capacity.replicas} replicas and its owner allows no more"
+    if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
+        free_mib = (capacity.memory_bytes - capacity.memory_reserved_bytes) // 2**20
+        return f"too little memory is free ({free_mib} MiB)"
+    if not candidate.has_object and specification.object_bytes > capacity.disk_free_bytes:
+        return "too little disk is free"
+    return ""
+
+
+def rank_candidates(
+    candidates: Sequence[PlacementCandidate],
+    specification: SignedSpecification,
+    owner_name: str,
+    placed: Sequence[PlacementCandidate],
+) -> list[PlacementVerdict]:
+    """Return a verdict for each candidate executor, best first.
+
+    Args:
+        owner_name: The name of the service's owner.
+        placed: The executors that already have a replica of the service.
+    """
+    verdicts = []
+    for candidate in candidates:
+        reason = unfit_reason(candidate, specification, owner_name)
+        if reason:
+            verdicts.append(PlacementVerdict(candidate.node, False, 0.0, reason))
+            continue
+        verdicts.append(_score_candidate(candidate, placed))
+    return sorted(verdicts, key=lambda v: (not v.fit, v.spread, -v.score, v.node))
+
+
+def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCandidate]) -> PlacementVerdict:
+    site = candidate.contribution.label(SITE_LABEL)
+    same_member = sum(1 for other in placed if other.member == candidate.member)
+    same_site = sum(1 for other in placed if site and other.contribution.label(SITE_LABEL) == site)
+    load = _load(candidate.capacity)
+    uptime_score = min(1.0, candidate.present_s / LONG_PRESENCE_S)
+    score = HOLDS_OBJECT * candidate.has_object + FREE * (1.0 - load) + PRESENCE * uptime_score
+    score -= SPREAD_MEMBER * same_member + SPREAD_SITE * same_site
+    parts = [
+        f"{same_member} more of this member" if same_member else "no other of this member",
+        f"{same_site} more at this site" if same_site else "",
+        "holds the object" if candidate.has_object else "has to fetch the object",
+        f"{100 * load:.0f} % taken",
+    ]
+    reason = ", ".join(part for part in parts if part)
+    return PlacementVerdict(candidate.node, True, round(score, 3), reason, (same_member, same_site))
+
+
+def _load(capacity: ExecutorCapacity | None) -> float:
+    """Return the reserved fraction (0 to 1) of memory or of CPU, whichever is higher."""
+    if capacity is None:
+        return 0.5
+    cpu = capacity.cpus_reserved / capacity.cpus if capacity.cpus > 0 else 1.0
+    memory = capacity.memory_reserved_bytes / capacity.memory_bytes if capacity.memory_bytes > 0 else 1.0
+    return min(1.0, max(cpu, memory))
+
+
+def choose_executor(
+    verdicts: Sequence[PlacementVerdict], rng: Random, best_choices: int
+) -> PlacementVerdict | None:
+    """Pick randomly among the top `best_choices` fit executors with the best spread, or return None.
+
+    `verdicts` must be sorted best first.
+    """
+    equal = best_spread(verdicts)
+    return rng.choice(equal[:best_choices]) if equal else None
+
+
+def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
+    """Return the fit executors that tie for the best spread. `verdicts` must be sorted best first."""
+    fit = [verdict for verdict in verdicts if verdict.fit]
+    return [verdict for verdict in fit if verdict.spread == fit[0].spread]
+
+
+def capacity_fraction(capacity: ExecutorCapacity | None, specification: SignedSpecification) -> float:
+    """Return the fraction (0 to 1) of a fit executor's scarcest free resource that one replica would use."""
+    if capacity is None:
+        return 0.0
+    return max(
+        1 / max(1, capacity.replicas_max - capacity.replicas),
+        specification.limits.memory_bytes / max(1, capacity.memory_bytes - capacity.memory_reserved_bytes),
+    )

@@ -1,6 +1,0 @@
-"""Messaging between the group's members and applications.
-
-    mailbox       end-to-end encrypted messages between members
-    group_events  events that applications publish, and events of the group itself
-    journal       the local order of messages and events, which gives readers a cursor
-"""

@@ -1,0 +1,125 @@
+"""Pure functions that compare diverged volume histories and decide which one survives.
+
+A state is described by its `Lineage`. Two lineages are identical up to some ballot, of which they may have
+different numbers of segments, and share nothing after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.volumes.messages import BALLOT_RANGES_MAX, BallotRange, Lineage, VoterStatus
+from colla.model.ids import NodeId
+
+
+class BranchReason(msgspec.Struct, frozen=True):
+    """The reason why a volume state is saved as a branch.
+
+    If `needs_attention` is true, users are notified and the branch is kept until a user deletes it.
+    """
+
+    why: str
+    answers: int
+    needs_attention: bool
+
+
+def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
+    """Return the ballot ranges in which `lineage` has writes that `other` lacks, newest first.
+
+    In each returned range, `answers` counts only the responses that acknowledged those writes.
+    """
+    theirs = {ballot_range.ballot: ballot_range for ballot_range in other}
+    found = []
+    for index in reversed(range(len(lineage))):
+        ballot_range, shared = lineage[index], theirs.get(lineage[index].ballot)
+        since = shared.number if shared else lineage[index - 1].number if index else 0
+        if ballot_range.number > since:
+            # Response counts travel in lease renewals, out of step with the segments, so cap them by the
+            # segment numbers.
+            answered = max(0, min(ballot_range.answered, ballot_range.number) - since)
+            answers = max(1, ballot_range.answers - (shared.answers if shared else 0))
+            found.append(replace(ballot_range, answers=min(answers, answered)))
+        if shared:
+            break
+    return found
+
+
+def outweighs(lineage: Lineage, other: Lineage) -> bool:
+    """Return whether the state `lineage` should survive rather than `other`.
+
+    The criteria, in order, are: a later forced failover, being a descendant, more acknowledged writes, and
+    support from the tie-breaker node.
+    """
+    if not lineage or not other:
+        return bool(lineage)
+    if lineage[-1].ballot.epoch != other[-1].ballot.epoch:
+        return lineage[-1].ballot.epoch > other[-1].ballot.epoch
+    mine, theirs = diverging_ranges(lineage, other), diverging_ranges(other, lineage)
+    if not mine or not theirs:
+        return bool(mine)
+    if _predates_lineage(lineage, other) or _predates_lineage(other, lineage):
+        return _predates_lineage(other, lineage)
+    if _weight(mine) != _weight(theirs):
+        return _weight(mine) > _weight(theirs)
+    return any(_weight(mine)) and _tie_breaker_score(lineage, other) > _tie_breaker_score(other, lineage)
+
+
+def was_wrongly_superseded(lineage: Lineage, newer: Lineage) -> bool:
+    """Return whether `lineage` should survive a `newer` state although the volume is `consistent`.
+
+    A newer state can lack confirmed writes only if a voter with an undetectably restored old disk helped to
+    elect its primary.
+    """
+    return _weight(diverging_ranges(lineage, newer))[0] > 0 and outweighs(lineage, newer)
+
+
+def _weight(ballot_ranges: list[BallotRange]) -> tuple[int, int]:
+    return sum(one.answers for one in ballot_ranges if one.consistent), sum(
+        one.answers for one in ballot_ranges
+    )
+
+
+def _tie_breaker_score(lineage: Lineage, other: Lineage) -> int:
+    """Return 1 if the lineage diverged with the tie-breaker's vote, -1 if without, and 0 if it only
+    continued.
+    """
+    theirs = [ballot_range.ballot for ballot_range in other]
+    diverged = next((one for one in lineage if one.ballot > theirs[0] and one.ballot not in theirs), None)
+    return 0 if diverged is None else 1 if diverged.with_tie_breaker else -1
+
+
+def _predates_lineage(lineage: Lineage, other: Lineage) -> bool:
+    """Return whether `lineage` ended before the oldest ancestor that `other` still lists."""
+    return len(other) == BALLOT_RANGES_MAX and lineage[-1].ballot < other[0].ballot
+
+
+def select_winning_node(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> NodeId:
+    """Return the node whose state survives under `available` consistency. Ties go to `me`."""
+    best = me
+    for node in sorted(promises):
+        if outweighs(promises[node].lineage, promises[best].lineage):
+            best = node
+    return best
+
+
+def describe_loss(lineage: Lineage, winner: Lineage) -> BranchReason | None:
+    """Return what is lost if the state `lineage` is overwritten by `winner`, or None if it is an ancestor."""
+    lost = diverging_ranges(lineage, winner)
+    if not lost:
+        return None
+    answers, consistent = sum(one.answers for one in lost), all(one.consistent for one in lost)
+    if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
+        return BranchReason("a person let another computer take over", answers, True)
+    if _predates_lineage(lineage, winner):
+        return BranchReason("it is too old to tell whether the others have all of it", 0, not consistent)
+    related = any(one.ballot == other.ballot for one in lineage for other in winner)
+    if consistent and related and not answers and all(one.consistent for one in winner):
+        # A client can have seen these writes only if a restored old disk voted, which cannot be detected
+        # here.
+        return BranchReason("its last writes were not confirmed when another computer went on", 0, False)
+    return BranchReason(
+        "it was written apart from the computers that went on", answers, bool(answers) or not related
+    )

@@ -1,0 +1,880 @@
+"""Ties the primary lease to the running program, and deletes volume data that are no longer needed.
+
+A node runs for primary when a master has placed the program on it. It also runs without a program if it must
+bootstrap a new volume or has seen no primary for a long time, so that the volumes of stopped services are
+repaired too. A primary without a program hands over to a node that has one. A primary that is leaving also
+hands over: it stops its program, waits until the last segment is confirmed, and steps down.
+
+Invariants: a program is launched only while this node is primary and its output gate is open. The gate is
+closed before the local voter promises to another node. No program is running when this node becomes primary
+on a state that another node wrote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Protocol, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import (
+    DropLocalEntry,
+    DropVolumeReplica,
+    RequestRefusal,
+    Respond,
+    SetOutputGate,
+)
+from colla.core.contract.events import (
+    CatalogChanged,
+    ContributionChanged,
+    InternalEvent,
+    MembershipChanged,
+    NodeResumed,
+    PresenceChanged,
+    SegmentStored,
+    VolumeContentsChanged,
+    VolumeReplicaFailed,
+    WriteAcknowledged,
+)
+from colla.core.contract.outbox import DeadlineTimer
+from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
+from colla.core.contract.views import PresenceChange
+from colla.core.services.replicas import ProgramPhase
+from colla.core.volumes import placement, quorum
+from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
+from colla.core.volumes.messages import (
+    LeaseAck,
+    LeaseRenew,
+    Nack,
+    Prepare,
+    Promise,
+    StepDown,
+    VolumeConfiguration,
+    VolumeStatusQuery,
+    VolumeStatusReply,
+    VoterStatus,
+    VoterWatermark,
+)
+from colla.core.volumes.primary import PrimaryState
+from colla.core.volumes.requests import HandOverVolumes, SuspendProgram
+from colla.core.volumes.voter import ENTRY_PREFIX, StoredVoterState, VolumeVoter
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import NodeId, ServiceId
+from colla.model.service import Service
+from colla.model.volume import NO_POSITION, GateState, VolumeContents, VolumePosition
+
+LEAVING_REASON = "this computer is about to stop"
+SUPERSEDED_REASON = "another computer has taken the pen"
+NOT_PRIMARY = RequestRefusal(
+    "no_primary", "This computer does not hold the pen of that service.", "Try again in a few seconds."
+)
+FETCHES_MAX = 3
+"""After this many failed state transfers, a candidate lets another node try."""
+LAUNCHED = (ProgramPhase.RUNNING, ProgramPhase.STOPPING)
+VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepDown
+
+
+class VolumeCheckDue(Timer, frozen=True):
+    """A timer for reconciling one volume. It is stale unless `epoch` is the latest."""
+
+    service: ServiceId
+    epoch: int
+
+
+class LocalPrograms(Protocol):
+    """The operations on local programs that volume controllers need from the executor."""
+
+    def program_phase(self, service: ServiceId) -> ProgramPhase: ...
+    def stop_program(self, service: ServiceId, why: str, now: Instant) -> None: ...
+    def lacks_keys(self, service: ServiceId) -> bool: ...
+    def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None: ...
+    def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None: ...
+
+
+class VolumeController:
+    """Manages this node's role for one service's volume: voter, candidate or primary.
+
+    Event handlers only record changes, and `advance` then performs whatever is due.
+    """
+
+    def __init__(
+        self,
+        subsystem: VolumeSubsystem,
+        context: Context,
+        service: ServiceId,
+        stored: StoredVoterState,
+        now: Instant,
+    ) -> None:
+        self._subsystem = subsystem
+        self._context = context
+        self._config = context.config.volumes
+        self._programs = subsystem.programs
+        self.service = service
+        self.voter = VolumeVoter(context, service, stored, self.advance, now)
+        self.election: PrimaryElection | None = None
+        self.primary_state: PrimaryState | None = None
+        self.gate = GateState()
+        self.timer = DeadlineTimer(context.outbox, partial(VolumeCheckDue, service))
+        self._quiet_since_s = self._next_prefetch_s = now.boot_s
+        self._final_writes_until_s = NEVER
+        """The boot clock time until which a program that lost the primary lease may log its last writes for a
+        branch.
+        """
+        self._pending_prepare: tuple[NodeId, Prepare] | None = None
+        self._successor_seen_s = NEVER
+        self._successor: NodeId | None = None
+        """The node that was waiting to take over when this node last stepped down."""
+        self._idle_since_s = self._drained_since_s = inf
+        """During a handover, the boot clock times since when the primary has had no program, and nothing left
+        to replicate.
+        """
+        self.backoff = ("", NEVER)
+        """Why this node should not host the program, and the boot clock time until which other nodes should
+        try instead.
+        """
+        self.suspended_until_s = NEVER
+        self.suspend_requests: list[int] = []
+        """The ids of the `SuspendProgram` requests that wait for the program to exit."""
+
+    def hosted_service(self) -> Service | None:
+        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
+        return self._subsystem.hosted_service(self.service)
+
+    def voter_status(self, now: Instant) -> VoterStatus:
+        """Return the local voter's status, marked as bound to this node while this node is writing."""
+        status = self.voter.status(self._subsystem.awake_s, now)
+        return replace(status, bound_to=self._context.me) if self._is_writing(now) else status
+
+    def _is_writing(self, now: Instant) -> bool:
+        return self.primary_state is not None or now.boot_s < self._final_writes_until_s
+
+    # Messages from other nodes.
+
+    def on_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
+        """Handle an election or lease message from a peer, then advance."""
+        match message:
+            case Prepare():
+                self._on_prepare(peer, message, now)
+            case Promise():
+                if self.election is not None:
+                    self.election.on_promise(peer, message, now)
+            case LeaseRenew():
+                self._on_lease_renew(message, now)
+            case LeaseAck():
+                if self.primary_state is not None:
+                    self.primary_state.on_lease_ack(peer, message, now)
+                    if message.lacks_keys and peer in self.primary_state.configuration.data_nodes:
+                        self._subsystem.send_keys(self.service, peer)
+            case Nack():
+                if self.primary_state is not None and self.primary_state.ballot == message.ballot:
+                    self._on_nack(message, now)
+            case StepDown():
+                self.voter.on_step_down(message.ballot)
+                if self.election is not None:
+                    self.election.advance_now(now)
+            case _:
+                assert_never(message)
+        self.advance(now)
+
+    def _on_prepare(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
+        if self.primary_state is not None:
+            self.primary_state.add_peer(peer, now)
+            if (
+                prepare.urgent
+                and self.primary_state.successor in (None, peer)
+                and self._is_willing_to_hand_over(now)
+            ):
+                self.primary_state.needs_replan |= self.primary_state.successor is None
+                self.primary_state.successor, self._successor_seen_s = peer, now.boot_s
+        elif prepare.ballot is not None and not self._is_writing(now):
+            self.voter.on_prepare(prepare.ballot, now)
+        if not self.voter.surveyed or (prepare.ballot == self.voter.state.promised and self.voter.busy):
+            self._pending_prepare = (peer, prepare)
+        else:
+            self._send_promise(peer, prepare, now)
+
+    def _send_promise(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
+        granted = prepare.ballot == self.voter.state.promised and self.voter.fenced
+        self._context.outbox.send(
+            peer, Promise(self.service, prepare.attempt, granted, self.voter_status(now))
+        )
+
+    def _on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
+        if self.voter.reject_if_fenced(renewal.ballot_range.ballot):
+            if self.primary_state is not None:
+                self.primary_state.add_peer(renewal.ballot_range.ballot.node, now)
+            return
+        if (
+            self.primary_state is not None
+            or self._programs.program_phase(self.service) is ProgramPhase.RUNNING
+        ):
+            self.relinquish(SUPERSEDED_REASON, now)
+        if not self._is_writing(now):
+            self.voter.on_lease_renew(renewal, now)
+
+    def _on_nack(self, nack: Nack, now: Instant) -> None:
+        if nack.superseded:
+            self.relinquish(SUPERSEDED_REASON, now)
+        else:
+            # The higher ballot never won. The program waits behind its closed gate while this node runs for a
+            # still higher one.
+            self._step_down(ELECTING_REASON, now, lost=False)
+
+    # Stepping down.
+
+    def relinquish(self, why: str, now: Instant) -> None:
+        """Step down, discard the responses that wait at the output gate, and stop the program."""
+        launched = self._programs.program_phase(self.service) in LAUNCHED
+        if launched and self.primary_state is not None and not self.primary_state.configuration.consistent:
+            self._final_writes_until_s = now.boot_s + self._config.abandon_after_s
+        if launched or self.primary_state is not None:
+            self._step_down(why, now, lost=True)
+        if launched:
+            self._programs.stop_program(self.service, why, now)
+
+    def _step_down(self, why: str, now: Instant, *, lost: bool) -> None:
+        self._set_gate(replace(self.gate, closed=why, lost=lost))
+        if self.primary_state is not None:
+            self.primary_state.step_down(now)
+            self._successor = self.primary_state.successor
+            self.primary_state, self.suspended_until_s = None, NEVER
+            self._idle_since_s = self._drained_since_s = inf
+            if not self._is_writing(now):
+                self.voter.fence()
+
+    def _set_gate(self, gate: GateState) -> None:
+        if gate != self.gate:
+            self.gate = gate
+            self._context.outbox.put(SetOutputGate(self.service, gate))
+
+    def _is_willing_to_hand_over(self, now: Instant) -> bool:
+        if now.boot_s < self.suspended_until_s:
+            return False
+        idle = self._programs.program_phase(self.service) in (ProgramPhase.NONE, ProgramPhase.STOPPING)
+        return idle or self._context.own.contribution.draining
+
+    def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
+        """Advance a planned handover: stop the program, replicate the last writes, reconfigure, then step
+        down.
+        """
+        config, program = self._config, self._programs.program_phase(self.service)
+        if now.boot_s - self._successor_seen_s > config.lease_s or not self._is_willing_to_hand_over(now):
+            primary_state.successor = None
+        if program is not ProgramPhase.NONE or not (primary_state.successor or self._context.own.leaving):
+            self._idle_since_s = self._drained_since_s = inf
+            if (
+                primary_state.successor is not None
+                and primary_state.is_caught_up(primary_state.successor, now)
+                and primary_state.is_accepted
+            ):
+                self._programs.stop_program(
+                    self.service, f"it moves to {self._context.node_name(primary_state.successor)}", now
+                )
+            return
+        self._idle_since_s = min(self._idle_since_s, now.boot_s)
+        handed = primary_state.settled or (
+            primary_state.is_configuration_committed and not self._context.own.leaving
+        )
+        # Nobody can be elected under a configuration that no quorum accepts, and only this primary can
+        # roll it back. So it does not step down on a timeout then, unless the node is shutting down anyway.
+        overdue = now.boot_s - self._idle_since_s >= config.lease_s and (
+            primary_state.is_accepted or self._context.own.leaving
+        )
+        if (handed and primary_state.confirmed == primary_state.last_segment) or overdue:
+            self._drained_since_s = min(self._drained_since_s, now.boot_s)
+        if now.boot_s + TIMER_SLACK_S >= self._drained_since_s + config.linger_s:
+            self._step_down("it has moved to another computer", now, lost=True)
+        else:
+            self.timer.set(self._drained_since_s + config.linger_s, now)
+
+    @property
+    def has_pending_handover(self) -> bool:
+        """Whether this node is still the volume's primary, or a voter that the primary could replace."""
+        configuration, me = self.voter.state.configuration, self._context.me
+        if self.primary_state is not None:
+            return True
+        if configuration is None or me not in configuration.voting or self.hosted_service() is None:
+            return False
+        if configuration.ballot.node == me:
+            # This node has stepped down as a voter, so its successor may need its vote to be elected.
+            return self._successor is not None and self._context.presence.is_present(self._successor)
+        return not self.voter.has_primary_stepped_down and self._context.presence.is_present(
+            configuration.ballot.node
+        )
+
+    # Reconciliation.
+
+    def advance(self, now: Instant) -> None:
+        """Perform whatever is due for this volume, and schedule the next check."""
+        if self._subsystem.controllers.get(self.service) is not self:
+            return
+        voter, service = self.voter, self.hosted_service()
+        if self._programs.program_phase(self.service) not in LAUNCHED:
+            self._final_writes_until_s = NEVER
+        if service is None:
+            self._retire_volume(now)
+        else:
+            self._reconcile(service, now)
+        if not (
+            voter.fenced
+            or voter.replicating
+            or voter.busy
+            or self._is_writing(now)
+            or voter.recent_failure(now)
+        ):
+            voter.fence()
+        if self._pending_prepare is not None and voter.surveyed and not voter.busy:
+            self._send_promise(*self._pending_prepare, now)
+            self._pending_prepare = None
+        if self.suspend_requests and self._programs.program_phase(self.service) not in LAUNCHED:
+            for request in self.suspend_requests:
+                self._context.outbox.put(Respond(request, None if self.primary_state else NOT_PRIMARY))
+            self.suspend_requests = []
+        self._delete_if_expired(now)
+        self.timer.set(
+            now.boot_s + (self._config.reconcile_interval_s if service else self._config.newer_data_wait_s),
+            now,
+        )
+        self._subsystem.finish_handover_if_done()
+
+    def _reconcile(self, service: Service, now: Instant) -> None:
+        voter, me = self.voter, self._context.me
+        if voter.state.trashed_ms:
+            voter.store(replace(voter.state, trashed_ms=0), now)
+        if self.primary_state is not None and self.primary_state.ballot.epoch != service.origin.epoch:
+            if service.origin.bootstrap_node == me:
+                self._step_down(ELECTING_REASON, now, lost=False)
+            else:
+                self.relinquish(
+                    f"a person let {self._context.node_name(service.origin.bootstrap_node)} take over", now
+                )
+        if self._context.own.leaving or voter.recent_failure(now):
+            self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
+        if self.primary_state is not None:
+            self._advance_primary(service, self.primary_state, now)
+        if self._is_writing(now):
+            return
+        promised = voter.state.promised
+        if promised.epoch == service.origin.epoch and quorum.is_eligible_voter(
+            self._context, self.service, promised.node
+        ):
+            lacks_keys = voter.replicating and self._programs.lacks_keys(self.service)
+            voter.follow_primary(
+                partial(self._subsystem.storage_refusal, service), self._context.own.leaving, lacks_keys, now
+            )
+            if voter.replicating and now.boot_s >= self._next_prefetch_s:
+                self._next_prefetch_s = now.boot_s + self._config.reconcile_interval_s
+                self._programs.prefetch(service, promised.node, now)
+        elif voter.replicating:
+            voter.fence()
+        self._run_election(service, now)
+
+    def _should_campaign(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
+        voter, me = self.voter, self._context.me
+        if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
+            return False
+        if program in (ProgramPhase.WAITING, ProgramPhase.RUNNING) or (
+            self.election and self.election.result
+        ):
+            return True
+        configuration = voter.state.configuration
+        if quorum.may_bootstrap(service.origin, me) and (
+            configuration is None or configuration.ballot.epoch < service.origin.epoch
+        ):
+            return True
+        if configuration is None or me not in configuration.data_nodes:
+            return False
+        quiet_since_s = now.boot_s - max(voter.primary_seen_s, self._quiet_since_s, self._subsystem.awake_s)
+        return (
+            quiet_since_s
+            >= self._config.voter_timeout_s
+            + self._config.reconcile_interval_s * configuration.data_nodes.index(me)
+        )
+
+    def _run_election(self, service: Service, now: Instant) -> None:
+        program, config = self._programs.program_phase(self.service), self._config
+        if not self._should_campaign(service, program, now):
+            self.election = None
+            return
+        election = self.election = self.election or PrimaryElection(
+            self._context, self.voter, self._subsystem.awake_s, now
+        )
+        runs = program is ProgramPhase.RUNNING
+        election.advance(service, now, urgent=runs or program is ProgramPhase.WAITING, runs=runs)
+        if election.result is not None and election.is_primary:
+            self.election, self.primary_state = (
+                None,
+                PrimaryState(self._context, self.voter, election.result.configuration, now),
+            )
+            self._advance_primary(service, self.primary_state, now)
+            return
+        self.timer.set(election.next_s, now)
+        grant = election.result
+        if (
+            grant
+            and not self.voter.busy
+            and self._evict_if_over_quota(service, grant.configuration, grant.status.contents.size_bytes, now)
+        ):
+            self.election, self._quiet_since_s = None, now.boot_s
+            return
+        if election.result is not None and (
+            program not in LAUNCHED or (runs and election.continues_own_state(election.result))
+        ):
+            if not election.continues_own_state(election.result):
+                # Responses of an exited program may still be waiting for segment numbers that will now mean
+                # other writes.
+                self._set_gate(replace(self.gate, lost=True))
+            election.apply_result(election.result, now)
+        elif election.result is not None:
+            self.relinquish(SUPERSEDED_REASON, now)
+        elif (
+            election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > config.abandon_after_s
+        ):
+            why = (
+                election.wait_reason
+                if election.failures
+                else "the computers that keep its data did not grant it the pen"
+            )
+            self.relinquish(why, now)
+            self._programs.stop_program(self.service, why, now)
+            self.election, self._quiet_since_s = None, now.boot_s
+            self.backoff = (why, now.boot_s + config.lease_s)
+        elif runs and now.boot_s - election.began_s > 2 * config.abandon_after_s:
+            self.relinquish(election.wait_reason, now)
+        elif runs:
+            self._set_gate(replace(self.gate, closed=election.wait_reason))
+        self._programs.update_primary_wait(self.service, election.wait_reason, now)
+
+    def _evict_if_over_quota(
+        self, service: Service, configuration: VolumeConfiguration, size_bytes: int, now: Instant
+    ) -> bool:
+        """Stop the program and return True if its volume exceeds what the owner contributes.
+
+        The program is not stopped while this node is still a voter because no other node can replace it.
+        """
+        contribution = self._context.own.contribution
+        if (
+            self._context.me in configuration.voter_set.voters
+            or contribution.draining
+            or contribution.paused
+            or self._context.own.leaving
+        ):
+            return False
+        if why := self._subsystem.storage_refusal(service, size_bytes):
+            self.backoff = (why, now.boot_s + self._config.disk_failure_backoff_s)
+            self._programs.stop_program(self.service, why, now)
+        return bool(why)
+
+    def _advance_primary(self, service: Service, primary_state: PrimaryState, now: Instant) -> None:
+        config, program = self._config, self._programs.program_phase(self.service)
+        unwilling = partial(self._subsystem.storage_refusal, service, self.voter.contents.size_bytes)
+        next_renewal_s = primary_state.advance(
+            service, unwilling, self._context.own.leaving, program is not ProgramPhase.NONE, now
+        )
+        self.timer.set(next_renewal_s, now)
+        self._set_gate(primary_state.compute_gate(service, now))
+        closed = self.gate.closed_reason(now.boot_s)
+        if now.boot_s - primary_state.leased_s > config.abandon_after_s:
+            self.relinquish(closed, now)
+            return
+        if (
+            primary_state.has_become_consistent
+            and now.boot_s >= self.suspended_until_s
+            and program is not ProgramPhase.STOPPING
+        ):
+            self._step_down(ELECTING_REASON, now, lost=False)
+            return
+        if program is not ProgramPhase.NONE:
+            self._evict_if_over_quota(
+                service, primary_state.configuration, self.voter.contents.size_bytes, now
+            )
+        if program is ProgramPhase.WAITING:
+            if now.boot_s < self.suspended_until_s:
+                closed = "its data are being replaced"
+            elif (
+                not primary_state.last_segment
+                and not primary_state.settled
+                and now.boot_s - primary_state.began_s < config.lease_s
+            ):
+                closed = "its seats are being chosen"
+            self._programs.update_primary_wait(self.service, closed, now)
+        self._advance_handover(primary_state, now)
+
+    def _retire_volume(self, now: Instant) -> None:
+        """Stop serving the volume, and start its retention period unless the cause is a full disk.
+
+        This applies if the service was removed, has no volume anymore, or may not be stored on this node.
+        """
+        context, voter = self._context, self.voter
+        why = (
+            "this computer's disk is full" if context.own.disk_full else "its data are not kept here any more"
+        )
+        self.election = None
+        self.relinquish(why, now)
+        self._programs.stop_program(self.service, why, now)
+        if voter.replicating:
+            voter.fence()
+        known = context.catalog.is_removed(self.service) or context.catalog.service(self.service) is not None
+        if known and not context.own.disk_full and not voter.state.trashed_ms:
+            voter.store(replace(voter.state, trashed_ms=now.wall_ms), now)
+
+    @property
+    def deleted_ms(self) -> int:
+        """When the local volume replica will be deleted (Unix time in milliseconds), or 0 while it is
+        needed.
+        """
+        stored, config = self.voter.state, self._config
+        if self._context.catalog.is_removed(self.service):
+            return stored.trashed_ms  # A removed service has already spent its time in the trash.
+        if stored.trashed_ms:
+            return stored.trashed_ms + int(1000 * config.trash_retention_s)
+        return stored.dismissed_ms + int(1000 * config.surplus_retention_s) if stored.dismissed_ms else 0
+
+    def _delete_if_expired(self, now: Instant) -> None:
+        voter = self.voter
+        if (
+            not 0 < self.deleted_ms <= now.wall_ms
+            or not voter.fenced
+            or voter.busy
+            or self.election
+            or voter.recent_failure(now)
+        ):
+            return
+        trashed = bool(voter.state.trashed_ms)
+        listed = (
+            voter.state.configuration is not None and self._context.me in voter.state.configuration.data_nodes
+        )
+        if listed and not trashed and now.boot_s - voter.primary_seen_s > self._config.lease_s:
+            return  # No replacement is known, so this may be the last copy.
+
+        def dropped(why: str, now: Instant) -> None:
+            voter.record_failure(why, now)
+            if not why and trashed and self.hosted_service() is None:
+                self._subsystem.forget(self.service)
+            elif not why:
+                # Keep the promise and the configuration, so that nodes with an older configuration learn that
+                # it is stale.
+                voter.store(replace(voter.state, dismissed_ms=0), now)
+
+        voter.run_operation(partial(DropVolumeReplica, branches=trashed), dropped)
+
+
+class VolumeSubsystem:
+    """Owns a `VolumeController` for each volume that involves this node. Implements `replicas.LocalVolumes`.
+
+    `objects_bytes` returns how much of the contributed disk space objects use. `send_keys` sends the keys of
+    a service's secrets to a standby.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        programs: LocalPrograms,
+        objects_bytes: Callable[[], int],
+        send_keys: Callable[[ServiceId, NodeId], None],
+    ) -> None:
+        self.send_keys = send_keys
+        self._context = context
+        self._objects_bytes = objects_bytes
+        self.programs = programs
+        self.controllers: dict[ServiceId, VolumeController] = {}
+        self.awake_s = NEVER
+        self._handover_requests: list[int] = []
+
+    def start(self, now: Instant) -> None:
+        """Restore the controllers from disk.
+
+        A voter whose stored state is unreadable counts as having lost its disk.
+        """
+        self.awake_s = now.boot_s
+        for name in sorted(
+            name for name in self._context.durable.local_entries if name.startswith(ENTRY_PREFIX)
+        ):
+            try:
+                stored = msgspec.msgpack.decode(
+                    self._context.durable.local_entries[name], type=StoredVoterState
+                )
+            except DECODE_ERRORS:
+                stored = StoredVoterState()
+            service = ServiceId(bytes.fromhex(name.removeprefix(ENTRY_PREFIX)))
+            self.controllers[service] = VolumeController(self, self._context, service, stored, now)
+            self._context.outbox.put(SetOutputGate(service, GateState()))
+        self.on_catalog_changed([service.id for service in self._context.catalog.services()], now)
+
+    def _ensure_controller(self, service: ServiceId, now: Instant) -> VolumeController:
+        if service not in self.controllers:
+            self.controllers[service] = VolumeController(
+                self, self._context, service, StoredVoterState(), now
+            )
+        return self.controllers[service]
+
+    # Queries for the controllers, the executor and the core.
+
+    def hosted_service(self, service: ServiceId) -> Service | None:
+        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
+        context, known = self._context, self._context.catalog.service(service)
+        if known is None or known.specification.volume is None or context.own.disk_full:
+            return None
+        return known if quorum.is_eligible_voter(context, service, context.me) else None
+
+    def stored_volumes(self) -> list[ServiceId]:
+        """Return the services whose volumes this node stores, and which it may therefore have to run at any
+        time.
+        """
+        configurations = {
+            service: controller.voter.state.configuration
+            for service, controller in self.controllers.items()
+            if controller.hosted_service()
+        }
+        return [
+            service
+            for service, configuration in configurations.items()
+            if configuration and self._context.me in configuration.data_nodes
+        ]
+
+    def disk_bytes(self) -> int:
+        """Return the disk space, in bytes, that all local volume replicas use."""
+        return sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
+
+    def storage_refusal(self, service: Service, size_bytes: int) -> str:
+        """Return why this node does not want to store `size_bytes` for the service's volume, or "" if it
+        does.
+        """
+        context, contribution = self._context, self._context.own.contribution
+        if self._context.own.leaving:
+            return LEAVING_REASON
+        me = placement.describe_candidate(context, service, context.me)
+        if me is None or not me.willing:
+            return "its owner gives no room for this service now"
+        taken = {one: controller.voter.contents.disk_bytes for one, controller in self.controllers.items()}
+        taken[service.id] = max(taken.get(service.id, 0), size_bytes)
+        if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
+            return "too little of the disk that its owner gives is free"
+        share, quota_member = contribution.share, context.quota_member(service.specification.owner)
+        if share is not None and quota_member is not None:
+            known = filter(None, map(context.catalog.service, taken))
+            if (
+                sum(
+                    taken[one.id]
+                    for one in known
+                    if context.quota_member(one.specification.owner) == quota_member
+                )
+                > share.disk_bytes
+            ):
+                return (
+                    f"it is beyond one member's share ({contribution.share_percent} %) of this "
+                    "computer's disk"
+                )
+        return ""
+
+    def placement_refusal(self, service: ServiceId, now: Instant) -> str:
+        """Return why the service's program should not be placed on this node now, or "" if it may be."""
+        controller = self.controllers.get(service)
+        if self._context.own.leaving or controller is None:
+            return LEAVING_REASON if self._context.own.leaving else ""
+        why, until_s = controller.backoff
+        return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
+
+    def on_program_changed(self, service: ServiceId, now: Instant) -> None:
+        """Schedule the volume's reconciliation for a separate step, because the executor is still in this
+        one.
+        """
+        if service in self.controllers or self.programs.program_phase(service) is not ProgramPhase.NONE:
+            self._ensure_controller(service, now).timer.set(now.boot_s, now)
+
+    def finish_handover_if_done(self) -> None:
+        """Respond to the waiting handover requests once no volume needs this node anymore."""
+        if self._handover_requests and not (
+            self._context.own.leaving
+            and any(controller.has_pending_handover for controller in self.controllers.values())
+        ):
+            for request in self._handover_requests:
+                self._context.outbox.put(Respond(request, None))
+            self._handover_requests = []
+
+    def forget(self, service: ServiceId) -> None:
+        """Drop the volume's controller and its stored voter state."""
+        del self.controllers[service]
+        self._context.outbox.persist(DropLocalEntry(ENTRY_PREFIX + service.hex()))
+
+    # Messages.
+
+    @handles(Prepare, Promise, LeaseRenew, LeaseAck, Nack, StepDown)
+    def on_protocol_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
+        """Validate an election or lease message, and pass it to the volume's controller."""
+        service = self.hosted_service(message.service)
+        if (
+            service is None
+            or not quorum.is_eligible_voter(self._context, service.id, peer)
+            or not _is_authentic(peer, message, service)
+        ):
+            return
+        binds = isinstance(message, LeaseRenew) or (
+            isinstance(message, Prepare) and message.ballot is not None
+        )
+        if binds or service.id in self.controllers:
+            self._ensure_controller(service.id, now).on_message(peer, message, now)
+        elif isinstance(message, Prepare):
+            self._context.outbox.send(peer, Promise(service.id, message.attempt, False, VoterStatus()))
+
+    @handles(VolumeStatusQuery)
+    def on_status_query(self, peer: NodeId, query: VolumeStatusQuery, now: Instant) -> None:
+        """Respond with the local voter's status and, on the primary, the confirmed position and replication
+        lag.
+        """
+        controller, answer = (
+            self.controllers.get(query.service),
+            VolumeStatusReply(query.service, query.nonce),
+        )
+        if controller is not None:
+            status = replace(controller.voter_status(now), lineage=())
+            trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
+            answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
+        if controller is not None and (primary_state := controller.primary_state) is not None:
+            confirmed, closed = (
+                VolumePosition(primary_state.ballot, max(0, primary_state.confirmed)),
+                controller.gate.closed_reason(now.boot_s),
+            )
+            answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
+            for rival in (
+                query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()
+            ):
+                primary_state.add_peer(rival, now)
+        self._context.outbox.send(peer, answer, unbarriered=True)
+
+    # Events from storage and the output gate.
+
+    @handles(SegmentStored)
+    def on_segment_stored(
+        self, service: ServiceId, node: NodeId, position: VolumePosition, now: Instant
+    ) -> None:
+        controller = self.controllers.get(service)
+        if (
+            controller is not None
+            and controller.primary_state is not None
+            and controller.primary_state.ballot == position.ballot
+        ):
+            controller.primary_state.on_segment_stored(node, position.number, now)
+            controller.advance(now)
+
+    @handles(VolumeContentsChanged)
+    def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:
+        if (controller := self.controllers.get(service)) is not None:
+            voter = controller.voter
+            voter.contents = replace(contents, position=voter.contents.position) if voter.fenced else contents
+
+    @handles(VolumeReplicaFailed)
+    def on_volume_replica_failed(self, service: ServiceId, why: str, corrupted: bool, now: Instant) -> None:
+        """Fence the failed local volume replica and step down.
+
+        If it is corrupted, record what it had lost.
+        """
+        controller = self.controllers.get(service)
+        if controller is None:
+            return
+        voter, controller.election = controller.voter, None
+        if corrupted:
+            voter.raise_watermarks([VoterWatermark(self._context.me, NO_POSITION, voter.contents.position)])
+            voter.store(voter.state, now)
+        else:
+            voter.record_failure(why, now)
+        controller.relinquish(why, now)
+        voter.fence()
+        controller.advance(now)
+
+    @handles(WriteAcknowledged)
+    def on_write_acknowledged(self, service: ServiceId, answers: int, now: Instant) -> None:
+        controller = self.controllers.get(service)
+        if (
+            controller is not None
+            and controller.primary_state is not None
+            and controller.primary_state.on_write_acknowledged(answers, now)
+        ):
+            controller.advance(now)
+
+    @handles(VolumeCheckDue)
+    def on_timer(self, timer: VolumeCheckDue, late_s: float, now: Instant) -> None:
+        controller = self.controllers.get(timer.service)
+        if controller is not None and controller.timer.consume(timer.epoch):
+            controller.advance(now)
+
+    # Requests.
+
+    @handles(SuspendProgram)
+    def on_suspend_program(self, request_id: int, request: SuspendProgram, now: Instant) -> None:
+        """Stop the program for the requested time while this node stays primary.
+
+        Raises:
+            CollaError: `no_primary` if this node is not the primary.
+        """
+        controller = self.controllers.get(request.service)
+        if controller is None or controller.primary_state is None:
+            raise CollaError(NOT_PRIMARY.code, NOT_PRIMARY.message, NOT_PRIMARY.hint)
+        controller.suspended_until_s = now.boot_s + request.seconds
+        if request.seconds > 0 and self.programs.program_phase(request.service) in LAUNCHED:
+            controller.suspend_requests.append(request_id)
+            self.programs.stop_program(request.service, "its data are being replaced", now)
+        else:
+            self._context.outbox.put(Respond(request_id, None))
+        controller.advance(now)
+
+    @handles(HandOverVolumes)
+    def on_hand_over(self, request_id: int, request: HandOverVolumes, now: Instant) -> list[InternalEvent]:
+        """Mark this node as leaving, or cancel that, and respond when its volumes have been handed over."""
+        self._context.own.leaving = request.leaving
+        self._handover_requests.append(request_id)
+        self.finish_handover_if_done()
+        return [ContributionChanged()]
+
+    # Changes in the node's state.
+
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+        for service in filter(None, map(self.hosted_service, services)):
+            if quorum.may_bootstrap(service.origin, self._context.me):
+                self._ensure_controller(service.id, now)
+        self.reconcile_all(now)
+
+    @handles(ContributionChanged, MembershipChanged)
+    def reconcile_all(self, now: Instant) -> None:
+        """Advance all volume controllers, and make each primary review its placement."""
+        for controller in list(self.controllers.values()):
+            if controller.primary_state is not None:
+                controller.primary_state.needs_replan = True
+            controller.advance(now)
+
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        for controller in self.controllers.values():
+            busy = controller.primary_state or controller.election
+            if busy is not None and any(change.appeared for change in changes):
+                busy.advance_now(now)
+        self.reconcile_all(now)
+
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
+        own, self.awake_s = self._context.own, now.boot_s
+        left, own.leaving = own.leaving, False
+        for controller in self.controllers.values():
+            controller.election = None
+        self.reconcile_all(now)
+        return [ContributionChanged()] if left else []
+
+
+def _is_authentic(peer: NodeId, message: VolumeProtocolMessage, service: Service) -> bool:
+    """Return whether the message's ballot belongs to its sender and to the volume's current epoch."""
+    if isinstance(message, LeaseRenew):
+        ballot = message.ballot_range.ballot
+        if message.configuration is not None and message.configuration.ballot != ballot:
+            return False
+    elif isinstance(message, Prepare | StepDown) and message.ballot is not None:
+        ballot = message.ballot
+    else:
+        return True
+    return ballot.node == peer and ballot.epoch == service.origin.epoch

@@ -1,0 +1,355 @@
+"""Primary election for a volume: a pre-vote, Paxos phase 1, and a transfer of the newest state.
+
+As in Raft, the pre-vote changes no state, so a node that cannot win does not disrupt a healthy primary. The
+candidate chooses a ballot only when a quorum would promise. After any later failure, it starts again with a
+pre-vote.
+
+Invariant: the state is chosen among volume replicas that are fenced at this ballot and form a quorum of the
+newest configuration in any response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.context import Context
+from colla.core.contract.effects import BecomePrimary, FetchVolumeState
+from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
+from colla.core.volumes import branches, quorum
+from colla.core.volumes.messages import (
+    NON_VOTERS_MAX,
+    BallotRange,
+    Prepare,
+    Promise,
+    VolumeConfiguration,
+    VoterSet,
+    VoterStatus,
+)
+from colla.core.volumes.status import election_blocker, eligible_online_nodes, is_draining
+from colla.core.volumes.voter import VolumeVoter
+from colla.model.ids import NodeId
+from colla.model.service import Service
+from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
+
+NONCE_BITS = 32
+ELECTING_REASON = "asks the computers that keep its data for the pen"
+
+
+class ElectionResult(msgspec.Struct, frozen=True):
+    """The result of a won election: the ballot's first configuration, and the node whose state is adopted."""
+
+    configuration: VolumeConfiguration
+    source: NodeId
+    status: VoterStatus
+    with_tie_breaker: bool
+
+
+class PrimaryElection:
+    """This node's campaign to become the primary of one volume.
+
+    `awake_s` is the boot clock time at which the node started or last woke up.
+    """
+
+    def __init__(self, context: Context, voter: VolumeVoter, awake_s: float, now: Instant) -> None:
+        self._context = context
+        self._config = context.config.volumes
+        self._voter = voter
+        self._awake_s = awake_s
+        self.began_s = now.boot_s
+        self.wait_reason = ELECTING_REASON
+        """What the election is waiting for, as text for users."""
+        self.last_blocked_s = now.boot_s
+        """The boot clock time at which the election was last blocked by something that would block any other
+        candidate too.
+        """
+        self.failures = 0
+        self._urgent = False
+        self._seen_version = NO_POSITION
+        """The version of the configuration seen in the pre-vote.
+
+        The node that reported it may be slow to respond again.
+        """
+        self._answers: dict[NodeId, tuple[Promise, float]] = {}
+        self._begin(None, now)
+
+    def _begin(self, ballot: VolumeBallot | None, now: Instant, pause_s: float = 0.0) -> None:
+        self.ballot = ballot
+        self.is_primary = False
+        self.result: ElectionResult | None = None
+        self._attempt = self._context.rng.getrandbits(NONCE_BITS)
+        self._since_s = self.next_s = now.boot_s + pause_s
+        self._last_broadcast_s = NEVER
+        self._recipients = [
+            node for node, (one, _) in self._answers.items() if one.status.configuration is not None
+        ]
+        self._answers = {}
+
+    def _restart(self, now: Instant) -> None:
+        self._begin(None, now, self._config.prepare_interval_s * (1 + 2 * self._context.rng.random()))
+
+    def on_promise(self, peer: NodeId, promise: Promise, now: Instant) -> None:
+        """Record a voter's response, if it belongs to the current attempt."""
+        if promise.attempt == self._attempt and self.result is None:
+            self._answers[peer] = (promise, now.boot_s)
+
+    def advance_now(self, now: Instant) -> None:
+        """Make the next round of `Prepare` messages due at once, as when a node appears or the primary steps
+        down.
+        """
+        self.next_s, self._last_broadcast_s = now.boot_s, NEVER
+
+    def advance(self, service: Service, now: Instant, *, urgent: bool, runs: bool) -> None:
+        """Send the messages that are due and evaluate the responses. Sets `result` when the election is won.
+
+        Args:
+            urgent: Whether a local program needs the primary lease.
+            runs: Whether the program is still running from an earlier lease.
+        """
+        if urgent and not self._urgent:
+            self.began_s = self.last_blocked_s = self.next_s = now.boot_s
+        self._urgent = urgent
+        if self.ballot is not None and self._is_ballot_lost(self.ballot, service, now):
+            self._restart(now)
+        self._send_prepares(service, now)
+        if self.result is not None:
+            self.last_blocked_s = now.boot_s
+        elif now.boot_s >= self._since_s and self._voter.surveyed:
+            self._evaluate(service, runs, now)
+
+    def _is_ballot_lost(self, ballot: VolumeBallot, service: Service, now: Instant) -> bool:
+        if self._voter.state.promised != ballot or ballot.epoch != service.origin.epoch:
+            return True
+        higher = any(one.status.promised > ballot for one, _ in self._answers.values())
+        return self.result is None and (
+            higher or now.boot_s - self._since_s > self._config.abandon_after_s / 2
+        )
+
+    def _send_prepares(self, service: Service, now: Instant) -> None:
+        if now.boot_s + TIMER_SLACK_S < self.next_s:
+            return
+        config = self._config
+        eager = self.ballot is not None or now.boot_s - self.began_s < config.abandon_after_s
+        self.next_s = now.boot_s + (
+            config.prepare_interval_s
+            if eager
+            else config.renew_interval_s
+            if self._urgent
+            else config.idle_renew_interval_s
+        )
+        online = [
+            node for node in eligible_online_nodes(self._context, service.id) if node != self._context.me
+        ]
+        if self.ballot is None and now.boot_s - self._last_broadcast_s >= config.abandon_after_s:
+            # This node's configuration may be stale, so ask every eligible node.
+            self._last_broadcast_s, self._recipients = now.boot_s, online
+        if self.ballot is not None:
+            self._voter.on_prepare(self.ballot, now)
+        configuration = quorum.newest_configuration(self._collect_statuses(now).values())
+        listed = (*(configuration.all_nodes if configuration else ()), service.origin.bootstrap_node)
+        for node in online:
+            answer = self._answers.get(node)
+            concerned = (
+                answer is None
+                or answer[0].status.configuration is not None
+                or self._last_broadcast_s == now.boot_s
+            )
+            if node in listed or (node in self._recipients and concerned):
+                self._context.outbox.send(node, Prepare(service.id, self._attempt, self.ballot, self._urgent))
+
+    def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:
+        since_s, present = now.boot_s - self._config.lease_s, self._context.presence.is_present
+        found = {
+            node: one.status
+            for node, (one, at_s) in self._answers.items()
+            if at_s >= since_s and present(node)
+        }
+        promised = self._voter.state.promised
+        primary = found.get(promised.node)
+        if (
+            self._voter.has_primary_stepped_down
+            and primary is not None
+            and (primary.promised, primary.bound_to) == (promised, promised.node)
+        ):
+            # The primary sent this before it stepped down, and may not respond again.
+            del found[promised.node]
+        return found | {self._context.me: self._voter.status(self._awake_s, now)}
+
+    def _evaluate(self, service: Service, runs: bool, now: Instant) -> None:
+        me, voter, statuses = self._context.me, self._voter, self._collect_statuses(now)
+        configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
+        if self.ballot is None:
+            supporters = {node: one for node, one in statuses.items() if one.bound_to in (None, me)}
+        else:
+            granted = [node for node, (one, _) in self._answers.items() if one.granted] + [me] * voter.fenced
+            supporters = {node: one for node, one in statuses.items() if node in granted}
+        blocker = self._find_blocker(service, configuration, statuses, runs, now)
+        self.wait_reason = blocker or ELECTING_REASON
+        if blocker:
+            self.last_blocked_s = now.boot_s
+        if (
+            blocker
+            or me not in supporters
+            or not self._has_enough_votes(configuration, statuses, supporters, now)
+        ):
+            return
+        version = NO_POSITION if configuration is None else configuration.version
+        if self.ballot is not None and version < self._seen_version:
+            return
+        if self.ballot is None:
+            epoch, self._seen_version = service.origin.epoch, version
+            term = max(
+                (one.promised.term for one in statuses.values() if one.promised.epoch == epoch), default=0
+            )
+            self._begin(
+                VolumeBallot(epoch, min(term + 1, COUNT_MAX), me, self._context.rng.getrandbits(NONCE_BITS)),
+                now,
+            )
+            self._send_prepares(service, now)
+        elif configuration is None:
+            former = quorum.newest_configuration(statuses.values())
+            non_voters = tuple(node for node in (former.data_nodes if former else ()) if node != me)[
+                :NON_VOTERS_MAX
+            ]
+            bootstrapped = VolumeConfiguration(
+                self.ballot, 0, VoterSet((me,), service.consistency), None, non_voters
+            )
+            self.result = ElectionResult(bootstrapped, me, supporters[me], True)
+        else:
+            source = branches.select_winning_node(supporters, me)
+            newest = quorum.node_with_newest_state(supporters, me)
+            if configuration.consistent and not branches.was_wrongly_superseded(
+                supporters[source].lineage, supporters[newest].lineage
+            ):
+                source = newest
+            non_voters = (
+                configuration.non_voters
+                if me in configuration.data_nodes
+                else (me, *configuration.non_voters)[:NON_VOTERS_MAX]
+            )
+            configuration = replace(configuration, ballot=self.ballot, revision=0, non_voters=non_voters)
+            self.result = ElectionResult(
+                configuration, source, supporters[source], configuration.voter_set.voters[0] in supporters
+            )
+
+    def _find_blocker(
+        self,
+        service: Service,
+        configuration: VolumeConfiguration | None,
+        statuses: dict[NodeId, VoterStatus],
+        runs: bool,
+        now: Instant,
+    ) -> str:
+        """Return why no node on this side of a partition could become primary now, or "" if one could."""
+        context = self._context
+        for node, one in statuses.items() if self.ballot is None else ():
+            if node != context.me and one.bound_to == node:
+                return f"waits for the pen, which {context.node_name(node)} holds"
+        if configuration is None and quorum.may_bootstrap(service.origin, context.me):
+            unheard = self.ballot is None and quorum.unconfirmed_before_bootstrap(context, service, statuses)
+            return election_blocker(context, service, statuses) if unheard else ""
+        patient = not runs or now.boot_s - self._awake_s < self._config.start_bound_s
+        return election_blocker(context, service, statuses, wait_for_newer=patient)
+
+    def _has_enough_votes(
+        self,
+        configuration: VolumeConfiguration | None,
+        statuses: dict[NodeId, VoterStatus],
+        supporters: Collection[NodeId],
+        now: Instant,
+    ) -> bool:
+        context, config, waited_s = self._context, self._config, now.boot_s - self._since_s
+        online = eligible_online_nodes(context, self._voter.service)
+        if configuration is not None:
+            # Do not wait for a node that has handed over and may be asleep. The voters already wait for a
+            # primary's lease.
+            online = [
+                node for node in online if node in configuration.voting or not is_draining(context, node)
+            ]
+        # Any further response may reveal that this node or another was restored from an old disk.
+        timeout_s = (
+            config.renew_interval_s if self._voter.primary_seen_s == NEVER else config.prepare_interval_s
+        )
+        if waited_s + TIMER_SLACK_S < timeout_s and any(
+            node in online and node not in self._answers for node in self._recipients
+        ):
+            return False
+        is_alone = len(statuses) == 1 and len(context.membership.nodes()) > 1
+        if is_alone and now.boot_s - self._awake_s < config.start_bound_s:
+            return False
+        if configuration is None:
+            service = context.catalog.service(self._voter.service)
+            if service is None or not quorum.may_bootstrap(service.origin, context.me):
+                return False
+            return self.ballot is not None or not quorum.unconfirmed_before_bootstrap(
+                context, service, statuses
+            )
+        trusted = [node for node in quorum.trusted_voters(statuses) if node in supporters]
+        if configuration.consistent:
+            promising = {node: statuses[node] for node in supporters}
+            return quorum.has_joint_quorum(configuration, trusted) or quorum.can_recover_corrupt_primary(
+                configuration, promising
+            )
+        needed = [node for node, one in statuses.items() if one.configuration is not None]
+        needed += configuration.data_nodes if waited_s < config.lease_s else [configuration.ballot.node]
+        if any(node in online and node not in supporters and not context.disk_full(node) for node in needed):
+            return False
+        has_state = any(statuses[node].contents.position != NO_POSITION for node in supporters)
+        return has_state or all(node in trusted for node in configuration.voter_set.voters)
+
+    def continues_own_state(self, result: ElectionResult) -> bool:
+        """Return whether no other node has written since this node was primary, so its program may keep
+        running.
+        """
+        ballot = self._voter.contents.position.ballot
+        return ballot.node == self._context.me and result.status.contents.position.ballot == ballot
+
+    def apply_result(self, result: ElectionResult, now: Instant) -> None:
+        """Take the next step toward becoming primary: save a branch, fetch the state, or start the new
+        ballot.
+        """
+        voter, wanted = self._voter, result.status.contents.position
+        if voter.busy or not voter.fenced:
+            return
+
+        def on_fetched(why: str, now: Instant) -> None:
+            if why:
+                self.wait_reason = (
+                    f"its data did not come from {self._context.node_name(result.source)}: {why}"
+                )
+                self.failures += 1
+                self._restart(now)
+
+        def on_became_primary(why: str, now: Instant) -> None:
+            self.is_primary, voter.fenced = not why and self.result is result, bool(why)
+            voter.record_failure(why, now)
+
+        if voter.contents.position == wanted:
+            configuration, lineage = result.configuration, voter.lineage
+            voter.expect_lineage(
+                (
+                    *lineage,
+                    BallotRange(
+                        configuration.ballot,
+                        wanted.number,
+                        0,
+                        0,
+                        configuration.consistent,
+                        result.with_tie_breaker,
+                    ),
+                )
+            )
+            voter.store(replace(voter.state, configuration=configuration, dismissed_ms=0), now)
+            ancestors = tuple(VolumePosition(one.ballot, one.number) for one in lineage)
+            voter.fenced = False
+            voter.run_operation(
+                partial(BecomePrimary, ballot=configuration.ballot, ancestors=ancestors), on_became_primary
+            )
+        elif voter.prepare_overwrite(result.status.lineage, now):
+            self.wait_reason = f"fetches its data from {self._context.node_name(result.source)}"
+            voter.expect_lineage(result.status.lineage)
+            voter.store(voter.state, now)
+            voter.run_operation(partial(FetchVolumeState, source=result.source, position=wanted), on_fetched)

@@ -1,0 +1,216 @@
+"""Pure functions that choose which nodes store a volume and which of them vote. The primary applies the plan.
+
+Stable nodes are preferred, then nodes that can run the program, nodes that already have a volume replica, and
+nodes of other members and at other sites. A new node starts as a non-voter and gets a vote when it has caught
+up. An offline node loses its vote but keeps its data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from colla.core.contract.context import Context
+from colla.core.services.placement import SITE_LABEL, PlacementCandidate, unfit_reason
+from colla.core.volumes.messages import NON_VOTERS_MAX, VolumeConfiguration, VoterSet
+from colla.model.contribution import AgentKind, check_policy
+from colla.model.ids import MemberId, NodeId, digest
+from colla.model.service import Service
+from colla.model.volume import Consistency
+
+CONSISTENT_VOTERS_MIN = 3
+"""The fewest voters with which `consistent` writes continue after any one voter fails."""
+
+
+class VolumeCandidate(msgspec.Struct, frozen=True):
+    """A node that is online, or was a moment ago, and is considered for a volume replica.
+
+    It is `willing` if it accepts the data, `can_run` if it can run the program, and `staying` if it is not
+    about to leave. `has_configuration` means that it has a configuration from this primary, and `caught_up`
+    that it also has the data. `tie_break_hash` orders otherwise equal candidates.
+    """
+
+    node: NodeId
+    member: MemberId
+    site: str = ""
+    stable: bool = True
+    willing: bool = True
+    can_run: bool = True
+    staying: bool = True
+    has_configuration: bool = False
+    caught_up: bool = False
+    tie_break_hash: bytes = b""
+
+
+class VolumePlacementPlan(msgspec.Struct, frozen=True):
+    """The voters and non-voters of a volume's next configuration.
+
+    `invited` is a node that becomes the witness once it has a configuration. `complete` is true if the plan
+    waits for no node.
+    """
+
+    voter_set: VoterSet
+    non_voters: tuple[NodeId, ...]
+    invited: NodeId | None
+    complete: bool
+
+
+def describe_candidate(context: Context, service: Service, node: NodeId) -> VolumeCandidate | None:
+    """Return the node as a placement candidate, based on its last announcement, or None if it is not
+    eligible.
+    """
+    entry, member = context.presence.entry(node), context.membership.owner_of(node)
+    role = context.membership.role_of(node)
+    if entry is None or member is None or role is None:
+        return None
+    if not role.allows_agent(AgentKind.REPOSITORY) or not service.allows_node(node, member):
+        return None
+    announcement, owner = entry.announcement, context.membership.member(service.owner)
+    contribution, owner_name = announcement.contribution, owner.name if owner is not None else ""
+    candidate = PlacementCandidate(node, member, contribution, announcement.environments, None, True, 0.0)
+    runs = contribution.has_agent(AgentKind.EXECUTOR)
+    able = runs and not unfit_reason(candidate, service.specification, owner_name)
+    staying = not (contribution.paused or contribution.draining or announcement.disk_full)
+    stores = (runs or contribution.has_agent(AgentKind.REPOSITORY)) and contribution.disk_bytes > 0
+    willing = (
+        staying
+        and stores
+        and check_policy(contribution, member, service.specification, owner_name, None) is None
+    )
+    site, tie_break_hash = contribution.label(SITE_LABEL), digest(service.id + node)
+    return VolumeCandidate(
+        node, member, site, announcement.stable, willing, able, staying, tie_break_hash=tie_break_hash
+    )
+
+
+def online_candidates(context: Context, service: Service) -> list[VolumeCandidate]:
+    """Return all online nodes that are eligible to store or vote on the service's volume."""
+    return [one for node in context.presence.present() if (one := describe_candidate(context, service, node))]
+
+
+def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
+    """Return the node on which a new volume starts.
+
+    If no node can store data yet, one of them holds the empty volume until another can.
+    """
+    best = max(
+        candidates,
+        key=lambda one: (one.willing, one.can_run, one.stable, one.node == me, one.tie_break_hash),
+        default=None,
+    )
+    return best.node if best is not None else me
+
+
+def default_consistency(candidates: Sequence[VolumeCandidate], replica_count: int) -> Consistency:
+    """Return the consistency mode for a volume whose owner specified none.
+
+    It is `consistent` if at least three stable nodes can be voters, and otherwise `available`.
+    """
+    voters = min(replica_count, sum(one.willing and one.stable for one in candidates))
+    return "consistent" if voters >= CONSISTENT_VOTERS_MIN else "available"
+
+
+def may_vote(one: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
+    """Return whether the candidate may vote.
+
+    Unstable nodes, such as laptops, vote only if no node is stable.
+    """
+    return one.stable or not any(other.stable for other in willing)
+
+
+def plan_placement(
+    configuration: VolumeConfiguration,
+    candidates: Sequence[VolumeCandidate],
+    replica_count: int,
+    consistency: Consistency,
+    reserved_slots: int,
+    *,
+    primary_keeps_vote: bool = False,
+) -> VolumePlacementPlan:
+    """Plan the next configuration, starting from one in which no voter change is in progress.
+
+    Args:
+        awaited: How many volume replicas are offline but are not to be replaced yet.
+        primary_keeps_vote: Whether a primary that votes now stays a voter even if it is unwilling. The
+            node that is to replace it then gets the data, but no vote yet.
+    """
+    primary, current = configuration.ballot.node, configuration.voter_set
+    willing = [one for one in candidates if one.willing]
+    chosen = _choose(configuration, willing, replica_count, reserved_slots)
+    # A node that is being replaced keeps its vote until its successor has caught up.
+    ready = [
+        one
+        for one in dict.fromkeys((*chosen, *willing))
+        if one.node in current.voters or (one.caught_up and one in chosen)
+    ]
+    pinned = [primary] if primary_keeps_vote and primary in current.voters else []
+    voters = list(dict.fromkeys((*pinned, *(one.node for one in ready if may_vote(one, ready)))))[
+        :replica_count
+    ]
+    voters = voters or [one.node for one in candidates if one.node in current.voters] or [primary]
+    order = (primary, *current.voters, *voters)
+    voters.sort(key=order.index)
+    catching_up = [one for one in chosen if not one.caught_up]
+    witness = (
+        _choose_witness(current, candidates, voters)
+        if consistency == "consistent" and len(voters) == 2
+        else None
+    )
+    voter_set = VoterSet(
+        tuple(voters), consistency, witness.node if witness and witness.has_configuration else None
+    )
+    spare = [one.node for one in candidates] if len(chosen) >= replica_count and not catching_up else []
+    retained = (
+        primary,
+        *(one.node for one in chosen),
+        *(node for node in configuration.data_nodes if node not in spare),
+    )
+    non_voters = [node for node in dict.fromkeys(retained) if node not in voters][:NON_VOTERS_MAX]
+    invited = witness.node if witness and not witness.has_configuration else None
+    return VolumePlacementPlan(voter_set, tuple(non_voters), invited, not catching_up and invited is None)
+
+
+def _choose(
+    configuration: VolumeConfiguration,
+    willing: Sequence[VolumeCandidate],
+    replica_count: int,
+    reserved_slots: int,
+) -> list[VolumeCandidate]:
+    data_nodes, chosen = configuration.data_nodes, list[VolumeCandidate]()
+
+    def rank(one: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
+        incumbency = (
+            one.node != configuration.ballot.node,
+            one.node not in configuration.voter_set.voters,
+            one.node not in data_nodes,
+        )
+        same_member = sum(other.member == one.member for other in chosen)
+        same_site = sum(bool(one.site) and other.site == one.site for other in chosen)
+        return (
+            not one.stable,
+            not one.can_run,
+            *incumbency,
+            not one.caught_up,
+            same_member,
+            same_site,
+        ), one.tie_break_hash
+
+    left = list(willing)
+    if reserved_slots and sum(one.node in data_nodes for one in willing) + reserved_slots >= replica_count:
+        left = [one for one in willing if one.node in data_nodes]
+    while left and len(chosen) < replica_count:
+        chosen.append(min(left, key=rank))
+        left.remove(chosen[-1])
+    return chosen
+
+
+def _choose_witness(
+    current: VoterSet, candidates: Sequence[VolumeCandidate], voters: Sequence[NodeId]
+) -> VolumeCandidate | None:
+    eligible = [one for one in candidates if one.stable and one.staying and one.node not in voters]
+    return min(
+        eligible,
+        key=lambda one: (one.node != current.witness, not one.has_configuration, one.tie_break_hash),
+        default=None,
+    )

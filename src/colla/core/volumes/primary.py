@@ -1,0 +1,527 @@
+"""The primary of a volume: lease renewal, the confirmed position, the output gate, and reconfiguration.
+
+Changing the voters takes two configurations, as in Raft's joint consensus. The first holds both the old and
+the new voter set. The second holds only the new set, and is issued when a quorum of both sets has accepted
+the first and the new voters have all earlier writes.
+
+Invariants: no reconfiguration begins before a quorum has accepted the previous configuration under this
+ballot, and the confirmed position never decreases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.context import Context
+from colla.core.contract.effects import ReplicateToStandbys
+from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
+from colla.core.contract.views import PresencePhase
+from colla.core.volumes import placement, quorum
+from colla.core.volumes.messages import (
+    LISTED_MAX,
+    NON_VOTERS_MAX,
+    LeaseAck,
+    LeaseRenew,
+    ReplicationLag,
+    StepDown,
+    VolumeConfiguration,
+    VoterSet,
+)
+from colla.core.volumes.status import no_quorum_message
+from colla.core.volumes.voter import VolumeVoter
+from colla.model.ids import NodeId
+from colla.model.service import Service
+from colla.model.volume import COUNT_MAX, GateState, VolumePosition
+
+
+class StandbyProgress(msgspec.Struct):
+    """What the primary knows about one other node. Times are in seconds of the boot clock.
+
+    `acked_s` is the send time of the latest lease renewal that the node acknowledged. The node has lacked
+    `missing_segment` since `behind_since_s`.
+    """
+
+    last_contact_s: float
+    acked_s: float = NEVER
+    revision: int = -1
+    replicating: bool = False
+    trouble: str = ""
+    leaving: bool = False
+    stored_segment: int = -1
+    missing_segment: int = 0
+    behind_since_s: float = inf
+
+
+class PrimaryState:
+    """The state of this node as a volume's primary, for one ballot.
+
+    The local volume replica must already be primary for the ballot of `configuration`.
+    """
+
+    def __init__(
+        self, context: Context, voter: VolumeVoter, configuration: VolumeConfiguration, now: Instant
+    ) -> None:
+        self._context = context
+        self._config = context.config.volumes
+        self._voter = voter
+        self.configuration = configuration
+        self.ballot = configuration.ballot
+        self._ancestors, self._ballot_range = voter.lineage[:-1], voter.lineage[-1]
+        self.confirmed = -1
+        self.began_s = self.leased_s = self._renewed_s = self._changed_s = now.boot_s
+        self._changed_at = self.last_segment
+        """The last segment that had been written when the current configuration was issued."""
+        self._proposed_s = inf
+        """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
+        self._peers: dict[NodeId, StandbyProgress] = {}
+        self._standbys: tuple[NodeId, ...] = ()
+        self._in_sync: list[NodeId] = []
+        """The standbys that were caught up when the last response was sent."""
+        self._wake_window = (NEVER, NEVER)
+        """When this node last resumed from a sleep or stall, and until when it waits for acknowledgments
+        because of that.
+        """
+        self._invited: NodeId | None = None
+        self.successor: NodeId | None = None
+        """The node that will become primary next, and therefore needs a volume replica."""
+        self.settled = False
+        """Whether the configuration matches the desired placement."""
+        self._next_renewal_s = now.boot_s
+        self.needs_replan = True
+        """Whether something has changed that may affect the placement of volume replicas."""
+        for node in configuration.all_nodes:
+            self.add_peer(node, now)
+
+    @property
+    def last_segment(self) -> int:
+        """The number of the last segment in this node's own log."""
+        return self._ballot_range.number
+
+    # Event handlers.
+
+    def add_peer(self, node: NodeId, now: Instant) -> None:
+        """Start sending lease renewals to the node.
+
+        An unlisted node gets them until it knows the configuration.
+        """
+        has_room = len(self._peers) < 2 * LISTED_MAX or node in self.configuration.all_nodes
+        if node != self._context.me and node not in self._peers and has_room:
+            self._peers[node] = StandbyProgress(now.boot_s, behind_since_s=now.boot_s)
+            self.advance_now(now)
+
+    def advance_now(self, now: Instant) -> None:
+        """Make the next lease renewal due at once."""
+        self._next_renewal_s = now.boot_s
+
+    def on_lease_ack(self, node: NodeId, ack: LeaseAck, now: Instant) -> None:
+        """Record a node's acknowledgment of a lease renewal, unless it is stale or for another ballot."""
+        peer, sent_s = self._peers.get(node), self.began_s + ack.sent_ms / 1000
+        if peer is None or ack.nonce != self.ballot.nonce or not peer.acked_s <= sent_s <= now.boot_s:
+            return
+        reported = (ack.revision, ack.replicating, ack.trouble, ack.leaving)
+        self.needs_replan |= reported != (peer.revision, peer.replicating, peer.trouble, peer.leaving)
+        self.needs_replan |= self._proposed_s < inf
+        peer.revision, peer.replicating, peer.trouble, peer.leaving = reported
+        peer.last_contact_s, peer.acked_s = now.boot_s, sent_s
+
+    def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
+        """Record that the node has stored this ballot's segments up to `number`."""
+        if node == self._context.me:
+            self._ballot_range = replace(self._ballot_range, number=max(number, self.last_segment))
+            self._voter.contents = replace(
+                self._voter.contents, position=VolumePosition(self.ballot, self.last_segment)
+            )
+        elif node in self._standbys:
+            self.needs_replan |= self._peers[node].stored_segment < 0
+            self._peers[node].stored_segment = number
+        for peer in self._peers.values():
+            if peer.stored_segment >= self.last_segment:
+                peer.behind_since_s = inf
+            elif peer.stored_segment >= peer.missing_segment:
+                peer.missing_segment, peer.behind_since_s = self.last_segment, now.boot_s
+
+    def on_write_acknowledged(self, answers: int, now: Instant) -> bool:
+        """Count responses that acknowledged writes to clients, and return whether the count is urgent.
+
+        The count is urgent for the ballot's first responses, and for the first after a standby fell behind.
+        It is then persisted and sent at once, because it decides whether users are notified if this state
+        becomes a branch.
+        """
+        in_sync = [node for node in self._standbys if self.is_caught_up(node, now)]
+        first = not self._ballot_range.answers or any(node not in in_sync for node in self._in_sync)
+        self._in_sync = in_sync
+        answers = min(self._ballot_range.answers + answers, COUNT_MAX)
+        self._ballot_range = replace(self._ballot_range, answers=answers, answered=max(0, self.confirmed))
+        if first:
+            self.advance_now(now)
+            self._voter.record_progress(self._build_renewal(now), now, at_once=True)
+        return first
+
+    # Periodic work.
+
+    def advance(
+        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
+    ) -> float:
+        """Reconfigure, renew the lease and update the standbys as needed.
+
+        Args:
+            storage_refusal: Returns why this node does not want to store the volume, or "".
+            leaving: Whether this node is about to stop.
+            busy: Whether this node has a replica of the program.
+        Returns:
+            The boot clock time, in seconds, by which to call this method again.
+        """
+        config, gap_s = self._config, now.boot_s - self._renewed_s
+        if gap_s > config.lease_s:
+            self._wake_window = (now.boot_s, now.boot_s + min(gap_s, config.newer_data_wait_s))
+            for peer in self._peers.values():
+                # No renewals were sent during the gap, so it does not count as the peer's silence.
+                peer.last_contact_s = min(now.boot_s, peer.last_contact_s + gap_s)
+        if self.configuration.previous is not None:
+            self._finish_reconfiguration(now)
+        elif self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
+            self._plan_reconfiguration(service, storage_refusal, leaving, busy, now)
+        if now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
+            self._send_renewals(now)
+            self._next_renewal_s = now.boot_s + (
+                config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
+            )
+        self._update_standbys(now)
+        return self._next_renewal_s
+
+    def _is_online(self, node: NodeId) -> bool:
+        return self._context.presence.is_present(node) and quorum.is_eligible_voter(
+            self._context, self._voter.service, node
+        )
+
+    def _build_renewal(self, now: Instant) -> LeaseRenew:
+        configuration, voter = self.configuration, self._voter
+        reached = {node: (peer.revision, peer.stored_segment) for node, peer in self._peers.items()}
+        reached[self._context.me] = (voter.revision(self.ballot), self.last_segment)
+        progress, sent_ms = (
+            tuple(reached[node] for node in configuration.voting),
+            int((now.boot_s - self.began_s) * 1000),
+        )
+        return LeaseRenew(
+            voter.service,
+            self._ballot_range,
+            sent_ms,
+            configuration.revision,
+            voter.contents.size_bytes,
+            progress,
+        )
+
+    def _send_renewals(self, now: Instant) -> None:
+        configuration, renewal = self.configuration, self._build_renewal(now)
+        self._renewed_s = self._voter.primary_seen_s = now.boot_s
+        self._voter.record_progress(renewal, now)
+        wanted = (*configuration.all_nodes, self._invited, self.successor)
+        for node, peer in list(self._peers.items()):
+            knows, online = peer.revision == configuration.revision, self._is_online(node)
+            if node not in wanted and (knows or not online):
+                del self._peers[node]
+            elif online:
+                message = renewal
+                if not knows:
+                    leased = now.boot_s < self._lease_start_s() + self._config.lease_s
+                    message = replace(
+                        renewal, configuration=configuration, ancestors=self._ancestors, leased=leased
+                    )
+                self._context.outbox.send(node, message, unbarriered=True)
+
+    def _update_standbys(self, now: Instant) -> None:
+        data_nodes = self.configuration.data_nodes
+        standbys = tuple(
+            node
+            for node, peer in self._peers.items()
+            if peer.replicating and node in data_nodes and self._is_online(node)
+        )
+        if standbys == self._standbys:
+            return
+        self._standbys = standbys
+        self._context.outbox.put(ReplicateToStandbys(self._voter.service, self.ballot, standbys))
+        for node, peer in self._peers.items():
+            if node not in standbys:
+                # The node may return with a different disk.
+                peer.stored_segment, peer.behind_since_s = -1, min(peer.behind_since_s, now.boot_s)
+
+    def step_down(self, now: Instant) -> None:
+        """Tell all peers that this primary has permanently stopped serving under its ballot."""
+        self._voter.on_step_down(self.ballot)
+        self._voter.record_progress(self._build_renewal(now), now, at_once=True)
+        for node in filter(self._is_online, self._peers):
+            self._context.outbox.send(node, StepDown(self._voter.service, self.ballot), unbarriered=True)
+
+    # Reconfiguration.
+
+    def _nodes_at_revision(self, revision: int) -> list[NodeId]:
+        nodes = [node for node, peer in self._peers.items() if peer.revision >= revision]
+        return nodes + [self._context.me] * (self._voter.revision(self.ballot) >= revision)
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether a quorum has stored the current configuration (during a change, of both voter sets)."""
+        return quorum.has_joint_quorum(
+            self.configuration, self._nodes_at_revision(self.configuration.revision)
+        )
+
+    @property
+    def is_configuration_committed(self) -> bool:
+        """Whether no reconfiguration is in progress and a quorum has accepted the current configuration."""
+        return self.configuration.previous is None and self.is_accepted
+
+    @property
+    def has_become_consistent(self) -> bool:
+        """Whether the volume has switched to `consistent` mode during this ballot.
+
+        The primary then needs a new ballot, so that later writes outweigh anything that an isolated volume
+        replica writes alone.
+        """
+        return (
+            not self._ballot_range.consistent
+            and self.configuration.consistent
+            and self.is_configuration_committed
+        )
+
+    def _stored_segments(self) -> dict[NodeId, int]:
+        return {node: peer.stored_segment for node, peer in self._peers.items()} | {
+            self._context.me: self.last_segment
+        }
+
+    def is_caught_up(self, node: NodeId, now: Instant) -> bool:
+        """Return whether the node is responding and lags behind the primary by less than `lag_max_s`."""
+        peer = self._peers.get(node)
+        if peer is None or peer.stored_segment < 0 or now.boot_s - peer.last_contact_s > self._config.lease_s:
+            return False
+        return now.boot_s - peer.behind_since_s < self._config.lag_max_s
+
+    def _issue_configuration(self, configuration: VolumeConfiguration, now: Instant) -> None:
+        self.configuration = replace(configuration, revision=configuration.revision + 1)
+        self._changed_s, self._changed_at = now.boot_s, self.last_segment
+        self._ballot_range = replace(
+            self._ballot_range, consistent=self._ballot_range.consistent and configuration.consistent
+        )
+        self._voter.store(replace(self._voter.state, configuration=self.configuration), now)
+        self.settled, self.needs_replan = False, True
+        for node in configuration.all_nodes:
+            self.add_peer(node, now)
+        self.advance_now(now)
+
+    def _finish_reconfiguration(self, now: Instant) -> None:
+        configuration = self.configuration
+        new, old = configuration.voter_sets
+        accepted = self.is_accepted
+        have = [node for node, number in self._stored_segments().items() if number >= self._changed_at]
+        if accepted and quorum.may_finish_reconfiguration(new, old, have):
+            self._issue_configuration(replace(configuration, previous=None), now)
+            return
+        since_s = now.boot_s - self._config.lease_s
+        failing = any(
+            peer.last_contact_s < since_s or (node in new.voters and not peer.replicating)
+            for node, peer in self._peers.items()
+            if node in new.voting
+        )
+        # An earlier primary may have completed a reconfiguration that it began, without this node knowing.
+        harmless = configuration.revision > 0 or not configuration.consistent
+        if (
+            failing
+            and self._changed_s < since_s
+            and (harmless or (accepted and quorum.may_finish_reconfiguration(old, new, have)))
+        ):
+            non_voters = tuple(node for node in configuration.data_nodes if node not in old.voters)[
+                :NON_VOTERS_MAX
+            ]
+            self._issue_configuration(
+                replace(configuration, voter_set=old, previous=None, non_voters=non_voters), now
+            )
+
+    def _plan_reconfiguration(
+        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
+    ) -> None:
+        configuration, config = self.configuration, self._config
+        if not self.is_configuration_committed:
+            return
+        self.needs_replan = False
+        online = self._candidates(service, storage_refusal, leaving, now)
+        away = [
+            node
+            for node in configuration.data_nodes
+            if node in self._peers and all(one.node != node for one in online)
+        ]
+        awaited = sum(now.boot_s - self._peers[node].last_contact_s < config.replace_after_s for node in away)
+        quick = self._voter.contents.size_bytes <= config.quick_copy_bytes
+        # In `available` mode, both sides of a partition may write, but only one may switch to `consistent`.
+        has_majority = 2 * sum(one.caught_up for one in online) > min(
+            service.volume_replicas, len(configuration.data_nodes)
+        )
+        writes = (
+            service.consistency
+            if has_majority or configuration.consistent
+            else configuration.voter_set.consistency
+        )
+        # A primary that is drained or paused votes until its successor has taken over. Otherwise the
+        # service would depend on a tie-breaker that is not the primary, and would stop if that node died.
+        contribution = self._context.own.contribution
+        moving = (contribution.draining or contribution.paused) and (busy or self.successor is not None)
+        plan = placement.plan_placement(
+            configuration,
+            online,
+            service.volume_replicas,
+            writes,
+            0 if quick else awaited,
+            primary_keeps_vote=moving and not leaving,
+        )
+        non_voters = tuple(
+            node for node in plan.non_voters if quorum.is_eligible_voter(self._context, service.id, node)
+        )
+        # A proposed witness must keep getting lease renewals until the configuration lists it.
+        self._invited = plan.invited or plan.voter_set.witness
+        if self.successor is not None and self.successor not in (*non_voters, *plan.voter_set.voters):
+            non_voters = (self.successor, *non_voters)[:NON_VOTERS_MAX]
+        if plan.invited is not None:
+            self.add_peer(plan.invited, now)
+        self.settled = plan.complete
+        if plan.voter_set != configuration.voter_set:
+            self._propose_change(plan.voter_set, non_voters, now)
+            return
+        self._proposed_s = inf
+        if sorted(non_voters) != sorted(configuration.non_voters):
+            self._issue_configuration(replace(configuration, non_voters=non_voters), now)
+
+    def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> None:
+        """Begin a voter change once a quorum of the new voters has acknowledged a fresh lease renewal.
+
+        The failure detector takes seconds to notice a dead node, so being listed as online is not enough.
+        """
+        configuration = self.configuration
+        # A reconfiguration cannot finish without a lease, and an unfinished one makes the next election need
+        # more voters.
+        if self._lease_start_s() + self._config.lease_s <= now.boot_s:
+            self._proposed_s = inf
+            return
+        if self._proposed_s == inf:
+            self._proposed_s = now.boot_s
+            self.advance_now(now)
+        responsive = [
+            node for node, peer in self._peers.items() if peer.acked_s >= self._proposed_s - TIMER_SLACK_S
+        ]
+        viable = quorum.viable_voter_set(proposed, [self._context.me, *responsive])
+        if viable is None:
+            self.settled = False
+            return
+        self._proposed_s = inf
+        others = [
+            node
+            for node in dict.fromkeys((*non_voters, *configuration.data_nodes))
+            if node not in viable.voters
+        ]
+        self._issue_configuration(
+            replace(
+                configuration,
+                voter_set=viable,
+                previous=configuration.voter_set,
+                non_voters=tuple(others[:NON_VOTERS_MAX]),
+            ),
+            now,
+        )
+
+    def _candidates(
+        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
+    ) -> list[placement.VolumeCandidate]:
+        found = []
+        for node in dict.fromkeys((*self.configuration.voting, *self._context.presence.present())):
+            one, peer = placement.describe_candidate(self._context, service, node), self._peers.get(node)
+            if one is None or (peer is not None and self._is_gone(node, peer, now)):
+                continue
+            if node == self._context.me:
+                willing, staying = one.willing and not storage_refusal(), one.staying and not leaving
+                one = replace(one, willing=willing, staying=staying, has_configuration=True, caught_up=True)
+            elif peer is not None:
+                willing, staying = one.willing and not peer.trouble, one.staying and not peer.leaving
+                known = peer.revision >= 0 or node in self.configuration.voting
+                one = replace(
+                    one,
+                    willing=willing,
+                    staying=staying,
+                    has_configuration=known,
+                    caught_up=self.is_caught_up(node, now),
+                )
+            found.append(one)
+        return found
+
+    def _is_gone(self, node: NodeId, peer: StandbyProgress, now: Instant) -> bool:
+        entry, current_voters = self._context.presence.entry(node), self.configuration.voter_set
+        if entry is None or entry.phase is PresencePhase.LEFT:
+            return True
+        if (
+            entry.phase is PresencePhase.ABSENT
+            and current_voters.witness is not None
+            and node in current_voters.voters
+        ):
+            return True  # With a witness, every write waits for this voter.
+        return now.boot_s - peer.last_contact_s >= self._config.voter_timeout_s
+
+    # The output gate.
+
+    def _lease_start_s(self) -> float:
+        acked_s = {node: peer.acked_s for node, peer in self._peers.items() if peer.revision >= 0}
+        return quorum.lease_start_s(self.configuration, acked_s | {self._context.me: self._renewed_s})
+
+    def compute_gate(self, service: Service, now: Instant) -> GateState:
+        """Update the confirmed segment and the lease expiry, and return the resulting output gate state."""
+        kept = self._stored_segments()
+        caught_up = [kept[node] for node in self._standbys if self.is_caught_up(node, now)]
+        if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
+            # Even if this node alone is a quorum, wait for a second disk as long as a standby keeps up.
+            stored = min(
+                quorum.durable_segment(self.configuration, kept),
+                self.last_segment,
+                max(caught_up, default=self.last_segment),
+            )
+            self.confirmed = max(self.confirmed, stored)
+        until_s, closed = max(0.0, self._lease_start_s() + self._config.lease_s), ""
+        if now.boot_s < until_s:
+            self.leased_s = now.boot_s
+        if now.boot_s >= max(until_s, self.began_s + self._config.lease_s):
+            since_s = now.boot_s - self._config.lease_s
+            silent = [
+                node
+                for node in self.configuration.voting
+                if node in self._peers and self._peers[node].acked_s <= since_s
+            ]
+            closed = no_quorum_message(self._context, service, silent)
+        elif self.confirmed < 0:
+            closed = "its data are being brought to enough computers"
+        elif self._is_unverified_after_sleep(now):
+            closed = "this computer has slept, and asks whether others went on meanwhile"
+        alone = not caught_up and not self.configuration.consistent
+        return GateState(self.ballot, self.confirmed, until_s, closed, alone=alone)
+
+    def _is_unverified_after_sleep(self, now: Instant) -> bool:
+        """Return whether this node has just woken up and must first hear from its peers before it serves.
+
+        In `available` mode no lease protects the primary, so only the peers can tell that no other node took
+        over.
+        """
+        woke_s, until_s = self._wake_window
+        if now.boot_s >= until_s or self.configuration.consistent:
+            return False
+        unheard = [node for node, peer in self._peers.items() if peer.acked_s < woke_s - TIMER_SLACK_S]
+        return bool(unheard) and (len(unheard) == len(self._peers) or any(map(self._is_online, unheard)))
+
+    def lags(self, now: Instant) -> tuple[ReplicationLag, ...]:
+        """Return the replication lag of every other node that stores the volume."""
+        data_nodes = self.configuration.data_nodes
+        return tuple(
+            ReplicationLag(
+                node,
+                max(0, self.last_segment - max(0, peer.stored_segment)),
+                int(1000 * max(0.0, now.boot_s - peer.behind_since_s)),
+            )
+            for node, peer in self._peers.items()
+            if node in data_nodes
+        )

@@ -1,0 +1,349 @@
+"""Collects the status of a volume from the online nodes, and explains it to users.
+
+No queries are sent while a volume is healthy. Only a master that must place the program, a gateway that finds
+no replica, and users trigger them. The results are informational and grant no right to write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Literal
+
+import msgspec
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import Respond
+from colla.core.contract.events import InternalEvent, VolumeStatusReceived
+from colla.core.contract.time import NEVER, Instant
+from colla.core.volumes import placement, quorum
+from colla.core.volumes.messages import (
+    ReplicationLag,
+    VolumeConfiguration,
+    VolumeStatusQuery,
+    VolumeStatusReply,
+    VoterStatus,
+)
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ServiceId
+from colla.model.service import VOLUME_REPLICAS_MAX, Service
+from colla.model.volume import (
+    NEARLY_FULL,
+    NO_POSITION,
+    REASON_CHARS_MAX,
+    VolumeReplicaStatus,
+    VolumeStatus,
+    nearly_full_warning,
+)
+
+NAMED_MAX = 3
+
+
+def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
+    """Return the online nodes that are allowed to store or vote on the service's volume."""
+    return [node for node in context.presence.present() if quorum.is_eligible_voter(context, service, node)]
+
+
+def is_draining(context: Context, node: NodeId) -> bool:
+    """Return whether the node has announced that it is draining or leaving.
+
+    Such a node may already be asleep, so others wait for it only if a quorum needs it.
+    """
+    entry = context.presence.entry(node)
+    return entry is not None and entry.announcement.contribution.draining
+
+
+def _names(context: Context, nodes: Iterable[NodeId]) -> str:
+    names = sorted(map(context.node_name, nodes))
+    return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
+
+
+def _manual_failover_hint(service: Service) -> str:
+    return f"it waits for a person: `colla data take-over {service.name}`"
+
+
+def no_quorum_message(context: Context, service: Service, missing: Iterable[NodeId]) -> str:
+    """Return the message for a lost quorum, naming the `missing` nodes.
+
+    A crashed node cannot be told from a network partition, so the message covers both cases.
+    """
+    return (
+        f"too few of the computers that keep its data are here (missing: {_names(context, missing)}). "
+        "If this side is cut off, the others go on; if they are gone for good, "
+        f"{_manual_failover_hint(service)}"
+    )[:REASON_CHARS_MAX]
+
+
+def election_blocker(
+    context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
+) -> str:
+    """Return why the online nodes cannot elect a primary even if all respond, or "" if they can.
+
+    Args:
+        wait_for_newer: With `available` consistency, whether to wait for offline nodes that may have newer
+            data.
+    """
+    online = eligible_online_nodes(context, service.id)
+    configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
+    if configuration is None:
+        first = service.origin.bootstrap_node
+        needed = (
+            quorum.unconfirmed_before_bootstrap(context, service, statuses) if first in online else [first]
+        )
+        absent = [node for node in needed if node not in online]
+        return no_quorum_message(context, service, absent) if absent else ""
+    trusted = quorum.trusted_voters(statuses)
+    missing = [
+        node
+        for node in dict.fromkeys((*configuration.voting, configuration.ballot.node))
+        if node not in online
+    ]
+    if not configuration.consistent:
+        volume_replicas = [one for one in statuses.values() if one.contents.position != NO_POSITION]
+        if missing and not volume_replicas:
+            return no_quorum_message(context, service, missing)
+        if missing and wait_for_newer and not any(one.is_current for one in volume_replicas):
+            wait_s = context.config.volumes.newer_data_wait_s
+            return f"it waits up to {wait_s:.0f} s for {_names(context, missing)}, where newer data may be"
+        return ""
+    if quorum.can_recover_corrupt_primary(configuration, statuses):
+        return ""
+    obstacles = {
+        "the disk is full on {}. Until there is room": [node for node in online if context.disk_full(node)],
+        "the disk of {} has lost data. Unless others come": [
+            node for node in statuses if node not in trusted
+        ],
+        "its data are on {}, where it may not run any more. Unless that is allowed again": [
+            node for node in missing if context.presence.is_present(node)
+        ],
+    }
+    if quorum.has_joint_quorum(
+        configuration, [node for node in online if not any(node in some for some in obstacles.values())]
+    ):
+        return ""
+    for text, nodes in obstacles.items():
+        if voting := [node for node in nodes if node in configuration.voting]:
+            return f"{text.format(_names(context, voting))}, {_manual_failover_hint(service)}"
+    return no_quorum_message(context, service, missing)
+
+
+class StatusQueryTimeout(Timer, frozen=True):
+    """A timer that ends a round of status queries without waiting for the remaining responses."""
+
+    nonce: int
+
+
+class StatusQueryRound(msgspec.Struct):
+    """One round of status queries to all eligible nodes.
+
+    `request` is the id of the waiting API request, if any.
+    """
+
+    service: ServiceId
+    queried: list[NodeId]
+    request: int | None
+    answers: dict[NodeId, VolumeStatusReply] = {}
+
+
+class VolumeStatusCollector:
+    """Queries volume replicas for their status and caches the results.
+
+    Implements `supervision.VolumeView`.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.volumes
+        self._rounds: dict[int, StatusQueryRound] = {}
+        self._cache: dict[ServiceId, tuple[float, dict[NodeId, VolumeStatusReply]]] = {}
+
+    # Queries for masters and gateways. Each refreshes a stale cache, which later emits
+    # `VolumeStatusReceived`.
+
+    def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None:
+        """Return the nodes on which the program could start without copying its volume, best first.
+
+        Returns None until the volume replicas have reported their status.
+        """
+        answers = self._answers(service.id, now)
+        if answers is None:
+            return None
+        configuration = quorum.newest_configuration(
+            (one.status for one in answers.values()), service.origin.epoch
+        )
+        if configuration is None:
+            return [service.origin.bootstrap_node]
+        return sorted(
+            (node for node in configuration.data_nodes if node in answers),
+            key=lambda node: (
+                node in configuration.voter_set.voters,
+                answers[node].confirmed is not None,
+                answers[node].status.contents.position,
+            ),
+            reverse=True,
+        )
+
+    def unavailable_reason(self, service: Service, now: Instant, *, ask: bool) -> str:
+        """Return why the volume is not writable, or "" if it is writable or its status is unknown.
+
+        If `ask` is true, a stale status is refreshed in the background.
+        """
+        answers = self._answers(service.id, now, ask=ask)
+        return "" if answers is None else self._build_status(service.id, answers).trouble
+
+    def _answers(
+        self, service: ServiceId, now: Instant, *, ask: bool = True
+    ) -> dict[NodeId, VolumeStatusReply] | None:
+        at_s, answers = self._cache.get(service, (NEVER, {}))
+        under_way = any(one.service == service and one.request is None for one in self._rounds.values())
+        if ask and now.boot_s - at_s >= self._config.renew_interval_s and not under_way:
+            self._ask(service, None, self._config.status_timeout_s, now)
+        if now.boot_s - at_s >= self._config.lease_s:
+            return None
+        return {node: one for node, one in answers.items() if self._context.presence.is_present(node)}
+
+    # Querying.
+
+    @handles(DescribeVolume)
+    def on_describe(self, request_id: int, request: DescribeVolume, now: Instant) -> None:
+        """Query all eligible nodes, and respond with the volume's status when the round ends.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
+        self._context.require_member()
+        catalog = self._context.catalog
+        if catalog.service(request.service) is None and not catalog.is_removed(request.service):
+            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+        self._ask(request.service, request_id, self._config.describe_timeout_s, now)
+
+    def _ask(self, service: ServiceId, request: int | None, wait_s: float, now: Instant) -> None:
+        outbox, asked = self._context.outbox, eligible_online_nodes(self._context, service)
+        nonce, primaries = outbox.new_id(), _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
+        self._rounds[nonce] = StatusQueryRound(service, asked, request)
+        for node in asked:
+            query = VolumeStatusQuery(
+                service, nonce, tuple(primaries[:VOLUME_REPLICAS_MAX]) if len(primaries) > 1 else ()
+            )
+            outbox.send(node, query, unbarriered=True)
+        outbox.wake_in(wait_s, StatusQueryTimeout(nonce), now)
+
+    @handles(VolumeStatusReply)
+    def on_response(self, peer: NodeId, answer: VolumeStatusReply, now: Instant) -> list[InternalEvent]:
+        one = self._rounds.get(answer.nonce)
+        if one is None or one.service != answer.service or peer not in one.queried:
+            return []
+        one.answers[peer] = answer
+        silent = (node for node in one.queried if node not in one.answers)
+        can_finish_early = one.request is None and answer.status.configuration is not None
+        return (
+            self._finish_round(answer.nonce, now)
+            if all(can_finish_early and is_draining(self._context, node) for node in silent)
+            else []
+        )
+
+    @handles(StatusQueryTimeout)
+    def on_timeout(self, timer: StatusQueryTimeout, late_s: float, now: Instant) -> list[InternalEvent]:
+        return self._finish_round(timer.nonce, now) if timer.nonce in self._rounds else []
+
+    def _finish_round(self, nonce: int, now: Instant) -> list[InternalEvent]:
+        ended, since_s = self._rounds.pop(nonce), now.boot_s - self._config.lease_s
+        self._cache = {service: cache for service, cache in self._cache.items() if cache[0] > since_s}
+        self._cache[ended.service] = (now.boot_s, ended.answers)
+        if ended.request is not None:
+            status = self._build_status(ended.service, ended.answers)
+            self._context.outbox.put(Respond(ended.request, status, unbarriered=True))
+        return [VolumeStatusReceived()]
+
+    # Status for users.
+
+    def _build_status(self, service_id: ServiceId, answers: dict[NodeId, VolumeStatusReply]) -> VolumeStatus:
+        service = self._context.catalog.service(service_id)
+        statuses = {node: one.status for node, one in answers.items()}
+        configuration, primary = (
+            quorum.newest_configuration(statuses.values()),
+            next(iter(_claimed_primaries(answers)), NodeId(b"")),
+        )
+        primary_response = answers.get(primary, VolumeStatusReply(service_id, 0))
+        lags = {lag.node: lag for lag in primary_response.lags}
+        nodes_with_data = sorted(
+            node
+            for node, one in statuses.items()
+            if one.contents.position != NO_POSITION or one.contents.branches
+        )
+        volume_replicas = []
+        for node in dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data)):
+            answer, lag = answers.get(node), lags.get(node, ReplicationLag(node, 0, 0))
+            contents, problem = (answer.status.contents, answer.trouble) if answer else (None, "")
+            volume_replicas.append(
+                VolumeReplicaStatus(
+                    node, _role(configuration, node), contents, lag.segments, lag.ms / 1000, problem
+                )
+            )
+        writes = (
+            configuration.voter_set.consistency
+            if configuration
+            else service.consistency
+            if service
+            else "consistent"
+        )
+        status = VolumeStatus(
+            service_id, writes, primary, primary_response.confirmed or NO_POSITION, tuple(volume_replicas)
+        )
+        if service is None or service.specification.volume is None:
+            deleted_ms = max((one.deleted_ms for one in answers.values()), default=0)
+            return msgspec.structs.replace(status, deleted_ms=deleted_ms)
+        problem = primary_response.closed if primary else election_blocker(self._context, service, statuses)
+        advice = (
+            self._advice(service, configuration, nodes_with_data) if configuration and not problem else []
+        )
+        share = primary_response.status.contents.size_bytes / max(
+            1, service.specification.volume.max_size_bytes
+        )
+        advice += [nearly_full_warning(share)] if share >= NEARLY_FULL else []
+        return msgspec.structs.replace(status, trouble=problem, advice=tuple(advice))
+
+    def _advice(
+        self, service: Service, configuration: VolumeConfiguration, nodes_with_data: list[NodeId]
+    ) -> list[str]:
+        found, voting = [], configuration.voter_set.voting
+        disks = [node for node in configuration.data_nodes if node in nodes_with_data]
+        if len(disks) == 1:
+            found.append(
+                f"what is written now is on one disk only, that of {self._context.node_name(disks[0])}"
+            )
+        if configuration.voter_set.consistency != service.consistency:
+            found.append(
+                f"writes become {service.consistency} when most of the computers that keep its data are here"
+            )
+        elif not configuration.consistent and len(voting) >= placement.CONSISTENT_VOTERS_MIN:
+            found.append(
+                f'{len(voting)} computers vote now: with writes = "consistent" under [keeps] '
+                "nothing that was confirmed is lost when one dies"
+            )
+        if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
+            found.append(
+                f"if {self._context.node_name(voting[0])} dies without a word, {service.name} waits for a "
+                "person: with three "
+                'computers that are mostly on, or writes = "available" under [keeps], it would go '
+                "on by itself"
+            )
+        return found
+
+
+def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:
+    """Return the nodes that claim to be primary, highest ballot first."""
+    held = [(one.confirmed, node) for node, one in answers.items() if one.confirmed is not None]
+    return [node for _, node in sorted(held, reverse=True)]
+
+
+def _role(
+    configuration: VolumeConfiguration | None, node: NodeId
+) -> Literal["voter", "copy", "witness", "former"]:
+    if configuration is None or node not in configuration.all_nodes:
+        return "former"
+    if node in configuration.voter_set.voters:
+        return "voter"
+    return "copy" if node in configuration.data_nodes else "witness"

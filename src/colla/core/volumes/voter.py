@@ -1,0 +1,488 @@
+"""This node's volume replica as a voter: its promises, its primary, and its one pending storage operation.
+
+Invariants: a promise is durable, and the volume replica fenced, before the promise is sent. A configuration
+is durable before it is acknowledged. A state's lineage is durable before the state itself. Data that
+replication would overwrite are first saved as a branch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.context import Context
+from colla.core.contract.effects import (
+    FenceVolume,
+    ReplicateFromPrimary,
+    SaveBranch,
+    StoreLocalEntry,
+    VolumeEffect,
+)
+from colla.core.contract.events import EffectOutcome, VolumeOperationFailed, VolumeOperationSucceeded
+from colla.core.contract.time import NEVER, Instant
+from colla.core.volumes import branches, quorum
+from colla.core.volumes.messages import (
+    BALLOT_RANGES_MAX,
+    BallotRange,
+    LeaseAck,
+    LeaseRenew,
+    Lineage,
+    Nack,
+    VolumeConfiguration,
+    VoterStatus,
+    VoterWatermark,
+)
+from colla.model.ids import NodeId, ServiceId
+from colla.model.volume import (
+    COUNT_MAX,
+    NO_POSITION,
+    NO_VOLUME_BALLOT,
+    REASON_CHARS_MAX,
+    VolumeBallot,
+    VolumeContents,
+    VolumePosition,
+)
+
+ENTRY_PREFIX = "pen/"
+
+
+class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
+    """The voter's durable metadata, which is stored apart from the volume's data.
+
+    `lineages` describes the current state and the state that is being received. `dismissed_ms` is when
+    replication to this node ended because it was surplus or had no space, and `trashed_ms` is when the volume
+    stopped being needed. Both are Unix time in milliseconds, or 0.
+    """
+
+    promised: VolumeBallot = NO_VOLUME_BALLOT
+    configuration: VolumeConfiguration | None = None
+    lineages: tuple[Lineage, ...] = ()
+    watermarks: tuple[VoterWatermark, ...] = ()
+    dismissed_ms: int = 0
+    trashed_ms: int = 0
+
+
+class VolumeVoter:
+    """This node's volume replica of one service, acting as a Paxos acceptor and as a standby.
+
+    `on_changed` is called whenever a storage operation or a metadata write has finished.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        service: ServiceId,
+        state: StoredVoterState,
+        on_changed: Callable[[Instant], None],
+        now: Instant,
+    ) -> None:
+        self._context = context
+        self._config = context.config.volumes
+        self._on_changed = on_changed
+        self.service = service
+        self.state = self.durable = self._stored = state
+        self._stored_s = NEVER
+        self.contents = VolumeContents()
+        self.surveyed = False
+        """Whether storage has reported the contents since the core started."""
+        self.fenced = False
+        """Whether the volume replica is fenced, so that `contents` is exact and will not change."""
+        self.replicating = False
+        self._pending_operation: int | None = None
+        self._failure, self._failure_s = "", NEVER
+        # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
+        # node.
+        self._lease = (state.promised.node, now.boot_s + self._config.start_bound_s)
+        self._last_prepared, self._last_prepared_s = NO_VOLUME_BALLOT, NEVER
+        self._rejected_ballot = self._stepped_down = NO_VOLUME_BALLOT
+        self._branched_position = NO_POSITION
+        self._renewal: LeaseRenew | None = None
+        self._last_ack: LeaseAck | None = None
+        self.primary_seen_s = NEVER
+        """The boot clock time of the last lease renewal from any primary, including this node."""
+        self.fence()
+
+    # Storage.
+
+    @property
+    def busy(self) -> bool:
+        """Whether a storage operation is in progress."""
+        return self._pending_operation is not None
+
+    def run_operation(
+        self, effect: Callable[[ServiceId, int], VolumeEffect], then: Callable[[str, Instant], None]
+    ) -> None:
+        """Start the storage operation that `effect` builds from a service id and an effect id.
+
+        `then` is called with the failure reason, or with "" on success. It is not called if the volume
+        replica was fenced again in the meantime.
+        """
+
+        def ended(outcome: EffectOutcome, now: Instant) -> None:
+            if outcome.id != self._pending_operation:
+                return
+            self._pending_operation = None
+            if isinstance(outcome, VolumeOperationSucceeded):
+                self.contents, self.surveyed = outcome.contents, True
+            then((outcome.why or "it failed") if isinstance(outcome, VolumeOperationFailed) else "", now)
+            self._on_changed(now)
+
+        self._pending_operation = self._context.outbox.new_id(ended)
+        self._context.outbox.put(effect(self.service, self._pending_operation))
+
+    def fence(self) -> None:
+        """Stop accepting writes from any node, and let the last promised node read the state."""
+
+        def done(why: str, now: Instant) -> None:
+            self.fenced = not why
+            self.record_failure(why, now)
+
+        self.fenced = self.replicating = False
+        self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
+
+    def record_failure(self, why: str, now: Instant) -> None:
+        """Record a storage failure, which suspends use of the volume replica for a while.
+
+        An empty `why` is ignored.
+        """
+        if why:
+            self._failure, self._failure_s = why[:REASON_CHARS_MAX], now.boot_s
+
+    def recent_failure(self, now: Instant) -> str:
+        """Return the reason of the last storage failure while its backoff lasts, and otherwise ""."""
+        return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else ""
+
+    def store(self, state: StoredVoterState, now: Instant) -> None:
+        """Set the voter's metadata and persist it if it changed. Later effects wait until it is durable."""
+
+        def done(outcome: EffectOutcome, now: Instant) -> None:
+            self.durable = state
+            self._on_changed(now)
+
+        self.state = state
+        if state != self._stored:
+            self._stored, self._stored_s = state, now.boot_s
+            write = StoreLocalEntry(ENTRY_PREFIX + self.service.hex(), msgspec.msgpack.encode(state))
+            self._context.outbox.persist(write, then=done)
+
+    # The stored state.
+
+    def _lineage_of(self, ballot: VolumeBallot) -> Lineage:
+        return next((lineage for lineage in self.state.lineages if lineage[-1].ballot == ballot), ())
+
+    @property
+    def lineage(self) -> Lineage:
+        """The lineage of the state that the local volume replica currently has."""
+        at = self.contents.position
+        if at == NO_POSITION:
+            return ()
+        *ancestors, last = self._lineage_of(at.ballot) or (BallotRange(at.ballot, 0),)
+        return (*ancestors, replace(last, number=at.number))
+
+    def expect_lineage(self, lineage: Lineage) -> None:
+        """Add the lineage of a state that the fenced volume replica is about to receive.
+
+        The caller must call `store` before the state arrives.
+        """
+        lineages = {one[-1].ballot: one[-BALLOT_RANGES_MAX:] for one in (self.lineage, lineage) if one}
+        self.state = replace(self.state, lineages=tuple(lineages.values()))
+
+    def revision(self, ballot: VolumeBallot) -> int:
+        """Return the revision of the durable configuration if it belongs to `ballot`, and otherwise -1."""
+        configuration = self.durable.configuration
+        return configuration.revision if configuration is not None and configuration.ballot == ballot else -1
+
+    def raise_watermarks(self, observed: Iterable[VoterWatermark]) -> None:
+        """Merge the observed progress of voting nodes into the watermarks, keeping the highest values."""
+        highest = (
+            {node: VoterWatermark(node) for node in self.state.configuration.voting}
+            if self.state.configuration
+            else {}
+        )
+        voters = (
+            [node for one in self.state.configuration.voter_sets for node in one.voters]
+            if self.state.configuration
+            else []
+        )
+        for one in (*self.state.watermarks, *observed):
+            if (known := highest.get(one.node)) is not None:
+                stored_position = max(known.stored, one.stored) if one.node in voters else NO_POSITION
+                highest[one.node] = VoterWatermark(
+                    one.node, max(known.accepted, one.accepted), stored_position
+                )
+        self.state = replace(self.state, watermarks=tuple(highest.values()))
+
+    def record_progress(self, renewal: LeaseRenew, now: Instant, *, at_once: bool = False) -> None:
+        """Record the voter progress and response counts from a lease renewal of the accepted ballot.
+
+        They are persisted periodically, or immediately if `at_once` is true or the ballot's first response
+        was sent.
+        """
+        configuration, ballot_range, ballot = (
+            self.state.configuration,
+            renewal.ballot_range,
+            renewal.ballot_range.ballot,
+        )
+        known = self._lineage_of(ballot)
+        if configuration is None or not known:
+            return
+        if renewal.revision == configuration.revision:
+            self.raise_watermarks(
+                VoterWatermark(
+                    node, *(VolumePosition(ballot, count) if count >= 0 else NO_POSITION for count in counts)
+                )
+                for node, counts in zip(configuration.voting, renewal.voter_progress, strict=False)
+            )
+        lineages = tuple(
+            (*lineage[:-1], ballot_range) if lineage is known else lineage for lineage in self.state.lineages
+        )
+        self.state = replace(self.state, lineages=lineages)
+        first = ballot_range.answers and not known[-1].answers
+        if at_once or first or now.boot_s - self._stored_s >= self._config.progress_persist_interval_s:
+            self.store(self.state, now)
+
+    def status(self, awake_s: float, now: Instant) -> VoterStatus:
+        """Return the status that this voter reports to other nodes.
+
+        Args:
+            awake_s: The boot clock time at which this node started or last woke up.
+        """
+        state, bound_to = self.state, self.leased_to(now)
+        if bound_to is None and now.boot_s - self._last_prepared_s < self._config.candidate_grace_s:
+            bound_to = self._last_prepared.node
+        current = self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
+        return VoterStatus(
+            state.promised,
+            state.configuration,
+            self.contents,
+            self.lineage,
+            state.watermarks,
+            bound_to,
+            current,
+        )
+
+    # Promises.
+
+    def leased_to(self, now: Instant) -> NodeId | None:
+        """Return the other node that may still be serving on a lease that this voter acknowledged, or
+        None.
+        """
+        node, until_s = self._lease
+        return (
+            node
+            if node and node != self._context.me and quorum.is_lease_binding(until_s, now.boot_s)
+            else None
+        )
+
+    def on_prepare(self, ballot: VolumeBallot, now: Instant) -> None:
+        """Promise the ballot, unless it is too low, has been given up, or another node's lease is still
+        valid.
+        """
+        if (
+            ballot >= self.state.promised
+            and ballot != self._stepped_down
+            and self.leased_to(now) in (None, ballot.node)
+        ):
+            self._last_prepared, self._last_prepared_s = ballot, now.boot_s
+            self._promise(ballot, now)
+
+    def _promise(self, ballot: VolumeBallot, now: Instant) -> None:
+        if ballot != self.state.promised:
+            self._renewal = None
+            self.store(replace(self.state, promised=ballot), now)
+            self.fence()
+
+    def on_step_down(self, ballot: VolumeBallot) -> None:
+        """Release the lease of `ballot`, because its primary has stepped down."""
+        if ballot == self.state.promised:
+            self._stepped_down, self._lease, self._last_prepared_s = ballot, (ballot.node, NEVER), NEVER
+
+    @property
+    def has_primary_stepped_down(self) -> bool:
+        """Whether the primary of the last promised ballot is known to have stepped down."""
+        return self._stepped_down == self.state.promised
+
+    # Replication.
+
+    @property
+    def replacement_reason(self) -> str:
+        """Why this node has asked the primary to replace it, or "" if it has not."""
+        listed = (
+            self.state.configuration is not None and self._context.me in self.state.configuration.data_nodes
+        )
+        return self._last_ack.trouble if listed and self._renewal and self._last_ack else ""
+
+    def reject_if_fenced(self, ballot: VolumeBallot) -> bool:
+        """Send a `Nack` and return True if `ballot` is lower than this voter's promise."""
+        if not quorum.is_fenced_off(ballot, self.state.promised):
+            return False
+        configuration = self.state.configuration
+        superseded = ballot == self._rejected_ballot or (
+            configuration is not None and configuration.ballot > ballot
+        )
+        self._context.outbox.send(ballot.node, Nack(self.service, ballot, superseded))
+        return True
+
+    def on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
+        """Record a lease renewal that was not rejected, and extend the lease. `follow_primary` acts on it."""
+        ballot = renewal.ballot_range.ballot
+        self._promise(ballot, now)
+        if self._renewal is None or (renewal.sent_ms, renewal.revision) >= (
+            self._renewal.sent_ms,
+            self._renewal.revision,
+        ):
+            self._renewal, self.primary_seen_s = renewal, now.boot_s
+        if ballot != self._stepped_down:
+            self._lease = (ballot.node, now.boot_s + self._config.bound_s)
+
+    def follow_primary(
+        self, storage_refusal: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant
+    ) -> None:
+        """Take the next step that the latest lease renewal requires, and acknowledge the renewal.
+
+        Args:
+            storage_refusal: Given a size in bytes, returns why this node does not want to store it, or "".
+        """
+        renewal, me = self._renewal, self._context.me
+        if renewal is None:
+            self._retire(now)
+        if renewal is None or not self._accept_configuration(renewal, now):
+            return
+        ballot, configuration = renewal.ballot_range.ballot, self.state.configuration
+        problem = self.recent_failure(now) or storage_refusal(renewal.size_bytes)
+        if configuration is not None and configuration.ballot == ballot:
+            self.record_progress(renewal, now)
+            # A voter that wants to leave keeps serving until it is replaced.
+            votes = any(me in voter_set.voters for voter_set in configuration.voter_sets)
+            wanted = me in configuration.data_nodes and (votes or not problem)
+            if self.replicating and not wanted:
+                self.fence()
+            elif (
+                self.fenced
+                and not self.busy
+                and not self.recent_failure(now)
+                and self.prepare_overwrite(self._lineage_of(ballot), now)
+            ):
+                self._start_or_dismiss(ballot, wanted, me in configuration.data_nodes, now)
+        ack = LeaseAck(
+            self.service,
+            ballot.nonce,
+            renewal.sent_ms,
+            self.revision(ballot),
+            self.replicating,
+            problem,
+            leaving,
+            lacks_keys,
+        )
+        if ack != self._last_ack and self.durable.promised == ballot:
+            self._last_ack = ack
+            self._context.outbox.send(ballot.node, ack, unbarriered=True)
+
+    def _retire(self, now: Instant) -> None:
+        """Finish an interrupted removal from the configuration, because a removed node gets no more
+        renewals.
+        """
+        configuration = self.state.configuration
+        if configuration is None or self._context.me in (*configuration.data_nodes, self.state.promised.node):
+            return
+        winner = self._lineage_of(configuration.ballot)
+        if (
+            winner
+            and self.fenced
+            and not (self.busy or self.recent_failure(now))
+            and self.prepare_overwrite(winner, now)
+        ):
+            self._start_or_dismiss(configuration.ballot, False, False, now)
+
+    def _accept_configuration(self, renewal: LeaseRenew, now: Instant) -> bool:
+        """Accept the renewal's configuration if it is new.
+
+        Returns False if that cannot be decided yet, or if the local state should survive instead of the
+        primary's.
+        """
+        ballot, configuration, had, me = (
+            renewal.ballot_range.ballot,
+            renewal.configuration,
+            self.state.configuration,
+            self._context.me,
+        )
+        if configuration is None or (
+            had is not None and had.ballot == ballot and had.revision >= configuration.revision
+        ):
+            return True
+        if had is None and not quorum.may_rejoin(configuration, me, leased=renewal.leased):
+            return True
+        if had is None or had.ballot != ballot:
+            if not self.fenced or self.busy:
+                return False
+            lineage = (*renewal.ancestors, renewal.ballot_range)
+            # A primary that asked this voter for a promise has already compared their states.
+            stays = branches.was_wrongly_superseded if configuration.consistent else branches.outweighs
+            if self._last_prepared != ballot and stays(self.lineage, lineage):
+                self.on_step_down(ballot)
+                self._rejected_ballot = ballot
+                self._promise(VolumeBallot(ballot.epoch, min(ballot.term + 1, COUNT_MAX), me), now)
+                self.reject_if_fenced(ballot)
+                return False
+            self.expect_lineage(lineage)
+        dismissed_ms = 0 if me in configuration.data_nodes else self.state.dismissed_ms
+        self.state = replace(self.state, configuration=configuration, dismissed_ms=dismissed_ms)
+        # A node gets a vote only after it has a configuration, so a voter without one has lost its disk.
+        self.raise_watermarks([VoterWatermark(me, stored=VolumePosition(ballot, 0))] if had is None else [])
+        self.record_progress(renewal, now)
+        self.store(self.state, now)
+        return True
+
+    def _start_or_dismiss(self, ballot: VolumeBallot, wanted: bool, listed: bool, now: Instant) -> None:
+        def done(why: str, now: Instant) -> None:
+            self.replicating, self.fenced = not why, bool(why)
+            self.record_failure(why, now)
+
+        contribution = self._context.own.contribution
+        stays = listed and (contribution.paused or contribution.draining)
+        if wanted:
+            self.fenced = False
+            if self.state.dismissed_ms:
+                self.store(replace(self.state, dismissed_ms=0), now)
+            self.run_operation(partial(ReplicateFromPrimary, ballot=ballot), done)
+        elif not stays and not self.state.dismissed_ms and self.contents.position != NO_POSITION:
+            self.store(replace(self.state, dismissed_ms=now.wall_ms), now)
+
+    def prepare_overwrite(self, winner: Lineage, now: Instant) -> bool:
+        """Return whether the fenced local state may be overwritten by the state `winner`.
+
+        If it may not, start saving the local state as a branch.
+        """
+        at = self.contents.position
+        loss = (
+            None
+            if winner and winner[-1].ballot == at.ballot
+            else branches.describe_loss(self.lineage, winner)
+        )
+        if (
+            loss is None
+            or at == self._branched_position
+            or any(one.position == at for one in self.contents.branches)
+        ):
+            return True
+
+        def done(why: str, now: Instant) -> None:
+            self.record_failure(why, now)
+            if why:
+                return
+            self._branched_position = at
+            service, me = self._context.catalog.service(self.service), self._context.me
+            if loss.needs_attention and service is not None:
+                text = (
+                    f"{service.name}: what {self._context.node_name(me)} had is kept as a branch, since "
+                    f"{loss.why}. "
+                    f"`colla data {service.name}` shows it"
+                )
+                self._context.outbox.notify("branched", text, service=self.service, node=me)
+
+        until_ms = 0 if loss.needs_attention else now.later(self._config.branch_retention_s).wall_ms
+        self.run_operation(partial(SaveBranch, why=loss.why, answers=loss.answers, until_ms=until_ms), done)
+        return False

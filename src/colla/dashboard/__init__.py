@@ -1,0 +1,1 @@
+"""The web dashboard: its static files, and the handlers with which a node serves it."""

@@ -1,0 +1,265 @@
+"""Dashboard uploads: files are staged until the upload is complete, then deployed like `colla deploy`.
+
+A browser sends only file names and contents, which are written to one directory per upload.
+
+Invariants: no file name can cause a write outside that directory. An upload is limited in files and bytes,
+leaves free disk space, and is deleted once it is deployed or rejected. An abandoned upload is deleted when a
+new one starts more than `UPLOAD_TTL_S` later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import shutil
+import time
+from collections.abc import AsyncIterator
+from html import escape
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from colla.api import types
+from colla.client.compose import COMPOSE_NAMES, find_compose
+from colla.client.compose.context import ComposeInputs
+from colla.client.deploy_plan import (
+    BUILD_OUTPUT_DIRECTORIES,
+    MODULE_SUFFIX,
+    PRIVATE_NAMES,
+    DeployOptions,
+    DeployPlan,
+    plan_deploy,
+    stage_plan,
+    to_dns_label,
+)
+from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
+from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
+from colla.model.errors import CollaError
+from colla.node.api.routes import ApiCall, NodeComponents
+from colla.node.api.services import deploy
+from colla.node.durable_files import translate_disk_errors
+from colla.node.object_service import PutOptions, is_excluded
+
+UPLOADS_DIRECTORY: Final = "dropped"
+FILES_MAX: Final = 20_000
+BYTES_MAX: Final = 8 * 1024**3
+FREE_BYTES_MIN: Final = 1024**3
+"""Uploads must leave this much disk space free."""
+DEPTH_MAX: Final = 32
+NAME_BYTES_MAX: Final = 255
+UPLOAD_TTL_S: Final = 3600.0
+"""How long an idle upload is kept. A closed browser does not report that it has given up."""
+ID_PATTERN: Final = re.compile(r"[0-9a-f-]{8,64}")
+DEFAULT_SERVICE_NAME: Final = "files"
+"""The service name for loose files that are not in a directory."""
+IMAGE_FILE_SUFFIXES: Final = (".jpg", ".jpeg", ".png", ".gif", ".webp", ".avif", ".svg")
+TOO_LARGE_HINT: Final = "Use `colla deploy` for larger uploads."
+INDEX_PAGE_CSS: Final = (
+    ":root{color-scheme:light dark}body{font:16px/1.6 system-ui,sans-serif;max-width:68rem;margin:2rem "
+    "auto;padding:0 1rem}"
+    "div{display:grid;grid-template-columns:repeat(auto-fill,minmax(13rem,1fr));gap:.6rem}"
+    "img{width:100%;aspect-ratio:4/3;object-fit:cover;border-radius:.5rem;display:block}"
+)
+
+
+class PendingUpload(msgspec.Struct):
+    """The files of one upload that have been received so far."""
+
+    directory: Path
+    touched_s: float
+    files: int = 0
+    size_bytes: int = 0
+
+
+class UploadManager:
+    """Stages and deploys the uploads of one node's dashboard."""
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._node = node
+        self._directory = node.directory / UPLOADS_DIRECTORY
+        self._uploads: dict[str, PendingUpload] = {}
+        self._cleanup_lock = asyncio.Lock()
+        self._cleaned_up = False
+        self.app_installer = AppInstaller(node)
+
+    async def receive_file(
+        self, upload_id: str, parts: list[str], chunks: AsyncIterator[bytes]
+    ) -> types.EmptyResponse:
+        """Store one file of an upload.
+
+        Args:
+            parts: The segments of the file's relative path.
+        Raises:
+            CollaError: `bad_request`, `too_large` or `disk_full`.
+        """
+        # Browsers send files in parallel. None may be written while another request is still cleaning up.
+        async with self._cleanup_lock:
+            upload = await self._get_or_create_upload(upload_id)
+        invalid_parts = [part for part in parts if part in ("", ".", "..") or "/" in part or "\0" in part]
+        if (
+            invalid_parts
+            or not 1 <= len(parts) <= DEPTH_MAX
+            or max(len(part.encode()) for part in parts) > NAME_BYTES_MAX
+        ):
+            raise CollaError("bad_request", "The file name is invalid, too long or too deeply nested.")
+        upload.files += 1
+        if upload.files > FILES_MAX:
+            raise CollaError("too_large", f"An upload can have at most {FILES_MAX} files.", TOO_LARGE_HINT)
+        path = upload.directory.joinpath(*parts)
+        with translate_disk_errors(path.parent):
+            await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)
+            with path.open("wb") as file:
+                async for chunk in chunks:
+                    self._account_bytes(upload, len(chunk))
+                    await asyncio.to_thread(file.write, chunk)
+        return types.EmptyResponse()
+
+    async def deploy(
+        self, upload_id: str, body: types.DashboardDeployRequest
+    ) -> types.ServiceChangeResponse | AppInstallResult:
+        """Deploy the files of an upload as a service, then delete them.
+
+        Raises:
+            CollaError: `not_found` for an unknown upload, or any error of `plan_deploy` or the deploy route.
+        """
+        upload = self._uploads.pop(upload_id, None)
+        if upload is None:
+            raise CollaError("not_found", "The upload was not found.", "Upload the files again.")
+        try:
+            if file := await asyncio.to_thread(_find_compose_file, upload.directory):
+                options = deploy_options_from(
+                    msgspec.structs.replace(body, name=to_dns_label(body.name) or DEFAULT_SERVICE_NAME)
+                )
+                return await self.app_installer.install(
+                    file, ComposeInputs(options, confined_to=upload.directory), replacing=body.replace
+                )
+            return await self._deploy(upload.directory, body)
+        finally:
+            await asyncio.to_thread(shutil.rmtree, upload.directory, ignore_errors=True)
+
+    async def _get_or_create_upload(self, upload_id: str) -> PendingUpload:
+        if not ID_PATTERN.fullmatch(upload_id):
+            raise CollaError("bad_request", "The upload id is invalid.")
+        now = time.monotonic()
+        if upload_id not in self._uploads:
+            old = [one for one, upload in self._uploads.items() if upload.touched_s < now - UPLOAD_TTL_S]
+            stale_directories = [self._uploads.pop(one).directory for one in old]
+            # Files that exist before the first upload were left by a crash. Later, they may belong to a
+            # running deployment.
+            stale_directories += [] if self._cleaned_up else [self._directory]
+            for directory in stale_directories:
+                await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+            self._uploads[upload_id], self._cleaned_up = PendingUpload(self._directory / upload_id, now), True
+        upload = self._uploads[upload_id]
+        upload.touched_s = now
+        return upload
+
+    def _account_bytes(self, upload: PendingUpload, size_bytes: int) -> None:
+        upload.size_bytes += size_bytes
+        if upload.size_bytes > BYTES_MAX:
+            raise CollaError("too_large", f"An upload can be at most {BYTES_MAX >> 30} GiB.", TOO_LARGE_HINT)
+        if shutil.disk_usage(self._node.directory).free < FREE_BYTES_MIN:
+            raise CollaError("disk_full", "This node's disk is almost full.", "Free some disk space.")
+
+    async def _deploy(
+        self, directory: Path, body: types.DashboardDeployRequest
+    ) -> types.ServiceChangeResponse:
+        plan = await asyncio.to_thread(plan_upload, directory, body.name)
+        core = self._node.core
+        existing = core.catalog.by_name(plan.specification.name)
+        if existing is not None and not body.replace:
+            text = f"A service named {plan.specification.name} already exists."
+            raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
+        # Downloading packages and unpacking images is slow, so it runs in a thread.
+        staging = contextlib.ExitStack()
+        try:
+            ready = await asyncio.to_thread(staging.enter_context, stage_plan(plan, may_build=False))
+            done = await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))
+        finally:
+            await asyncio.to_thread(staging.close)
+        replicas = existing.replicas if existing is not None else None
+        request = plan.with_image_volumes(ready.volumes).build_request(
+            done.stored.object.hex(), done.stored.content_bytes, replicas
+        )
+        return await deploy(ApiCall(self._node, request, {}))
+
+
+def _find_compose_file(directory: Path) -> Path | None:
+    entries = list(directory.iterdir())
+    return find_compose(entries[0] if len(entries) == 1 else directory)
+
+
+def plan_upload(directory: Path, name: str = "") -> DeployPlan:
+    """Detect what kind of service the uploaded files are and return a deploy plan.
+
+    A single subdirectory, WebAssembly module or image archive is deployed directly. Files with neither a
+    program nor an index page become a static site with a generated index page.
+
+    Raises:
+        CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
+    """
+    private = (
+        path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.name in PRIVATE_NAMES
+    )
+    if found := next((path for path in private if not is_excluded(path)), None):
+        text = f"{found} looks like a private file, and every member of the group could read it."
+        raise CollaError(
+            "looks_private", text, "Remove it from the upload. To include it on purpose, use `colla deploy`."
+        )
+    entries = sorted(directory.iterdir())
+    root = entries[0] if len(entries) == 1 else directory
+    options = DeployOptions(name=to_dns_label(name) or None)
+    if root.is_file():
+        if root.name.lower().endswith((MODULE_SUFFIX, *IMAGE_SUFFIXES)):
+            return plan_deploy(root, options)
+        options, root = DeployOptions(name=options.name or to_dns_label(root.stem)), directory
+    if root is directory:
+        options = DeployOptions(name=options.name or DEFAULT_SERVICE_NAME)
+    try:
+        plan = plan_deploy(root, options)
+        done = root / plan.build.output if plan.build and plan.build.output else None
+        if done is not None and (done / "index.html").is_file():
+            return plan_deploy(done, DeployOptions(name=plan.specification.name))
+        if not plan.from_dockerfile:
+            return plan
+    except CollaError as error:
+        if error.code != "not_recognized":
+            raise
+    names = {path.name for path in root.iterdir()}
+    if names & {"Dockerfile", "Containerfile", *COMPOSE_NAMES}:
+        text = "This project must be built first, which the dashboard cannot do."
+        raise CollaError("not_recognized", text, "Use `colla deploy` with a Compose file or the built image.")
+    built = next(
+        (root / each for each in BUILD_OUTPUT_DIRECTORIES if (root / each / "index.html").is_file()), None
+    )
+    if built is not None:
+        return plan_deploy(built, DeployOptions(name=options.name or to_dns_label(root.name)))
+    pages = [path for path in sorted(root.glob("*.htm*")) if path.is_file()]
+    if len(pages) == 1:
+        pages[0].rename(root / "index.html")
+    else:
+        (root / "index.html").write_text(render_index_page(root, options.name or root.name), "utf-8")
+    return plan_deploy(root, options)
+
+
+def render_index_page(directory: Path, title: str) -> str:
+    """Return an HTML page that shows the images in `directory` and links to its other files."""
+    images, links = [], []
+    for path in sorted(directory.rglob("*")):
+        if not path.is_file() or is_excluded(path.relative_to(directory).as_posix()):
+            continue
+        text = path.relative_to(directory).as_posix()
+        link, caption = escape(quote(text)), escape(text)
+        if path.suffix.lower() in IMAGE_FILE_SUFFIXES:
+            images.append(f'<a href="{link}"><img src="{link}" alt="{caption}" loading="lazy"></a>')
+        else:
+            links.append(f'<li><a href="{link}">{caption}</a></li>')
+    head = (
+        '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" '
+        f'content="width=device-width"><title>{escape(title)}</title>'
+    )
+    body = f"<h1>{escape(title)}</h1><div>{''.join(images)}</div><ul>{''.join(links)}</ul>"
+    return f"{head}<style>{INDEX_PAGE_CSS}</style>{body}</html>\n"

@@ -1,0 +1,322 @@
+"""Linux cgroups, version 1 or 2, for enforcing a replica's limits and for freezing its program.
+
+`CgroupManager.find` tests with a real process what works on this node, and reports only that. A replica's
+cgroup is a child of this process's cgroup, so limits further up still apply. On version 2 it may be a sibling
+instead, because a cgroup that has processes cannot delegate controllers.
+
+A replica has two cgroups. The shim and the program share the limits of the outer one. Only the program is in
+the inner one, so the shim keeps running during a freeze and can thaw it. On version 2 the inner cgroup is a
+child without controllers, which anyone who can create cgroups may use. On version 1 it belongs to the freezer
+controller.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from colla.model.service import LimitName, ResourceLimits
+
+CPU_PERIOD_US: Final = 100_000
+MEMORY_BYTES_MIN: Final = 32 << 20
+"""The smallest memory limit with which an interpreter and its shim can start."""
+KILL_PASSES_MAX: Final = 50
+REMOVE_PASSES_MAX: Final = 50
+PROBE_TIMEOUT_S: Final = 5
+
+CONTROLLERS: Final[dict[LimitName, str]] = {"memory_bytes": "memory", "cpus": "cpu", "processes": "pids"}
+FREEZER_FILES: Final = {
+    1: (("cgroup.procs", "freezer.state", "freezer.state"), ("FROZEN", "THAWED", "FROZEN")),
+    2: (("cgroup.procs", "cgroup.freeze", "cgroup.events"), ("1", "0", "frozen 1")),
+}
+"""For each cgroup version: the files to join, freeze and read the state; then the values on, off, frozen."""
+SYSTEMD_SCOPE_COMMAND: Final = (
+    "systemd-run",
+    "--user",
+    "--scope",
+    "--quiet",
+    "--collect",
+    "--property=Delegate=yes",
+    "--",
+)
+IN_SCOPE: Final = "COLLA_IN_SCOPE"
+ROOT: Final = Path("/sys/fs/cgroup")
+OWN_CGROUP_FILE: Final = Path("/proc/self/cgroup")
+
+
+def enter_user_scope(root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> None:
+    """Re-execute this process in a delegated systemd user scope if it cannot enforce memory limits.
+
+    This is typical of SSH sessions. Success is not assumed: `CgroupManager.find` probes again afterward.
+
+    Source: systemd.io/CGROUP_DELEGATION.
+    """
+    # There is no systemd, or no instance for this user.
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        if os.environ.pop(IN_SCOPE, ""):
+            # Move into a leaf, because a cgroup that has processes cannot delegate its controllers.
+            leaf = root / proc.read_text().rpartition("::")[2].strip("/\n") / "environment"
+            leaf.mkdir()
+            (leaf / "cgroup.procs").write_text("0")
+        elif (root / "cgroup.controllers").exists() and "memory_bytes" not in CgroupManager.find(
+            root, proc
+        ).limits:
+            subprocess.run(
+                [*SYSTEMD_SCOPE_COMMAND, "true"], capture_output=True, timeout=PROBE_TIMEOUT_S, check=True
+            )
+            os.execvpe(
+                SYSTEMD_SCOPE_COMMAND[0],
+                [*SYSTEMD_SCOPE_COMMAND, sys.executable, *sys.orig_argv[1:]],
+                os.environ | {IN_SCOPE: "1"},
+            )
+
+
+class CgroupManager:
+    """Creates cgroups for replicas, under one parent directory per enforceable limit and one for freezing."""
+
+    def __init__(self, parents: dict[LimitName, Path], version: int, freezer: Path | None = None) -> None:
+        self.parents = parents
+        self.version = version
+        self.freezer = freezer
+
+    @property
+    def limits(self) -> tuple[LimitName, ...]:
+        """The names of the limits that cgroups can enforce on this node."""
+        return tuple(sorted(self.parents))
+
+    @classmethod
+    def find(cls, root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> CgroupManager:
+        """Probe which cgroup controllers this process can use. The result has no limits if none work."""
+        try:
+            own = dict(line.split(":", 2)[1:] for line in proc.read_text().splitlines())
+        except (OSError, ValueError):
+            return cls({}, 0)
+        if (root / "cgroup.controllers").exists():
+            return cls._find_version_2(root, own.get("", "/"))
+        parents: dict[LimitName, Path] = {}
+        for limit, controller in CONTROLLERS.items():
+            for names, path in own.items():
+                if controller in names.split(","):
+                    directory = root / controller / path.strip("/")
+                    if _probe_cgroup(directory, limit, 1):
+                        parents[limit] = directory
+        freezers = [root / "freezer" / path.strip("/") for names, path in own.items() if names == "freezer"]
+        return cls(
+            parents, 1, next((directory for directory in freezers if _probe_cgroup(directory, None, 1)), None)
+        )
+
+    @classmethod
+    def _find_version_2(cls, root: Path, own: str) -> CgroupManager:
+        own_cgroup = root / own.strip("/")
+        for directory in (own_cgroup, own_cgroup.parent):
+            if not directory.is_relative_to(root):
+                break
+            for controller in CONTROLLERS.values():
+                with contextlib.suppress(OSError):
+                    (directory / "cgroup.subtree_control").write_text(f"+{controller}")
+            working: dict[LimitName, Path] = {
+                limit: directory for limit in CONTROLLERS if _probe_cgroup(directory, limit, 2)
+            }
+            if working:
+                return cls(working, 2, directory)
+        return cls({}, 2, own_cgroup if _probe_cgroup(own_cgroup, None, 2) else None)
+
+    def get_cgroup(self, name: str) -> ReplicaCgroup:
+        """Return a handle for the cgroup called `name`, without creating it."""
+        directories = sorted({parent / name for parent in self.parents.values()})
+        if self.freezer is None:
+            return ReplicaCgroup(directories, None, self.version)
+        own = self.freezer / name
+        if self.version == 1:
+            return ReplicaCgroup(directories, own, 1)
+        return ReplicaCgroup(directories or [own], own / "program", 2)
+
+    def create(self, name: str, limits: ResourceLimits, contributed_cpus: float = 0.0) -> ReplicaCgroup:
+        """Create a cgroup with those of the limits that this node can enforce. Busy cgroups share CPU
+        equally.
+
+        Args:
+            contributed_cpus: The cores that the node's owner contributes, which cap the CPU limit; 0 for no
+                cap.
+        Raises:
+            OSError: The cgroup could not be created or configured.
+        """
+        cgroup = self.get_cgroup(name)
+        try:
+            for directory in cgroup.all_directories:
+                directory.mkdir(exist_ok=True)
+            for limit, value in limits.bounds.items():
+                if limit in self.parents:
+                    _write_limit(self.parents[limit] / name, limit, value, self.version)
+        except OSError:
+            cgroup.remove()
+            raise
+        if "cpus" in self.parents and 0 < contributed_cpus < limits.bounds.get("cpus", os.cpu_count() or 1):
+            with contextlib.suppress(
+                OSError
+            ):  # Version 1 rejects a quota above an ancestor's, which then applies.
+                _write_limit(self.parents["cpus"] / name, "cpus", contributed_cpus, self.version)
+        return cgroup
+
+
+class ReplicaCgroup:
+    """The cgroups of one replica.
+
+    `directories` holds its directory under each controller. `program` is the inner cgroup that contains only
+    the program and is used for freezing.
+    """
+
+    def __init__(self, directories: list[Path], program: Path | None, version: int) -> None:
+        self.directories = directories
+        self.program = program
+        self.version = version
+        self.all_directories = [*directories, *([program] if program is not None else [])]
+
+    @property
+    def process_files(self) -> list[Path]:
+        """The `cgroup.procs` files. A process joins the cgroup by writing 0 to each of them."""
+        return [directory / "cgroup.procs" for directory in self.directories]
+
+    def open_freezer(self, stack: contextlib.ExitStack) -> dict[str, Any] | None:
+        """Open the freezer files and return the configuration for the shim's `create_freezer`.
+
+        Returns None if there is no freezer. The descriptors are closed with `stack`. Raises `OSError`.
+        """
+        if self.program is None:
+            return None
+        names, words = FREEZER_FILES[self.version]
+        files = [os.open(self.program / name, os.O_RDWR | os.O_CLOEXEC) for name in names[:2]]
+        files.append(os.open(self.program / names[2], os.O_RDONLY | os.O_CLOEXEC))
+        for file in files:
+            stack.callback(os.close, file)
+        return dict(zip(("enter", "freeze", "state", "on", "off", "frozen"), (*files, *words), strict=True))
+
+    def pids(self) -> list[int]:
+        """Return the pids in the cgroup, as seen from this process's PID namespace."""
+        found: list[int] = []
+        for directory in self.all_directories:
+            with contextlib.suppress(OSError):
+                found += [int(pid) for pid in (directory / "cgroup.procs").read_text().split()]
+        return sorted(set(found))
+
+    def kill(self) -> None:
+        """Kill every process in the cgroup, repeating in case a process forks meanwhile."""
+        if self.version == 1 and self.program is not None:
+            # On version 1, a frozen process does not die until it is thawed.
+            with contextlib.suppress(OSError):
+                (self.program / "freezer.state").write_text("THAWED")
+        for directory in self.directories:
+            with contextlib.suppress(OSError):
+                (directory / "cgroup.kill").write_text("1")
+        for _ in range(KILL_PASSES_MAX):
+            pids = self.pids()
+            if not pids:
+                return
+            for pid in pids:
+                with contextlib.suppress(OSError):
+                    os.kill(pid, 9)
+            time.sleep(0.002)
+
+    def remove(self) -> None:
+        """Delete the cgroup, retrying briefly while killed processes are still exiting."""
+        for directory in reversed(self.all_directories):
+            for _ in range(REMOVE_PASSES_MAX):
+                try:
+                    directory.rmdir()
+                except FileNotFoundError:
+                    break
+                except OSError:
+                    time.sleep(0.002)
+                else:
+                    break
+
+    def has_memory_limit(self) -> bool:
+        """Return whether the kernel enforces a memory limit on this cgroup."""
+        names = ("memory.max", "memory.limit_in_bytes")
+        return any((directory / name).exists() for directory in self.directories for name in names)
+
+    def ran_out_of_memory(self) -> bool:
+        """Return whether the kernel's OOM killer has killed a process in this cgroup."""
+        for directory in self.directories:
+            for name in ("memory.events", "memory.oom_control"):
+                for key, value in _read_key_values(directory / name):
+                    if key == "oom_kill" and value != "0":
+                        return True
+        return False
+
+    def usage(self) -> tuple[float | None, int | None]:
+        """Return the CPU seconds and the memory bytes used. Each is None if the kernel does not report it."""
+        cpu: float | None = None
+        memory: int | None = None
+        for directory in self.directories:
+            for key, value in _read_key_values(directory / "cpu.stat"):
+                if key == "usage_usec":
+                    cpu = int(value) / 1e6
+            for name in ("memory.current", "memory.usage_in_bytes"):
+                with contextlib.suppress(OSError, ValueError):
+                    memory = int((directory / name).read_text())
+        return cpu, memory
+
+
+def _read_key_values(file: Path) -> Iterable[tuple[str, str]]:
+    with contextlib.suppress(OSError):
+        for line in file.read_text().splitlines():
+            key, _, value = line.partition(" ")
+            yield key, value
+
+
+def _write_limit(directory: Path, limit: LimitName, value: float, version: int) -> None:
+    def write(name: str, text: object) -> None:
+        (directory / name).write_text(str(text))
+
+    match limit:
+        case "memory_bytes":
+            amount = max(int(value), MEMORY_BYTES_MIN)
+            if version == 2:
+                write("memory.max", amount)
+                # Without this, the program would swap instead of reaching its limit.
+                with contextlib.suppress(OSError):
+                    write("memory.swap.max", 0)
+            else:
+                write("memory.limit_in_bytes", amount)
+                with contextlib.suppress(OSError):
+                    write("memory.memsw.limit_in_bytes", amount)
+        case "cpus":
+            quota = max(int(value * CPU_PERIOD_US), 1000)
+            if version == 2:
+                write("cpu.max", f"{quota} {CPU_PERIOD_US}")
+            else:
+                write("cpu.cfs_period_us", CPU_PERIOD_US)
+                write("cpu.cfs_quota_us", quota)
+        case "processes":
+            write("pids.max", max(int(value), 1))
+
+
+def _probe_cgroup(parent: Path, limit: LimitName | None, version: int) -> bool:
+    """Return whether a cgroup under `parent` accepts a process and, if given, this limit."""
+    values: dict[LimitName, float] = {"memory_bytes": 1 << 30, "cpus": 1.0, "processes": 64}
+    directory = parent / f"colla-probe-{os.getpid()}-{limit}"
+    try:
+        directory.mkdir()
+    except OSError:
+        return False
+    try:
+        if limit is not None:
+            _write_limit(directory, limit, values[limit], version)
+        entered = subprocess.run(
+            ["/bin/sh", "-c", 'echo 0 > "$0"', str(directory / "cgroup.procs")],
+            stderr=subprocess.DEVNULL,
+            timeout=PROBE_TIMEOUT_S,
+            check=False,
+        )
+        return entered.returncode == 0
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    finally:
+        ReplicaCgroup([directory], None, version).remove()

@@ -1,0 +1,627 @@
+"""The client side of the environment protocol: one `EnvironmentClient` per environment server.
+
+The server runs in its own session, independently of the agent. If the agent exits or is killed, the server
+and its replicas keep running, and the next `launch` in the same runtime directory attaches to it. If the
+server dies, the next call or the event stream starts a new one, which recovers the running replicas. An idle
+server can be suspended: it exits, still counts as attached, and is started again on demand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+
+from colla.environments.protocol import (
+    CALLS,
+    LINE_BYTES_MAX,
+    PROTOCOL_VERSION,
+    CaptureSocketResponse,
+    EmptyProtocolResponse,
+    EnvironmentCallError,
+    EnvironmentEvent,
+    EnvironmentHandshake,
+    EnvironmentHealth,
+    EnvironmentInfo,
+    FreezeRequest,
+    FreezeStatus,
+    PrepareProgress,
+    PrepareRequest,
+    ProtocolErrorResponse,
+    ProtocolStruct,
+    RecoverReplicaRequest,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaList,
+    ReplicaLogLine,
+    ReplicaSignal,
+    ReplicaSpec,
+    ReplicaStats,
+    ReplicaStatus,
+    SignalReplicaRequest,
+    StartReplicaRequest,
+    StartReplicaResponse,
+    StopReplicaRequest,
+    StopSignal,
+)
+from colla.environments.runtime import ProcessIdentity, RuntimeDirectory, kill, wait_for_process_exit
+from colla.model.ids import ReplicaId
+from colla.model.public_json import encode_public
+
+HANDSHAKE_TIMEOUT_S: Final = 15.0
+CALL_TIMEOUT_S: Final = 30.0
+STREAM_IDLE_TIMEOUT_S: Final = 20.0
+"""A stream sends a keep-alive every few seconds, so it is considered dead after this much silence."""
+LAUNCH_ATTEMPTS_MAX: Final = 4  # How often `launch` tries to attach to a server or to start one.
+# How many consecutive restarts of a dead server are tried before the event stream fails.
+RESTART_ATTEMPTS_MAX: Final = 5
+BACK_OFF_S: Final = 0.2
+"""The delay before the second attempt, which doubles with each further attempt."""
+SHUT_DOWN_GRACE_S: Final = 5.0
+SERVER_EXIT_TIMEOUT_S: Final = 5.0
+"""How long the server may take to exit after its replicas have, before it is killed."""
+
+ResponseType = TypeVar("ResponseType", bound=ProtocolStruct)
+LineType = TypeVar("LineType")
+
+_PROGRESS: Final = msgspec.json.Decoder(PrepareProgress)
+_EXEC: Final = msgspec.json.Decoder(ReplicaExecOutput)
+_FROZEN: Final = msgspec.json.Decoder(FreezeStatus)
+_LOG_LINE: Final = msgspec.json.Decoder(ReplicaLogLine)
+_EVENT: Final[msgspec.json.Decoder[EnvironmentEvent]] = msgspec.json.Decoder(EnvironmentEvent)
+
+
+class _ServerUnreachableError(Exception):
+    """The server cannot be reached. The call may or may not have taken effect."""
+
+
+class EnvironmentClient:
+    """The agent's connection to one environment server, which it restarts when necessary.
+
+    Create it with `launch`, and close it with `detach` or `shut_down`.
+    """
+
+    info: EnvironmentInfo
+
+    def __init__(
+        self, kind: str, directory: RuntimeDirectory, allow_unsandboxed: bool, program: tuple[str, ...]
+    ) -> None:
+        self._kind = kind
+        self._directory = directory
+        self._program = program
+        self._session: aiohttp.ClientSession | None = None
+        self._socket = ""
+        self._streams: dict[int, aiohttp.ClientResponse] = {}
+        """The streaming responses that are being read."""
+        self._call_timeouts: dict[int, asyncio.Timeout] = {}
+        """The timeouts of the calls in progress."""
+        self._restart_lock = asyncio.Lock()
+        self._awake = asyncio.Event()
+        self._awake.set()
+        self._detached = False
+        self._shutting_down = False
+        self._process: ProcessIdentity | None = None
+        self.allow_unsandboxed = allow_unsandboxed
+        """Whether the node's owner allows programs to run without a sandbox. This may change at any time."""
+
+    @classmethod
+    async def launch(
+        cls,
+        kind: str,
+        runtime: Path,
+        *,
+        allow_unsandboxed: bool = False,
+        isolation: str = "auto",
+        program: tuple[str, ...] = (),
+        attempts: int = LAUNCH_ATTEMPTS_MAX,
+    ) -> EnvironmentClient:
+        """Attach to the server that runs in the runtime directory, or start one.
+
+        Args:
+            kind: A built-in environment, or just a name if `program` is given.
+            program: The command of a custom environment server, to which `--runtime DIR` is appended.
+        Raises:
+            EnvironmentCallError: No server could be started.
+        """
+        own = (sys.executable, "-P", "-m", "colla.environments", kind, "--isolation", isolation)
+        client = cls(kind, RuntimeDirectory(runtime), allow_unsandboxed, program or own)
+        await client._attach_or_spawn(attempts)
+        return client
+
+    @property
+    def pid(self) -> int:
+        """The pid of the server that was last started or found, or 0 if it was not running then."""
+        return self._process.pid if self._process is not None else 0
+
+    # --- the server process ---
+
+    async def _attach_or_spawn(self, attempts: int = LAUNCH_ATTEMPTS_MAX) -> None:
+        problem: Exception = EnvironmentCallError(
+            "environment_gone", f"The {self._kind} environment does not respond."
+        )
+        for attempt in range(attempts):
+            if attempt:
+                await asyncio.sleep(BACK_OFF_S * 2 ** (attempt - 1))
+            try:
+                if await self._attach():
+                    return
+                await self._spawn()
+            except (_ServerUnreachableError, EnvironmentCallError) as error:
+                problem = error
+        await self._disconnect()
+        message = f"The environment {self._kind} could not be started: {problem}"
+        raise EnvironmentCallError("environment_gone", message, f"See {self._directory.log}.", retryable=True)
+
+    async def _attach(self) -> bool:
+        """Connect to a running server with a compatible protocol version, and return whether there is one."""
+        try:
+            handshake = msgspec.json.decode(self._directory.handshake.read_bytes(), type=EnvironmentHandshake)
+        except (OSError, msgspec.DecodeError):
+            return False
+        await self._connect(handshake)
+        try:
+            info = await self._call_once("info", EnvironmentInfo)
+        except _ServerUnreachableError:
+            return False
+        if PROTOCOL_VERSION not in info.protocol_versions:
+            # The server is from another version of colla, so its replicas can no longer be managed.
+            await self._call_once(
+                "shut_down",
+                EmptyProtocolResponse,
+                StopReplicaRequest(grace_s=SHUT_DOWN_GRACE_S),
+                timeout_s=None,
+            )
+            return False
+        self.info = info
+        return True
+
+    async def _connect(self, handshake: EnvironmentHandshake) -> None:
+        self._process = ProcessIdentity.of(handshake.pid)
+        if self._session is not None and self._socket == handshake.socket:
+            # The new server uses the same socket, so the session simply reconnects.
+            return
+        await self._disconnect()
+        self._socket = handshake.socket
+        self._session = aiohttp.ClientSession(
+            "http://environment",
+            connector=aiohttp.UnixConnector(handshake.socket, limit=0),
+            timeout=aiohttp.ClientTimeout(),
+            read_bufsize=LINE_BYTES_MAX,
+        )
+
+    async def _disconnect(self) -> None:
+        session, self._session = self._session, None
+        # When its session closes, aiohttp 3.14 does not wake pending requests or stream readers.
+        for call_timeout in list(self._call_timeouts.values()):
+            call_timeout.reschedule(0.0)
+        for response in list(self._streams.values()):
+            response.content.set_exception(aiohttp.ClientConnectionError("the client disconnected"))
+        if session is not None:
+            await session.close()
+
+    def _popen(self) -> subprocess.Popen[bytes]:
+        command = (*self._program, "--runtime", str(self._directory.path))
+        with self._directory.log.open("wb") as log:
+            pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
+            try:
+                return subprocess.Popen(
+                    command, stdin=nothing, stdout=pipe, stderr=log, start_new_session=True, cwd="/"
+                )
+            except OSError as error:
+                raise EnvironmentCallError(
+                    "environment_missing", f"{command[0]} could not be started: {error}."
+                ) from error
+
+    async def _spawn(self) -> None:
+        process = self._popen()
+        # An asyncio subprocess would be killed when the agent's loop ends. This thread only reaps the server.
+        threading.Thread(target=process.wait, daemon=True, name=f"reap-{self._kind}").start()
+        try:
+            line = await _read_handshake_line(process)
+            handshake = msgspec.json.decode(line, type=EnvironmentHandshake)
+        except (TimeoutError, msgspec.DecodeError, ValueError):
+            process.kill()
+            log_tail = self._directory.log.read_text(errors="replace").strip()[-500:]
+            raise EnvironmentCallError("handshake_failed", log_tail or "it printed no handshake") from None
+        if handshake.colla_environment != PROTOCOL_VERSION:
+            process.kill()
+            both = (
+                f"protocol version {handshake.colla_environment}, but this colla speaks version "
+                f"{PROTOCOL_VERSION}"
+            )
+            raise EnvironmentCallError("version_unknown", f"it speaks {both}; update the older of the two")
+        await self._connect(handshake)
+        self.info = await self._call_once("info", EnvironmentInfo)
+
+    async def _restart_server(self, instance: str) -> None:
+        """Replace the server with the given instance ID, unless another task has already done so."""
+        async with self._restart_lock:
+            if self._detached or self._shutting_down:
+                raise EnvironmentCallError(
+                    "detached", f"The connection to the {self._kind} environment is closed."
+                )
+            try:
+                if self.info.instance == instance:
+                    await self._attach_or_spawn()
+            finally:
+                self._awake.set()  # Readers of the event stream must wake up even if the restart fails.
+
+    async def suspend_if_idle(self, is_idle: Callable[[], bool]) -> None:
+        """Stop the server if it has no replicas and `is_idle` still returns True after that check.
+
+        The next call starts the server again. Raises `EnvironmentCallError`.
+        """
+        if not self._awake.is_set() or await self.list():
+            return
+        async with self._restart_lock:
+            if is_idle() and not self._call_timeouts:
+                self._awake.clear()
+                await self._stop_server(0.0)
+                await self._disconnect()
+
+    async def resume(self) -> None:
+        """Start the server again if it is suspended, and refresh `info`. Raises `EnvironmentCallError`."""
+        if not self._awake.is_set():
+            await self._restart_server(self.info.instance)
+
+    def _open_session(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            raise _ServerUnreachableError("not connected")
+        return self._session
+
+    # --- one call ----------------------------------------------------------------------------------------
+
+    async def _call_once(
+        self,
+        name: str,
+        response_type: type[ResponseType],
+        body: ProtocolStruct | None = None,
+        *,
+        timeout_s: float | None = CALL_TIMEOUT_S,
+        replica: str = "",
+        query: dict[str, str] | None = None,
+    ) -> ResponseType:
+        call = CALLS[name]
+        session = self._open_session()
+        data = None if body is None else encode_public(body)
+        try:
+            async with asyncio.timeout(timeout_s) as call_timeout:
+                self._call_timeouts[id(call_timeout)] = call_timeout
+                path = call.path.replace("{replica}", replica)
+                try:
+                    async with session.request(call.method, path, data=data, params=query) as response:
+                        raw = await response.read()
+                finally:
+                    del self._call_timeouts[id(call_timeout)]
+        except (aiohttp.ClientError, OSError, TimeoutError) as error:
+            raise _ServerUnreachableError(f"{name}: {error!r}") from error
+        if response.status >= 400:
+            raise _parse_error(raw)
+        try:
+            return msgspec.json.decode(raw, type=response_type)
+        except msgspec.DecodeError as error:
+            raise EnvironmentCallError(
+                "response_malformed", f"The {self._kind} environment sent a malformed response: {error}."
+            ) from error
+
+    async def _call(
+        self, name: str, response_type: type[ResponseType], body: ProtocolStruct | None = None, **more: Any
+    ) -> ResponseType:
+        """Make a call, retrying once after restarting an unreachable server.
+
+        All such calls are idempotent.
+        """
+        if self._detached:
+            raise EnvironmentCallError(
+                "detached", f"The connection to the {self._kind} environment is closed."
+            )
+        await self.resume()
+        instance = self.info.instance
+        try:
+            return await self._call_once(name, response_type, body, **more)
+        except _ServerUnreachableError:
+            await self._restart_server(instance)
+        try:
+            return await self._call_once(name, response_type, body, **more)
+        except _ServerUnreachableError as error:
+            message = f"The {self._kind} environment does not respond: {error}"
+            raise EnvironmentCallError(
+                "environment_gone", message, f"See {self._directory.log}.", retryable=True
+            ) from error
+
+    async def _stream_lines(
+        self,
+        name: str,
+        decoder: msgspec.json.Decoder[LineType],
+        body: ProtocolStruct | None = None,
+        *,
+        replica: str = "",
+        query: dict[str, str] | None = None,
+    ) -> AsyncIterator[LineType]:
+        call = CALLS[name]
+        session = self._open_session()
+        data = None if body is None else encode_public(body)
+        timeout = aiohttp.ClientTimeout(sock_read=STREAM_IDLE_TIMEOUT_S)
+        path = call.path.replace("{replica}", replica)
+        try:
+            async with session.request(
+                call.method, path, data=data, params=query, timeout=timeout
+            ) as response:
+                if response.status >= 400:
+                    raise _parse_error(await response.read())
+                self._streams[id(response)] = response
+                try:
+                    async for raw in response.content:
+                        if raw.strip():
+                            yield decoder.decode(raw)
+                finally:
+                    del self._streams[id(response)]
+        except msgspec.DecodeError as error:
+            raise EnvironmentCallError(
+                "response_malformed", f"The {self._kind} environment sent a malformed stream line: {error}."
+            ) from error
+        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+            raise _ServerUnreachableError(f"{name}: {error!r}") from error
+
+    # --- the interface -----------------------------------------------------------------------------------
+
+    async def health(self) -> EnvironmentHealth:
+        """Return the health of the environment server itself."""
+        return await self._call("health", EnvironmentHealth)
+
+    async def prepare(
+        self, artifact: Path, on_progress: Callable[[PrepareProgress], None] = lambda line: None
+    ) -> PrepareProgress:
+        """Prepare an artifact for running, pass each progress update to `on_progress`, and return the last.
+
+        Raises:
+            EnvironmentCallError: The preparation failed.
+        """
+        await self.resume()
+        last = PrepareProgress()
+        try:
+            async for last in self._stream_lines(
+                "prepare", _PROGRESS, PrepareRequest(artifact=str(artifact))
+            ):
+                on_progress(last)
+                if last.error is not None:
+                    raise _error_from_response(last.error)
+        except _ServerUnreachableError as error:
+            raise EnvironmentCallError("environment_gone", str(error), retryable=True) from error
+        return last
+
+    async def start(self, spec: ReplicaSpec) -> StartReplicaResponse:
+        """Start a replica, or return the existing one with the same ID. Raises `EnvironmentCallError`."""
+        return await self._call(
+            "start",
+            StartReplicaResponse,
+            StartReplicaRequest(spec=spec, allow_unsandboxed=self.allow_unsandboxed),
+        )
+
+    async def recover(self, replica_id: ReplicaId, handle: str) -> StartReplicaResponse:
+        """Find a replica by the handle that `start` returned.
+
+        Raises:
+            EnvironmentCallError: `replica_unknown` if the ID or the handle does not match.
+        """
+        return await self._call(
+            "recover", StartReplicaResponse, RecoverReplicaRequest(replica=replica_id.hex(), handle=handle)
+        )
+
+    async def list(self) -> tuple[ReplicaStatus, ...]:
+        """Return the status of every replica that the server knows, including those that have exited."""
+        return (await self._call("list", ReplicaList)).replicas if self._awake.is_set() else ()
+
+    async def inspect(self, replica_id: ReplicaId) -> ReplicaStatus:
+        """Return a replica's status. Raises `EnvironmentCallError` (`replica_unknown`) if there is none."""
+        return await self._call("inspect", ReplicaStatus, replica=replica_id.hex())
+
+    async def stop(
+        self, replica_id: ReplicaId, grace_s: float, signal: StopSignal = "SIGTERM"
+    ) -> ReplicaStatus:
+        """Signal a replica, kill all its processes after `grace_s` seconds, and return its final status."""
+        request = StopReplicaRequest(signal=signal, grace_s=grace_s)
+        return await self._call(
+            "stop", ReplicaStatus, request, replica=replica_id.hex(), timeout_s=grace_s + CALL_TIMEOUT_S
+        )
+
+    async def signal(self, replica_id: ReplicaId, signal: ReplicaSignal) -> None:
+        """Send a signal to a replica's program. Raises `EnvironmentCallError` (`not_supported`) if unable."""
+        await self._call(
+            "signal", EmptyProtocolResponse, SignalReplicaRequest(signal=signal), replica=replica_id.hex()
+        )
+
+    async def wait(self, replica_id: ReplicaId, timeout_s: float) -> ReplicaStatus:
+        """Wait until the replica exits or `timeout_s` seconds have passed, and return its status."""
+        query = {"timeout_s": str(timeout_s)}
+        return await self._call(
+            "wait", ReplicaStatus, replica=replica_id.hex(), query=query, timeout_s=timeout_s + CALL_TIMEOUT_S
+        )
+
+    async def delete(self, replica_id: ReplicaId, *, data: bool = False) -> None:
+        """Kill a replica and remove its records, and with `data` also its volume directory.
+
+        An unknown replica is not an error.
+        """
+        try:
+            await self._call(
+                "delete", EmptyProtocolResponse, replica=replica_id.hex(), query={"purge": str(int(data))}
+            )
+        except EnvironmentCallError as error:
+            if error.code != "replica_unknown":
+                raise
+
+    async def exec(self, replica: ReplicaId, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command beside a replica's program, and yield its output and finally its exit code.
+
+        The call is never retried. Raises `EnvironmentCallError`.
+        """
+        try:
+            async for line in self._stream_lines("exec", _EXEC, request, replica=replica.hex()):
+                yield line
+        except _ServerUnreachableError as error:
+            raise EnvironmentCallError(
+                "environment_gone", f"The connection to the environment was lost: {error}."
+            ) from None
+
+    async def freeze(self, replica: ReplicaId, duration_s: float) -> AsyncGenerator[FreezeStatus, None]:
+        """Freeze a replica's program, and yield a status when it is frozen and another when it has resumed.
+
+        Closing the iterator thaws the program early. Raises `EnvironmentCallError`.
+        """
+        try:
+            async for line in self._stream_lines(
+                "freeze", _FROZEN, FreezeRequest(duration_s=duration_s), replica=replica.hex()
+            ):
+                yield line
+        except _ServerUnreachableError as error:
+            raise EnvironmentCallError(
+                "environment_gone", f"The connection to the environment was lost: {error}."
+            ) from None
+
+    async def follow(self, replica_id: ReplicaId) -> str:
+        """Return the path of the socket on which the replica's capture sidecar listens.
+
+        Raises:
+            EnvironmentCallError: `not_running` if the replica has exited or has no volume.
+        """
+        return (await self._call("capture", CaptureSocketResponse, replica=replica_id.hex())).socket
+
+    async def stats(self, replica_id: ReplicaId) -> ReplicaStats:
+        """Return the replica's current resource usage."""
+        return await self._call("stats", ReplicaStats, replica=replica_id.hex())
+
+    async def logs(
+        self, replica_id: ReplicaId, follow: bool = False, after: int = 0
+    ) -> AsyncIterator[ReplicaLogLine]:
+        """Yield the retained log lines numbered above `after`, and with `follow` new ones until the exit."""
+        query = {"follow": "1" if follow else "0", "after": str(after)}
+        try:
+            async for line in self._stream_lines("logs", _LOG_LINE, replica=replica_id.hex(), query=query):
+                yield line
+        except _ServerUnreachableError as error:
+            raise EnvironmentCallError("environment_gone", str(error), retryable=True) from error
+
+    async def events(self) -> AsyncIterator[EnvironmentEvent]:
+        """Yield the server's retained events and then new ones, until `detach` is called.
+
+        A dead server is restarted and then reports what happened to its replicas. Event numbers start over
+        whenever `instance` changes.
+
+        Raises:
+            EnvironmentCallError: The server could not be restarted.
+        """
+        after, failures = 0, 0
+        instance = self.info.instance
+        while not self._detached:
+            # The server compares the instance itself, because a newer server may receive this request.
+            query = {"after": str(after), "instance": instance}
+            try:
+                async for event in self._stream_lines("events", _EVENT, query=query):
+                    instance, after, failures = event.instance, event.number, 0
+                    yield event
+            except _ServerUnreachableError:
+                pass
+            if self._detached:
+                return
+            if not self._awake.is_set():
+                await self._awake.wait()
+                continue
+            failures += 1
+            if failures > RESTART_ATTEMPTS_MAX:
+                message = f"The {self._kind} environment keeps exiting."
+                raise EnvironmentCallError(
+                    "environment_gone", message, f"See {self._directory.log}.", retryable=True
+                )
+            await asyncio.sleep(BACK_OFF_S * 2 ** (failures - 1))
+            await self._restart_server_if_gone()
+
+    async def _restart_server_if_gone(self) -> None:
+        instance = self.info.instance
+        try:
+            await self._call_once("health", EnvironmentHealth)
+        except _ServerUnreachableError:
+            if not self._detached and not self._shutting_down:
+                await self._restart_server(instance)
+
+    async def detach(self) -> None:
+        """Disconnect and leave the server and its replicas running. The client cannot be used afterward."""
+        self._detached = True
+        self._awake.set()
+        await self._disconnect()
+
+    async def shut_down(self, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
+        """Stop all replicas and the server, wait for its exit, and detach. The server may already be gone."""
+        if self._detached:
+            return
+        # From now on, a call that finds the server gone must not start a new one.
+        self._shutting_down = True
+        await self._stop_server(grace_s)
+        await self.detach()
+
+    async def _stop_server(self, grace_s: float) -> None:
+        with suppress(_ServerUnreachableError):
+            await self._call_once(
+                "shut_down",
+                EmptyProtocolResponse,
+                StopReplicaRequest(grace_s=grace_s),
+                timeout_s=grace_s + CALL_TIMEOUT_S,
+            )
+        if self._process is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SERVER_EXIT_TIMEOUT_S):
+                    await wait_for_process_exit(self._process)
+            kill(self._process)
+
+    async def kill_if_hung(self, timeout_s: float) -> bool:
+        """Detach after an unfinished `shut_down`, and kill the server and its replicas if it does not
+        respond.
+
+        A responsive server is left to finish, because only it can stop what a container engine runs for it.
+
+        Returns:
+            True if the server was killed.
+        """
+        try:
+            await self._call_once("health", EnvironmentHealth, timeout_s=timeout_s)
+        except (_ServerUnreachableError, EnvironmentCallError):
+            await asyncio.to_thread(self._directory.kill_all)
+            return True
+        finally:
+            await self.detach()
+        return False
+
+
+def _error_from_response(problem: ProtocolErrorResponse) -> EnvironmentCallError:
+    return EnvironmentCallError(problem.code, problem.message, problem.hint, retryable=problem.retryable)
+
+
+def _parse_error(raw: bytes) -> EnvironmentCallError:
+    try:
+        return _error_from_response(msgspec.json.decode(raw, type=ProtocolErrorResponse))
+    except msgspec.DecodeError:
+        return EnvironmentCallError(
+            "environment_failed", "The environment failed without reporting a reason.", retryable=True
+        )
+
+
+async def _read_handshake_line(process: subprocess.Popen[bytes]) -> bytes:
+    """Read the server's first line of output. Raises `TimeoutError`, or `ValueError` if it is too long."""
+    assert process.stdout is not None
+    reader = asyncio.StreamReader(limit=LINE_BYTES_MAX)
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), process.stdout
+    )
+    try:
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            return await reader.readline()
+    finally:
+        transport.close()

@@ -1,0 +1,150 @@
+"""An in-memory implementation of the node's side of the capture protocol, which checks every rule."""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from collections.abc import Callable
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    FILE,
+    PAGE_BYTES,
+    CaptureMessage,
+    FileChange,
+    FileEntry,
+)
+
+
+class InMemoryCaptureReceiver:
+    """Receives a capture sidecar's changes as a node would, and keeps the volume in memory.
+
+    All calls block. They raise `AssertionError` if the sidecar violates the protocol, and `OSError` if it
+    disconnects or times out.
+    """
+
+    def __init__(self, timeout_s: float | None = None) -> None:
+        self.entries: dict[bytes, FileEntry] = {}
+        self.contents: dict[bytes, bytearray] = {}
+        """The content of each file at the last consistency point."""
+        self.consistency_points: list[protocol.ConsistencyPoint] = []
+        self.status = protocol.CaptureStatus("")
+        self.pages_bytes = 0
+        self.on_consistency_point: Callable[[], None] = lambda: None
+        self._timeout_s = timeout_s
+        self._barrier_count = 0
+
+    def connect(self, path: str, *, ready: bool = False) -> None:
+        """Connect to the sidecar at `path`, and send it the stored state or its inventory.
+
+        An empty state requests a fresh start. `ready` means that the files are already staged in `READY_DIR`.
+        """
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._socket.settimeout(self._timeout_s)
+        self._socket.connect(path)
+        self._frames = protocol.CaptureFrameDecoder()
+        self._received: deque[CaptureMessage] = deque()
+        self._batch: list[FileChange] = []
+        hello, ours, theirs = self._receive(), self._inventory(), protocol.VolumeInventory()
+        assert isinstance(hello, protocol.SidecarHello), f"expected a hello, got {hello}"
+        if hello.materialized:
+            self._socket.sendall(b"".join(map(protocol.encode, ours.to_messages())))
+            return
+        while not theirs.receive(self._receive()):
+            pass
+        initial_changes = (
+            list(ours.to_messages())[:-1] if ready else protocol.diff_inventories(theirs, ours, self._read)
+        )
+        for change in initial_changes if self.entries else ():
+            self._socket.sendall(protocol.encode(change))
+        self._socket.sendall(protocol.encode(protocol.StartWorkload(fresh=not self.entries)))
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def flush(self) -> str:
+        """Send a flush barrier, receive everything written so far, and return the sidecar's error or ""."""
+        self._barrier_count += 1
+        self._socket.sendall(protocol.encode(protocol.FlushBarrier(self._barrier_count)))
+        answer = self.receive_until(protocol.FlushBarrierAck)
+        assert isinstance(answer, protocol.FlushBarrierAck) and answer.number == self._barrier_count, (
+            f"unexpected barrier acknowledgment: {answer}"
+        )
+        return answer.error
+
+    def receive_until(self, message_type: type[CaptureMessage]) -> CaptureMessage:
+        """Apply incoming batches until a message of the given type arrives, and return that message."""
+        while True:
+            message = self._receive()
+            if isinstance(message, FileEntry | protocol.PageWrite | protocol.PathDeletion):
+                self._batch.append(message)
+            elif isinstance(message, protocol.CaptureStatus):
+                self.status = message
+            elif isinstance(message, protocol.ConsistencyPoint):
+                self.apply(self._batch)
+                self._batch = []
+                self.consistency_points.append(message)
+                self.on_consistency_point()
+            if isinstance(message, message_type):
+                return message
+
+    def apply(self, batch: list[FileChange]) -> None:
+        """Apply one batch of changes to the stored state, asserting that each change is valid."""
+        named = set()
+        for change in batch:
+            path = change.path
+            if isinstance(change, protocol.PageWrite):
+                assert path in named, f"pages of {path!r} without its entry"
+                content, at = self.contents[path], change.first_page * PAGE_BYTES
+                end = at + len(change.data)
+                assert end == len(content) or (end < len(content) and not end % PAGE_BYTES), (
+                    f"partial page written to {path!r}"
+                )
+                content[at:end] = change.data
+                self.pages_bytes += len(change.data)
+            elif isinstance(change, FileEntry):
+                named.add(path)
+                self._put(change)
+            else:
+                self._drop(path)
+
+    def _put(self, entry: FileEntry) -> None:
+        parent = entry.path.rpartition(b"/")[0]
+        assert not parent or self.entries.get(parent, FileEntry(parent, FILE)).kind == DIRECTORY, (
+            f"{parent!r} is not a directory"
+        )
+        if self.entries.get(entry.path, entry).kind != entry.kind:
+            self._drop(entry.path)
+        self.entries[entry.path] = entry
+        if entry.kind == FILE:
+            content = self.contents.setdefault(entry.path, bytearray())
+            del content[entry.size :]
+            content += bytes(entry.size - len(content))
+
+    def _drop(self, path: bytes) -> None:
+        below = (
+            [] if path in self.contents else [each for each in self.entries if each.startswith(path + b"/")]
+        )
+        for each in (path, *below):
+            self.entries.pop(each, None)
+            self.contents.pop(each, None)
+
+    def _read(self, path: bytes, offset: int, count: int) -> bytes:
+        return bytes(self.contents[path][offset : offset + count])
+
+    def _inventory(self) -> protocol.VolumeInventory:
+        inventory = protocol.VolumeInventory()
+        inventory.entries = self.entries
+        for path, content in self.contents.items():
+            blocks = (self._read(path, at, BLOCK_BYTES) for at in range(0, len(content), BLOCK_BYTES))
+            inventory.hashes[path] = b"".join(map(protocol.hash_block, blocks))
+        return inventory
+
+    def _receive(self) -> CaptureMessage:
+        while not self._received:
+            if not (data := self._socket.recv(protocol.DATA_BYTES_MAX)):
+                raise ConnectionResetError("the capture sidecar closed the connection")
+            self._received += self._frames.feed(data)
+        return self._received.popleft()

@@ -1,0 +1,415 @@
+"""The container environment: runs images from the object store with Podman, or single images with Docker.
+
+A replica is a pod (see `pod`). Its containers have a writable root and the usual capabilities, inside a user
+namespace and an isolated network. The pod runner is itself a replica of the process environment, so the
+listener, log and recovery work as for any program. Containers carry a label, so they can be found whatever
+happens to the runner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import os
+import shutil
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import psutil
+
+from colla.capture.supervisor import LAST_BATCH_S_MAX
+from colla.environments.container.engine import (
+    ContainerEngine,
+    container_name,
+    find_engine,
+    run_command,
+    run_health_command,
+    stop_podman_service,
+)
+from colla.environments.container.image import MANIFEST, ContainerImage, read_image
+from colla.environments.container.mounts import WRITTEN_BYTES_MAX
+from colla.environments.container.network import PREFIX, list_hostnames
+from colla.environments.container.plan import (
+    CONFIG_VARIABLE,
+    FIRST_OUTBOUND_PORT,
+    WORKLOAD_API_DIR,
+    WORKLOAD_API_SOCKET,
+    PodPlan,
+    get_default_container,
+    get_secrets_dir,
+    read_report,
+    resolve_containers,
+)
+from colla.environments.container.processes import list_container_pids, set_frozen
+from colla.environments.process import (
+    LOOPBACK_URL,
+    PROXY_VARIABLES,
+    ProcessDriver,
+    ProcessReplica,
+    make_runner_spec,
+    validate_command,
+)
+from colla.environments.protocol import (
+    SOCKET_VARIABLE,
+    TOKEN_VARIABLE,
+    USES_VARIABLE,
+    EnvironmentCallError,
+    PrepareProgress,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaExit,
+    ReplicaLogLine,
+    ReplicaSignal,
+    ReplicaSpec,
+    ReplicaStats,
+    StopSignal,
+)
+from colla.environments.runtime import (
+    ReplicaPaths,
+    RuntimeDirectory,
+    check_artifact,
+    count_artifact,
+    kill,
+    log_warning,
+    make_error,
+    make_private_directory,
+    remove_tree,
+)
+from colla.environments.sandbox import list_exhaustion_threats
+from colla.environments.server import make_builtin_info
+from colla.model.service import EGRESS_USE, PROGRAMS_MAX, LimitName, ResourceLimits
+
+RETRY_S: Final = 0.05
+COMMANDS_MAX: Final = 4
+"""The most concurrent exec commands per replica, not counting the health check."""
+REMOVE_RETRY_S: Final = 0.5
+REMOVE_TIMEOUT_S: Final = 60.0
+"""How long removal is retried while the engine is unavailable, before leftover containers are abandoned."""
+CHECK_INTERVAL_S_MIN: Final = 2.0
+"""The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
+SECRETS_ON_DISK: Final = (
+    "the container engine stores a container's environment variables, including secrets, in its own files "
+    "while the container exists, and possibly longer in its database"
+)
+"""The engine's API offers no other way to pass variables to an arbitrary image."""
+SIDECAR_START_TIMEOUT_S: Final = 20.0
+"""The longest time that a start waits for the capture sidecar to listen."""
+RUNNER_EXIT_TIMEOUT_S: Final = 30.0
+"""How long the pod runner may take to exit after its containers are killed."""
+RUNNER_LIMITS: Final = ResourceLimits(0, 1 << 30, 0)
+"""The resource limits of the pod runner and the capture sidecar, which reads untrusted data."""
+OPEN_FILES: Final = 262_144
+"""The runner's open file limit, which caps the containers' `ulimits`. Search engines need a high one."""
+
+
+class ContainerReplica:
+    """A running replica of the container environment: its containers and their pod runner process."""
+
+    def __init__(
+        self,
+        inner: ProcessReplica,
+        spec: ReplicaSpec,
+        paths: ReplicaPaths,
+        engine: ContainerEngine,
+        limits: tuple[LimitName, ...],
+    ) -> None:
+        self.handle = inner.handle
+        requested_limits = spec.specification.limits.bounds
+        if len(spec.specification.containers) > 1:
+            requested_limits.pop("cpus", None)  # The CPU limit applies to each container, not to their sum.
+        self.limits_enforced = tuple(name for name in limits if name in requested_limits)
+        self._inner = inner
+        self._spec = spec
+        self._paths = paths
+        self._engine = engine
+        self._commands = 0
+        """The number of exec commands that are running."""
+        self._checked_s = -CHECK_INTERVAL_S_MIN
+
+    async def until_laid(self) -> None:
+        while not read_report(self._paths.path).materialized:  # noqa: ASYNC110 - another process writes it
+            await asyncio.sleep(RETRY_S)
+
+    async def wait_until_listening(self) -> None:
+        """Wait until the pod listens and all its containers are healthy or have completed."""
+        while not read_report(self._paths.path).ready:  # noqa: ASYNC110 - another process writes it
+            await asyncio.sleep(RETRY_S)
+
+    async def wait_for_exit(self) -> ReplicaExit:
+        exit = await self._inner.wait_for_exit()
+        await self._remove()
+        reported = read_report(self._paths.path).exit
+        return exit if reported is None or exit.reason == "stopped" else reported
+
+    async def _remove(self) -> None:
+        """Remove the containers, retrying while the engine is unavailable (for example, during an update)."""
+        deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
+        while True:
+            try:
+                await asyncio.to_thread(_remove_containers, self._engine, self._paths)
+                return
+            except EnvironmentCallError as error:
+                if time.monotonic() > deadline_s:
+                    log_warning(
+                        f"cannot remove the containers of replica {self._spec.replica}: {error.message}"
+                    )
+                    return
+            await asyncio.sleep(REMOVE_RETRY_S)
+
+    async def signal(self, signal: ReplicaSignal) -> None:
+        await self._inner.signal(signal)
+
+    async def stop(self, signal: StopSignal, grace_s: float) -> None:
+        """Stop the pod. The grace period applies to the containers; the runner stays to send the
+        final batch.
+        """
+        more_s = RUNNER_EXIT_TIMEOUT_S + (LAST_BATCH_S_MAX if self._spec.volume_dir else 0.0)
+        stopping = asyncio.create_task(self._inner.stop(signal, grace_s + more_s))
+        await asyncio.wait([stopping], timeout=grace_s)
+        while not stopping.done():
+            for init_process in read_report(self._paths.path).init_processes.values():
+                kill(init_process)
+            await asyncio.wait([stopping], timeout=REMOVE_RETRY_S)
+        await stopping
+        await self._remove()
+
+    async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command inside a container through the engine, and yield its output and exit code."""
+        if self._commands >= COMMANDS_MAX:
+            raise make_error(
+                "exec_failed",
+                f"The replica is already running {COMMANDS_MAX} commands. Try again when one has finished.",
+                retryable=True,
+            )
+        container = self._container(request.container)
+        self._commands += 1
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        running = run_command(self._engine, container, request.command, request.timeout_s)
+        try:
+            async with aclosing(running):
+                async for piece in running:
+                    if isinstance(piece, int):
+                        yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=piece)
+                    elif text := decoder.decode(piece):
+                        yield ReplicaExecOutput(text=text)
+        finally:
+            self._commands -= 1
+
+    def _container(self, program: str = "") -> str:
+        names = [one.name for one in self._spec.specification.containers] or [
+            get_default_container(self._spec)
+        ]
+        if program and program not in names:
+            raise make_error(
+                "exec_failed",
+                f"The replica has no container named {program}. Its containers are: {', '.join(names)}.",
+            )
+        return container_name(self._spec.replica, program or get_default_container(self._spec))
+
+    async def get_health_error(self) -> str:
+        """Return why the pod is unhealthy, or "". A service-level check command is run in the
+        container now.
+        """
+        check = self._spec.specification.healthcheck
+        if not check.command:
+            return read_report(self._paths.path).problem
+        await asyncio.sleep(self._checked_s + CHECK_INTERVAL_S_MIN - time.monotonic())
+        try:
+            return (await run_health_command(self._engine, self._container(), check))[0]
+        except EnvironmentCallError as error:
+            return f"the health check command could not be run: {error.message}"
+        finally:
+            self._checked_s = time.monotonic()
+
+    def explain_not_listening(self) -> str:
+        return read_report(self._paths.path).problem
+
+    def stats(self) -> ReplicaStats:
+        pids = list_container_pids(
+            init_process.pid
+            for init_process in read_report(self._paths.path).init_processes.values()
+            if init_process.is_alive()
+        )
+        seconds, memory_bytes = 0.0, 0
+        for pid in pids:
+            with suppress(psutil.Error):  # The process has exited.
+                process = psutil.Process(pid)
+                seconds += sum(process.cpu_times()[:4])
+                memory_bytes += process.memory_full_info().pss
+        return ReplicaStats(
+            replica=self._spec.replica, cpu_seconds=seconds, memory_bytes=memory_bytes, processes=len(pids)
+        )
+
+
+def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
+    """Kill and remove the containers that the pod runner left behind. Raises `EnvironmentCallError`."""
+    report = read_report(paths.path)
+    shutil.rmtree(get_secrets_dir(paths.path.name), ignore_errors=True)  # The directory may already be gone.
+    if report.containers_removed:
+        return
+    for init_process in report.init_processes.values():
+        kill(init_process)
+    for freezer in report.freezers:
+        set_frozen(Path(freezer), False)
+    for container in engine.list_containers(paths.path.name):
+        engine.remove(container)
+
+
+def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
+    """Return the replica's routes to other services and to the egress proxy.
+
+    Returns:
+        For each route, the line that opens a connection to the node, and the environment variables that
+        announce the route, with `{}` in place of its port.
+    """
+    if spec.workload_api is None or not spec.workload_api.egress_socket:
+        return []
+    routes = [
+        (name, {USES_VARIABLE + name.upper().replace("-", "_"): LOOPBACK_URL})
+        for name in spec.specification.services_used
+    ]
+    if spec.specification.needs_egress:
+        container_names = [
+            name for program in spec.specification.containers for name in list_hostnames(program)
+        ]
+        direct = ",".join([PROXY_VARIABLES["NO_PROXY"], *container_names, f"{PREFIX}.0.0/16"])
+        routes.append((EGRESS_USE, PROXY_VARIABLES | {"NO_PROXY": direct, "no_proxy": direct}))
+    return [(f"{spec.workload_api.token} {name}\n", variables) for name, variables in routes]
+
+
+class ContainerDriver:
+    """The `EnvironmentDriver` that runs containers with Podman or Docker."""
+
+    def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
+        """Find the container engine. Raises `EnvironmentCallError` if there is none."""
+        if sys.platform != "linux":
+            raise make_error("not_supported", "The container environment is supported only on Linux.")
+        self._processes = ProcessDriver(instance, directory, "none", OPEN_FILES)
+        self._directory = directory
+        self._engine = find_engine(directory)
+        self._capabilities = self._engine.query_capabilities()
+        self._loading = asyncio.Lock()
+        self.info = make_builtin_info(
+            kind="container",
+            instance=instance,
+            config_schema={
+                "type": "object",
+                "properties": {
+                    "command": {
+                        "type": "array",
+                        "items": {"type": "string"},
+                        "description": "overrides the image's command",
+                    },
+                    "env": {"type": "object", "additionalProperties": {"type": "string"}},
+                },
+            },
+            isolation="container",
+            network_modes=("isolated",),
+            limits_enforced=self._capabilities.limits,
+            capabilities=("prepare", "recover", "logs", "stats", "signal", "secrets", "check_command", "exec")
+            + (("capture",) if self._capabilities.is_podman else ()),
+            not_contained=list_exhaustion_threats(self._capabilities.limits),
+            secrets_on_disk=SECRETS_ON_DISK,
+        )
+
+    def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
+        if spec.specification.containers and not self._capabilities.is_podman:
+            text = (
+                "Compose apps cannot run on Docker, which cannot give their containers a private "
+                "user namespace."
+            )
+            raise make_error("not_supported", text, "Install Podman on this node.")
+        for program, _ in resolve_containers(spec):
+            validate_command((*(program.entrypoint or ()), *program.command), program.env)
+
+    async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
+        """Load the artifact's images into the engine.
+
+        The artifact is an image, or has images near its root.
+        """
+        root = check_artifact(artifact)
+        found = (path.parent for depth in range(3) for path in root.glob("*/" * depth + MANIFEST))
+        directories = [
+            directory
+            for directory in found
+            if (directory / "blobs").is_dir() and directory.resolve() == directory
+        ]
+        for directory in directories[:PROGRAMS_MAX] or [root]:
+            await self._load(read_image(directory))
+        async for progress in count_artifact(artifact):
+            yield progress
+
+    async def _load(self, image: ContainerImage) -> None:
+        # Load one image at a time, because two loads of the same image would use twice the disk space.
+        async with self._loading:
+            await asyncio.to_thread(self._engine.load, image, self._directory.path)
+
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ContainerReplica:
+        for image in {image.id: image for _, image in resolve_containers(spec)}.values():
+            await self._load(image)
+        node_variables = {}
+        if spec.workload_api is not None:
+            node_variables = {
+                SOCKET_VARIABLE: f"{WORKLOAD_API_DIR}/{WORKLOAD_API_SOCKET}",
+                TOKEN_VARIABLE: spec.workload_api.token,
+            }
+        routes = list_outbound_routes(spec)
+        for number, (_, variables) in enumerate(routes, FIRST_OUTBOUND_PORT):
+            node_variables |= {name: text.format(number) for name, text in variables.items()}
+        plan = PodPlan(
+            spec=spec,
+            engine=self._engine.url,
+            capabilities=self._capabilities,
+            engine_variables=dict(os.environ),
+            replica_dir=str(paths.path),
+            endpoint=str(paths.endpoint),
+            node_variables=node_variables,
+            written_bytes_max=WRITTEN_BYTES_MAX,
+            outbound_preambles=tuple(line for line, _ in routes),
+        )
+        # The plan may be too long for a variable and contains secrets, so it goes in a file in memory.
+        path = make_private_directory(get_secrets_dir(spec.replica)) / "plan.json"
+        try:
+            path.write_bytes(msgspec.json.encode(plan))
+            limits = RUNNER_LIMITS if spec.volume_dir else ResourceLimits(0, 0, 0)
+            inner = make_runner_spec(
+                spec, "colla.environments.container.pod", {CONFIG_VARIABLE: str(path)}, limits
+            )
+            runner = await self._processes.launch(inner, paths)
+            with suppress(TimeoutError):  # The node retries, or learns how the runner exited.
+                async with asyncio.timeout(SIDECAR_START_TIMEOUT_S):
+                    while spec.volume_dir and not paths.capture_socket.exists():  # noqa: ASYNC110 - another process makes it
+                        await asyncio.sleep(RETRY_S)
+            return self._replica(runner, spec, paths)
+        except BaseException:
+            remove_tree(path.parent)
+            raise
+
+    def _replica(self, inner: ProcessReplica, spec: ReplicaSpec, paths: ReplicaPaths) -> ContainerReplica:
+        return ContainerReplica(inner, spec, paths, self._engine, self._capabilities.limits)
+
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> ContainerReplica | None:
+        found = await self._processes.adopt(msgspec.structs.replace(spec, volume_dir=""), paths, handle)
+        return None if found is None else self._replica(found, spec, paths)
+
+    async def abandon(self, paths: ReplicaPaths) -> None:
+        await self._processes.abandon(paths)
+        try:
+            await asyncio.to_thread(_remove_containers, self._engine, paths)
+        except EnvironmentCallError as error:
+            log_warning(f"cannot remove the containers of replica {paths.path.name}: {error.message}")
+
+    async def close(self) -> None:
+        """Stop the Podman API service that this driver started, if any.
+
+        The owner's own engine keeps running.
+        """
+        await asyncio.to_thread(stop_podman_service, self._directory)
+
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        return self._processes.logs(paths, after)

@@ -1,0 +1,531 @@
+"""A small client for this node's container engine: the Docker Engine API plus Podman's extensions.
+
+If Podman is installed but serves no API, this module starts `podman system service` in a process that
+outlives the environment server, as containers do. Images are never pulled; they come from the group's object
+store.
+
+Health checks and `colla exec` use the engine's exec API, so a command has the container's files, variables,
+user, limits and network. Invariant: a command never runs outside the container; if the engine rejects it, it
+fails. The API cannot terminate a command, so its session is killed from outside, after verifying that the
+processes belong to the container. Output arrives on a dedicated connection (`POST /exec/{id}/start`) in
+frames of one stream byte, three zero bytes and a length.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import os
+import platform
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack, aclosing, closing, suppress
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+from urllib.parse import quote
+
+import msgspec
+
+from colla.atomic_file import write_atomically
+from colla.environments.cgroups import CONTROLLERS
+from colla.environments.container.image import ContainerImage
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import ProcessIdentity, RuntimeDirectory, kill_tree, make_error
+from colla.http_head import HEAD_END, encode_head, parse_status
+from colla.model.service import HealthCheck, LimitName
+
+LIBPOD: Final = "/v4.0.0/libpod"
+"""The path prefix of Podman's own API."""
+LABEL: Final = "org.colla.replica"
+API_TIMEOUT_S: Final = 600
+SERVICE_START_S: Final = 30.0
+SOCKET_NAME: Final = "podman.sock"
+SERVICE_NAME: Final = "podman.json"
+"""The file in the runtime directory that identifies the Podman API process."""
+ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm"}
+PODMAN_INIT: Final = "catatonit"
+PODMAN_DIRECTORIES: Final = tuple(
+    Path(directory)
+    for directory in (
+        "/usr/libexec/podman",
+        "/usr/lib/podman",
+        "/usr/local/libexec/podman",
+        "/usr/local/lib/podman",
+    )
+)
+"""The directories besides PATH in which Podman looks for its helper programs."""
+_LIMITS: Final[dict[LimitName, str]] = {
+    "memory_bytes": "MemoryLimit",
+    "cpus": "CpuCfsQuota",
+    "processes": "PidsLimit",
+}
+
+
+def container_name(replica: str, program: str) -> str:
+    """Return the engine's name for the container called `program` in a replica."""
+    return f"colla-{replica}-{program}"
+
+
+class EngineCapabilities(msgspec.Struct, frozen=True):
+    """The features that this node's container engine supports."""
+
+    is_podman: bool
+    has_init: bool
+    limits: tuple[LimitName, ...]
+    """The resource limits that the engine can enforce with this node's cgroups."""
+    seccomp_profile: str = msgspec.field(name="system_calls", default="")
+    """The path of Podman's seccomp profile."""
+
+
+class ContainerEngine:
+    """A blocking client for a Podman or Docker engine on a Unix socket.
+
+    Methods raise `EnvironmentCallError` if the engine is unreachable or rejects the call.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    def call(self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None) -> Any:
+        """Send an API request with a JSON or tar body, and return the decoded JSON response, or else its
+        text.
+
+        Raises:
+            EnvironmentCallError: `engine_lacks` for status 404, `engine_refused` for other error statuses, or
+                `engine_failed` if the engine is unreachable.
+        """
+        kind = "application/x-tar" if archive else "application/json"
+        content = archive or (None if body is None else msgspec.json.encode(body))
+        try:
+            with closing(http.client.HTTPConnection("engine", blocksize=1 << 20)) as connection:
+                connection.sock = socket.socket(socket.AF_UNIX)
+                connection.sock.settimeout(API_TIMEOUT_S)
+                connection.sock.connect(self.url.removeprefix(UNIX))
+                connection.request(method, path, content, {"Content-Type": kind})
+                response = connection.getresponse()
+                data = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise make_error(
+                "engine_failed", f"The container engine failed: {error}.", retryable=True
+            ) from error
+        if response.status >= 400:
+            code = "engine_lacks" if response.status == 404 else "engine_refused"
+            raise make_error(
+                code, f"The container engine rejected the request: {_parse_error_message(data)}."
+            )
+        try:
+            return msgspec.json.decode(data)
+        except msgspec.DecodeError:
+            return data.decode(errors="replace").strip()
+
+    def query_capabilities(self) -> EngineCapabilities:
+        """Query the engine for its capabilities. The result is not cached, and Podman is slow to respond."""
+        try:
+            host = self.call("GET", f"{LIBPOD}/info")["host"]
+        except EnvironmentCallError as error:
+            if error.retryable:
+                raise
+            info = self.call("GET", "/info")  # Docker does not have Podman's endpoint.
+            return EngineCapabilities(
+                False, has_init(info, False), tuple(name for name, key in _LIMITS.items() if info.get(key))
+            )
+        # Rootless Podman has only the cgroups that systemd delegates to the user.
+        usable = os.getuid() == 0 or host["cgroupManager"] == "systemd"
+        limits = tuple(
+            name for name in _LIMITS if usable and CONTROLLERS[name] in (host["cgroupControllers"] or ())
+        )
+        return EngineCapabilities(True, has_init(host, True), limits, host["security"]["seccompProfilePath"])
+
+    def get_or_none(self, path: str) -> Any:
+        """Return the response to `GET path`, or None if the engine responds with 404."""
+        try:
+            return self.call("GET", path)
+        except EnvironmentCallError as error:
+            if error.code != "engine_lacks":
+                raise
+            return None
+
+    def load(self, image: ContainerImage, scratch: Path) -> None:
+        """Load an image into the engine unless it is already there. The archive is built in `scratch`."""
+        wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
+        if image.architecture and image.architecture != wanted:
+            text = f"The image is built for {image.architecture}, but this node is {wanted}."
+            raise make_error("image_other_architecture", text, "Build it for this architecture too.")
+        if self.get_or_none(f"/images/{image.id}/json"):
+            return
+        with tempfile.TemporaryFile(dir=scratch) as file:
+            image.write_archive(file)
+            file.seek(0)
+            try:
+                self.call("POST", "/images/load", archive=file)
+                self.call("GET", f"/images/{image.id}/json")
+            except EnvironmentCallError as error:
+                if error.retryable:
+                    raise
+                raise make_error(
+                    "image_not_loaded", f"The image cannot be loaded. {error.message}"
+                ) from error
+
+    def list_containers(self, replica: str) -> list[str]:
+        """Return the names of the replica's containers, including stopped ones."""
+        wanted = quote(msgspec.json.encode({"label": [f"{LABEL}={replica}"]}))
+        return [
+            one["Names"][0].lstrip("/")
+            for one in self.call("GET", f"/containers/json?all=true&filters={wanted}")
+        ]
+
+    def remove(self, container: str) -> None:
+        """Kill and remove a container. It is not an error if it is already gone or being removed."""
+        try:
+            self.call("DELETE", f"/containers/{container}?force=true&v=true")
+        except EnvironmentCallError as error:
+            if not re.search(
+                "no such container|already in progress|already been removed", error.message.lower()
+            ):
+                raise
+
+    def create_exec(self, container: str, command: tuple[str, ...]) -> str:
+        """Create an exec session for a command in a container, without starting it, and return its ID."""
+        wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
+        try:
+            return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
+        except EnvironmentCallError as error:
+            raise make_error(
+                "exec_failed", f"The container does not accept commands. {error.message}", retryable=True
+            ) from error
+
+    def inspect_exec(self, exec_id: str) -> ExecState:
+        """Return the state of an exec session. A session that the engine does not know counts as killed."""
+        return parse_exec_state(self.get_or_none(f"/exec/{exec_id}/json") or {"ExitCode": KILLED})
+
+    def get_init_pid(self, container: str) -> int:
+        """Return the host pid of a container's init process, or 0 if the container is not running."""
+        info = self.get_or_none(f"/containers/{container}/json")
+        return int(info["State"]["Pid"]) if info else 0
+
+
+def _parse_error_message(data: bytes) -> str:
+    reported = re.search(rb'"message":\s*("(?:[^"\\]|\\.)*")', data)
+    text = msgspec.json.decode(reported[1]) if reported else data.decode(errors="replace")
+    return " ".join(text.split())[-500:].rstrip(".") or "no reason given"
+
+
+def find_engine(runtime: RuntimeDirectory) -> ContainerEngine:
+    """Find the current user's engine: `DOCKER_HOST`, a running Podman, a newly started Podman, or Docker.
+
+    Raises:
+        EnvironmentCallError: `no_engine` if none is usable.
+    """
+    tried: list[str] = []
+    for url in _list_engine_urls(runtime):
+        try:
+            ContainerEngine(url).call("GET", "/_ping")
+        except EnvironmentCallError as error:
+            tried.append(f"{url}: {error}")
+        else:
+            return ContainerEngine(url)
+    if shutil.which("podman"):
+        return ContainerEngine(_start_podman_service(runtime))
+    what = f" ({'; '.join(tried)})" if tried else ""
+    raise make_error("no_engine", f"No container engine was found on this node{what}.", "Install Podman.")
+
+
+def _list_engine_urls(runtime: RuntimeDirectory) -> list[str]:
+    if reported := os.environ.get("DOCKER_HOST"):
+        return [reported]
+    own = os.environ.get("XDG_RUNTIME_DIR", "")
+    paths = [runtime.sockets / SOCKET_NAME, Path(own) / "podman" / SOCKET_NAME if own else None]
+    paths += [Path("/run/podman") / SOCKET_NAME if os.getuid() == 0 else None]
+    paths += [None if shutil.which("podman") else Path("/var/run/docker.sock")]
+    return [f"unix://{path}" for path in paths if path is not None and path.exists()]
+
+
+def _start_podman_service(runtime: RuntimeDirectory) -> str:
+    """Start Podman's API service in its own session, so that it outlives this process. Return its URL."""
+    # Use the socket directory, since the runtime directory's path may be too long for a socket.
+    path, log_path = runtime.sockets / SOCKET_NAME, runtime.path / "podman.log"
+    path.unlink(missing_ok=True)
+    url = f"unix://{path}"
+    with log_path.open("ab") as log:
+        process = subprocess.Popen(
+            ["podman", "system", "service", "--time", "0", url],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd=runtime.path,
+            start_new_session=True,
+        )
+    write_atomically(runtime.path / SERVICE_NAME, msgspec.json.encode(ProcessIdentity.of(process.pid)))
+    deadline = time.monotonic() + SERVICE_START_S
+    while time.monotonic() < deadline and process.poll() is None:
+        if path.exists():
+            with suppress(EnvironmentCallError):  # The service is not responding yet.
+                ContainerEngine(url).call("GET", "/_ping")
+                return url
+        time.sleep(0.05)
+    process.kill()
+    process.wait()
+    reported = log_path.read_text(errors="replace").strip().splitlines()
+    raise make_error(
+        "no_engine",
+        f"Podman's API service did not start: {reported[-1] if reported else 'it printed no error'}.",
+    )
+
+
+def stop_podman_service(runtime: RuntimeDirectory) -> None:
+    """Kill the Podman API service that was started for this runtime directory, if there is one."""
+    note = runtime.path / SERVICE_NAME
+    with suppress(OSError, msgspec.DecodeError):
+        # Use SIGKILL, because on SIGTERM the service waits for connections that others keep open.
+        kill_tree(msgspec.json.decode(note.read_bytes(), type=ProcessIdentity))
+    note.unlink(missing_ok=True)
+    (runtime.sockets / SOCKET_NAME).unlink(missing_ok=True)
+
+
+def has_init(info: dict[str, Any], is_podman: bool) -> bool:
+    """Return whether the engine has an init binary. Without one, it rejects containers that request it."""
+    if not is_podman:
+        return bool(info.get("InitBinary"))
+    return shutil.which(PODMAN_INIT) is not None or any(
+        (path / PODMAN_INIT).is_file() for path in PODMAN_DIRECTORIES
+    )
+
+
+# -- commands inside a container
+# ------------------------------------------------------------------------------
+
+
+UNIX: Final = "unix://"
+TIMEOUT_S_MAX: Final = 3600.0
+PIECE_BYTES_MAX: Final = 16 << 10
+HEAD_BYTES_MAX: Final = 16 << 10
+ERROR_BYTES_MAX: Final = 4 << 10
+CHECK_OUTPUT_BYTES_MAX: Final = 300
+FRAME_HEAD_BYTES: Final = 8
+CODE_WAIT_S: Final = 10.0
+"""How long the engine may take to report the exit code of a finished command."""
+CODE_POLL_S: Final = 0.02
+KILLED: Final = -int(signal.SIGKILL)
+NOT_FOUND: Final = 127
+"""The exit code for a command that does not exist, as in shells."""
+SIGNAL_EXIT_CODES: Final = range(129, 128 + 65)
+"""The exit codes with which engines and shells report death by a signal."""
+_MISSING = re.compile(r"executable file not found|no such file or directory", re.IGNORECASE)
+
+
+class ExecState(NamedTuple):
+    """The state of a command in a container, as the engine reports it."""
+
+    running: bool
+    code: int | None
+    pid: int
+    """The command's host pid, or 0 if it is not running."""
+
+
+async def run_command(
+    engine: ContainerEngine, container: str, command: tuple[str, ...], timeout_s: float
+) -> AsyncGenerator[bytes | int, None]:
+    """Run a command in a container, and yield chunks of stdout and stderr, then its exit code.
+
+    A negative code is a signal. The command is killed after `timeout_s` or when the iterator is closed.
+
+    Raises:
+        EnvironmentCallError: The command could not be run.
+    """
+    deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
+    while True:
+        try:
+            async with aclosing(_run_once(engine, container, command, deadline_s)) as running:
+                async for piece in running:
+                    yield piece
+            return
+        except EnvironmentCallError as error:
+            # Nothing can be started while the container is frozen for change capture, so retry.
+            if "paused" not in error.message or time.monotonic() > deadline_s:
+                raise
+
+
+async def _run_once(
+    engine: ContainerEngine, container: str, command: tuple[str, ...], deadline_s: float
+) -> AsyncGenerator[bytes | int, None]:
+    exec_id = await asyncio.to_thread(engine.create_exec, container, command)
+    ended = False
+    try:
+        async with aclosing(_stream_exec_output(engine.url, exec_id, deadline_s)) as output:
+            async for piece in output:
+                yield piece
+                ended = isinstance(piece, int)
+        if not ended:
+            code = await _wait_for_exit_code(engine, exec_id)
+            ended = True
+            yield code
+    except TimeoutError:
+        await _kill_exec(engine, container, exec_id)
+        ended = True
+        yield KILLED
+    finally:
+        if not ended:
+            await _kill_exec(engine, container, exec_id)
+
+
+async def _stream_exec_output(url: str, exec_id: str, deadline_s: float) -> AsyncGenerator[bytes | int, None]:
+    """Start an exec session and yield its output, followed by an exit code only if it could not start.
+
+    Raises `TimeoutError` at the monotonic deadline, and `EnvironmentCallError` for engine errors.
+    """
+    try:
+        async with _timeout(deadline_s):
+            reader, writer = await open_stream(url, f"/exec/{exec_id}/start", b'{"Detach":false,"Tty":false}')
+    except EnvironmentCallError as error:
+        if error.retryable or not _MISSING.search(error.message):
+            raise _make_exec_error(error.message) from None
+        yield error.message.encode()
+        yield NOT_FOUND
+        return
+    with closing(writer):
+        async with aclosing(read_stream_chunks(reader)) as chunks:
+            while True:
+                async with _timeout(deadline_s):
+                    chunk = await anext(chunks, None)
+                if chunk is None:
+                    return
+                yield chunk[1]
+
+
+def _timeout(deadline_s: float) -> asyncio.Timeout:
+    return asyncio.timeout(max(0.0, deadline_s - time.monotonic()))
+
+
+async def open_stream(
+    url: str, path: str, body: bytes = b""
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """POST to an attach or exec endpoint, and return the upgraded connection that carries the output.
+
+    Raises:
+        EnvironmentCallError: The engine is unreachable or rejected the request.
+    """
+    headers = {
+        "Host": "engine",
+        "Content-Type": "application/json",
+        "Connection": "Upgrade",
+        "Upgrade": "tcp",
+    }
+    head = encode_head(f"POST {path} HTTP/1.1", [*headers.items(), ("Content-Length", len(body))])
+    with ExitStack() as cleanup:
+        try:
+            reader, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX), limit=HEAD_BYTES_MAX)
+            cleanup.callback(writer.close)
+            writer.write(head + body)
+            if parse_status(await reader.readuntil(HEAD_END)) != 101:
+                raise make_error("engine_refused", _parse_error_message(await reader.read(ERROR_BYTES_MAX)))
+        except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+            raise make_error(
+                "engine_failed", f"The container engine failed: {error}.", retryable=True
+            ) from None
+        cleanup.pop_all()
+    return reader, writer
+
+
+async def read_stream_chunks(
+    reader: asyncio.StreamReader, multiplexed: bool = True
+) -> AsyncGenerator[tuple[int, bytes], None]:
+    """Yield `(stream, data)` from an engine's output stream, where stream 1 is stdout and 2 is stderr.
+
+    Pass `multiplexed=False` for a container with a terminal, whose output has no frames.
+    """
+    with suppress(asyncio.IncompleteReadError, ConnectionError):  # This is how the stream ends.
+        while True:
+            stream, left = 1, PIECE_BYTES_MAX
+            if multiplexed:
+                head = await reader.readexactly(FRAME_HEAD_BYTES)
+                stream, left = 1 if head[0] == 1 else 2, int.from_bytes(head[4:], "big")
+            while left:
+                piece = await reader.read(min(left, PIECE_BYTES_MAX))
+                if not piece:
+                    return
+                left -= len(piece)
+                yield stream, piece
+
+
+async def run_health_command(engine: ContainerEngine, container: str, check: HealthCheck) -> tuple[str, str]:
+    """Run a health check command in a container.
+
+    Returns:
+        Why the check failed ("" if it passed), and the last line of its output.
+    Raises:
+        EnvironmentCallError: The command could not be run.
+    """
+    began_s, code, reported = time.monotonic(), 0, b""
+    async with aclosing(run_command(engine, container, check.command, check.timeout_s)) as running:
+        async for piece in running:
+            if isinstance(piece, int):
+                code = piece
+            else:
+                reported = (reported + piece)[-CHECK_OUTPUT_BYTES_MAX:]
+    last = reported.decode(errors="replace").strip().rpartition("\n")[2]
+    if code == KILLED and time.monotonic() - began_s >= check.timeout_s:
+        return f"the health check command took longer than {check.timeout_s:g} s", last
+    return f"the health check command exited with code {code}" if code else "", last
+
+
+async def _wait_for_exit_code(engine: ContainerEngine, exec_id: str) -> int:
+    """Return the exit code of a command whose output has ended. Raises `EnvironmentCallError`."""
+    deadline_s = time.monotonic() + CODE_WAIT_S
+    while time.monotonic() < deadline_s:
+        found = await asyncio.to_thread(engine.inspect_exec, exec_id)
+        if not found.running and found.code is not None:
+            return 128 - found.code if found.code in SIGNAL_EXIT_CODES else found.code
+        await asyncio.sleep(CODE_POLL_S)
+    raise _make_exec_error("the engine did not report its exit code")
+
+
+async def _kill_exec(engine: ContainerEngine, container: str, exec_id: str) -> None:
+    """Kill an exec session's processes. If the container is gone, so are they."""
+    deadline_s = time.monotonic() + CODE_WAIT_S
+    while time.monotonic() < deadline_s:
+        found = await asyncio.to_thread(engine.inspect_exec, exec_id)
+        if not found.running:
+            return
+        if found.pid:
+            await asyncio.to_thread(_kill_session, found.pid, engine.get_init_pid(container))
+        await asyncio.sleep(CODE_POLL_S)
+
+
+def _kill_session(session_id: int, init_pid: int) -> None:
+    """Kill the processes of a session, but only those in the PID namespace of the container's init."""
+    container = _process_namespace(init_pid)
+    if not container or container == _process_namespace(os.getpid()):
+        return
+    for entry in Path("/proc").iterdir():
+        if not entry.name.isdigit():
+            continue
+        with suppress(ProcessLookupError, PermissionError):
+            pid = int(entry.name)
+            if os.getsid(pid) == session_id and _process_namespace(pid) == container:
+                os.kill(pid, signal.SIGKILL)
+
+
+def _process_namespace(pid: int) -> str:
+    """Return the identifier of a process's PID namespace, or "" if it cannot be read."""
+    try:
+        return str(Path(f"/proc/{pid}/ns/pid").readlink())
+    except OSError:
+        return ""
+
+
+def _make_exec_error(why: str) -> Exception:
+    return make_error("exec_failed", f"The command could not be run in the container: {why.rstrip('.')}.")
+
+
+def parse_exec_state(reported: dict[str, Any]) -> ExecState:
+    """Convert the engine's response to `GET /exec/{id}/json` into an `ExecState`."""
+    code = reported.get("ExitCode")
+    return ExecState(
+        bool(reported.get("Running")), code if isinstance(code, int) else None, int(reported.get("Pid") or 0)
+    )

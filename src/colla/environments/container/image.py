@@ -1,0 +1,373 @@
+"""Container images stored as directories: reading them, validating them, and archiving them for an engine.
+
+An image directory holds `manifest.json` (in the format of `docker save`), the image configuration and the
+layers. Files are named by their SHA-256, so images that share layers share chunks. Invariant: the archive
+that reaches the engine has no tags, so it cannot take over one of the owner's images, and every file matches
+its digest.
+
+An engine unpacks layers onto the owner's disk without limits. A compressed layer can expand a thousandfold,
+and a sparse file to any size. Each layer's tar headers are therefore summed first (POSIX ustar and pax, IEEE
+1003.1). This writes nothing and holds at most one extended header in memory.
+"""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import hashlib
+import io
+import lzma
+import posixpath
+import re
+import tarfile
+import zlib
+from io import BufferedReader
+from pathlib import Path
+from typing import IO, Final, NamedTuple
+
+import msgspec
+
+from colla.environments.runtime import make_error
+from colla.model.service import HealthCheck
+
+MANIFEST: Final = "manifest.json"
+MANIFEST_BYTES_MAX: Final = 1 << 20
+CONFIG_BYTES_MAX: Final = 1 << 20
+LAYERS_MAX: Final = 128
+UNPACKED_BYTES_MAX: Final = 16 << 30
+"""The maximum unpacked size of all layers of an image together."""
+ENTRIES_MAX: Final = 1_000_000
+"""The maximum number of files in an image, each of which takes an inode."""
+VOLUMES_MAX: Final = 16
+_BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
+_VOLUME = re.compile(r"(/\.?[\w@+-][\w .@+-]{0,127}){1,16}/?")
+"""Allows no `..` and no characters that separate mount options."""
+PORT_DEFAULT: Final = 8080
+
+
+class ImageManifestEntry(msgspec.Struct, frozen=True, rename="pascal"):
+    """One image in the `manifest.json` of a `docker save` archive."""
+
+    config: str
+    layers: tuple[str, ...]
+
+
+class _ImageHealthCheck(msgspec.Struct, frozen=True, rename="pascal"):
+    """An image's HEALTHCHECK. Times are in nanoseconds, and 0 means Docker's default."""
+
+    test: list[str] | None = None
+    interval: int = 0
+    timeout: int = 0
+    retries: int = 0
+
+    @property
+    def health(self) -> HealthCheck:
+        kind, *words = self.test or ["NONE"]
+        command = {"CMD": words, "CMD-SHELL": ["/bin/sh", "-c", *words]}.get(kind, [])
+        interval_s, timeout_s = (
+            min(max(time, 0), 3600e9) / 1e9 or 30.0 for time in (self.interval, self.timeout)
+        )
+        failures = min(max(self.retries, 0), 1000) or 3
+        return HealthCheck("", interval_s, timeout_s, command=tuple(command), retries=failures)
+
+
+class _ImageSettings(msgspec.Struct, frozen=True, rename="pascal"):
+    exposed_ports: dict[str, object] | None = None
+    volumes: dict[str, object] | None = None
+    working_dir: str = ""
+    user: str = ""
+    stop_signal: str = ""
+    healthcheck: _ImageHealthCheck | None = None
+
+
+class _ImageConfig(msgspec.Struct, frozen=True):
+    architecture: str = ""
+    os: str = ""
+    config: _ImageSettings | None = None
+
+
+class ContainerImage(msgspec.Struct, frozen=True):
+    """A container image stored in a directory. `id` is the hash of its configuration, as engines name it."""
+
+    directory: Path
+    id: str
+    files: tuple[str, ...]
+    """The relative paths of the configuration and then the layers, lowest first."""
+    architecture: str
+    ports: tuple[int, ...]
+    volumes: tuple[str, ...]
+    user: str = ""
+    stop_signal: str = ""
+    health: HealthCheck = HealthCheck()
+
+    @property
+    def port(self) -> int:
+        """The port on which the image listens by default: its only exposed port, or else 8080."""
+        return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
+
+    def write_archive(self, file: IO[bytes]) -> None:
+        """Verify the image and write it to `file` as an untagged tar archive that engines can load.
+
+        Raises:
+            EnvironmentCallError: A file does not match its digest, or a layer is invalid or too large.
+        """
+        entry = {"Config": self.files[0], "RepoTags": None, "Layers": list(self.files[1:])}
+        for name in dict.fromkeys(self.files):
+            self._verify_digest(name)
+        self._check_unpacked_size()
+        with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
+            _add(archive, MANIFEST, msgspec.json.encode([entry]))
+            for name in dict.fromkeys(self.files):
+                with (self.directory / name).open("rb") as content:
+                    member = tarfile.TarInfo(name)
+                    member.size = (self.directory / name).stat().st_size
+                    archive.addfile(member, content)
+
+    def _check_unpacked_size(self) -> None:
+        size_bytes = entries = 0
+        for name in self.files[1:]:
+            try:
+                found = measure_layer(
+                    self.directory / name, UNPACKED_BYTES_MAX - size_bytes, ENTRIES_MAX - entries
+                )
+            except InvalidLayerError as why:
+                text = f"A layer of the image was rejected: {why}."
+                raise make_error(
+                    "layer_refused", text, "Save the image again with `docker save` or `podman save`."
+                ) from None
+            size_bytes, entries = size_bytes + found.size_bytes, entries + found.entries
+
+    def _verify_digest(self, name: str) -> None:
+        hasher = hashlib.sha256()
+        with (self.directory / name).open("rb") as content:
+            while block := content.read(READ_BYTES):
+                hasher.update(block)
+        if hasher.hexdigest() != name.rpartition("/")[2]:
+            raise make_error("image_corrupt", f"The image is corrupt: {name} does not match its digest.")
+
+
+def read_image(directory: Path) -> ContainerImage:
+    """Read and validate the manifest and configuration of the image in a directory.
+
+    Raises:
+        EnvironmentCallError: The image is missing, malformed or not built for Linux.
+    """
+    try:
+        entries = msgspec.json.decode(
+            _read(directory / MANIFEST, MANIFEST_BYTES_MAX), type=list[ImageManifestEntry]
+        )
+    except (OSError, msgspec.DecodeError) as error:
+        raise make_error(
+            "image_missing",
+            f"The directory contains no container image: {error}.",
+            "Deploy the image's archive.",
+        ) from None
+    if len(entries) != 1 or not 0 < len(entries[0].layers) <= LAYERS_MAX:
+        raise make_error(
+            "image_malformed",
+            f"The directory must contain exactly one image with at most {LAYERS_MAX} layers.",
+        )
+    files = (entries[0].config, *entries[0].layers)
+    for name in files:
+        if not _BLOB.fullmatch(name) or not (directory / name).is_file() or (directory / name).is_symlink():
+            raise make_error(
+                "image_malformed",
+                f"The image's manifest lists {name[:100]!r}, which is not one of its files.",
+                "Deploy the image again.",
+            )
+    data = _read(directory / files[0], CONFIG_BYTES_MAX)
+    try:
+        config = msgspec.json.decode(data, type=_ImageConfig)
+    except msgspec.DecodeError as error:
+        raise make_error("image_malformed", f"The image's configuration cannot be read: {error}.") from None
+    if config.os not in ("", "linux"):
+        raise make_error(
+            "image_not_linux", f"The image is for {config.os}, and only Linux images can be run."
+        )
+    settings = config.config or _ImageSettings()
+    _check_settings(settings)
+    ports = [int(port.partition("/")[0]) for port in settings.exposed_ports or {} if _is_tcp(port)]
+    return ContainerImage(
+        directory=directory,
+        id=f"sha256:{hashlib.sha256(data).hexdigest()}",
+        files=files,
+        architecture=config.architecture,
+        ports=tuple(sorted(ports)),
+        volumes=tuple(sorted({path.rstrip("/") for path in settings.volumes or {}})),
+        user=settings.user,
+        stop_signal=settings.stop_signal,
+        health=(settings.healthcheck or _ImageHealthCheck()).health,
+    )
+
+
+def _check_settings(settings: _ImageSettings) -> None:
+    """Reject settings whose only use is a container escape, as current engines mostly do too."""
+    # runc before 1.1.12 allowed an escape through the working directory /proc/self/fd/N (CVE-2024-21626).
+    if is_kernel_path(settings.working_dir):
+        raise make_error(
+            "image_malformed", f"The image's working directory {settings.working_dir[:100]!r} is not allowed."
+        )
+    volumes = settings.volumes or {}
+    if len(volumes) > VOLUMES_MAX or not all(_VOLUME.fullmatch(path) for path in volumes):
+        raise make_error(
+            "image_malformed",
+            f"The image may declare at most {VOLUMES_MAX} volumes, each with a plain absolute path.",
+        )
+
+
+def is_kernel_path(path: str) -> bool:
+    """Return whether a container path lies in /proc, /sys or /dev, other than /dev/shm."""
+    parts = posixpath.normpath(posixpath.join("/", path)).lstrip("/").split("/")
+    return parts[0] in ("proc", "sys", "dev") and parts[:2] != ["dev", "shm"]
+
+
+def _is_tcp(port: str) -> bool:
+    number, _, kind = port.partition("/")
+    return kind in ("", "tcp") and number.isdigit() and 0 < int(number) < 65536
+
+
+def _read(path: Path, bytes_max: int) -> bytes:
+    with path.open("rb") as file:
+        data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise OSError(f"{path.name} has more than {bytes_max} bytes")
+    return data
+
+
+def _add(archive: tarfile.TarFile, name: str, data: bytes) -> None:
+    member = tarfile.TarInfo(name)
+    member.size = len(data)
+    archive.addfile(member, io.BytesIO(data))
+
+
+# -- measuring the unpacked size of a layer --
+
+
+BLOCK_BYTES: Final = 512
+READ_BYTES: Final = 1 << 20
+EXTENDED_BYTES_MAX: Final = 1 << 20
+"""The maximum size of one pax header or GNU long name."""
+EMPTY_BLOCKS_MAX: Final = 2048
+"""The most zero blocks in an archive. The standard ends one with two, and most programs write twenty."""
+_EXTENDED: Final = frozenset(b"xgX")
+_LONG_NAMES: Final = frozenset(b"LK")
+_WITHOUT_CONTENT: Final = frozenset(b"123456")
+"""The tar types of links, devices, directories and pipes. Every other type is treated as a file."""
+_OCTAL: Final = re.compile(rb"[0-7]+")
+_LENGTH: Final = re.compile(rb"(\d{1,7}) ")
+
+
+_Layer = BufferedReader | gzip.GzipFile | bz2.BZ2File | lzma.LZMAFile
+
+
+class InvalidLayerError(Exception):
+    """An image layer is malformed or too large to pass to the engine. The message says why."""
+
+
+class LayerSize(NamedTuple):
+    """The total size in bytes of a layer's files, and its number of entries."""
+
+    size_bytes: int
+    entries: int
+
+
+def measure_layer(layer: Path, bytes_max: int, entries_max: int) -> LayerSize:
+    """Compute a layer's unpacked size from its tar headers, without unpacking it.
+
+    Raises:
+        InvalidLayerError: The layer exceeds a limit, is malformed, or has an unsupported format.
+        OSError: The file cannot be read.
+    """
+    with layer.open("rb") as raw, _open_decompressed(raw) as file:
+        try:
+            return _walk(file, bytes_max, entries_max)
+        except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
+            raise InvalidLayerError(f"it is corrupt ({error})") from None
+
+
+def _open_decompressed(raw: BufferedReader) -> _Layer:
+    magic = raw.read(6)
+    raw.seek(0)
+    if magic.startswith(b"\x1f\x8b"):
+        return gzip.GzipFile(fileobj=raw)
+    if magic.startswith(b"BZh"):
+        return bz2.BZ2File(raw)
+    if magic.startswith(b"\xfd7zXZ\0"):
+        return lzma.LZMAFile(raw)
+    if magic.startswith(b"\x28\xb5\x2f\xfd"):
+        raise InvalidLayerError("it is compressed with zstd, which is not supported")
+    return raw
+
+
+def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
+    total = entries = empty = 0
+    pax_size: int | None = None
+    """The size of the next file, if an extended header has specified it."""
+    while header := file.read(BLOCK_BYTES):
+        if len(header) < BLOCK_BYTES:
+            raise InvalidLayerError("it ends in the middle of a header")
+        if not header.strip(b"\0"):
+            empty += 1
+            if empty > EMPTY_BLOCKS_MAX:
+                raise InvalidLayerError("it has too much padding after its end")
+            continue
+        size, kind = _parse_size(header[124:136]), header[156]
+        if kind in _EXTENDED or kind in _LONG_NAMES:
+            content = _read_extended_header(file, size)
+            pax_size = _parse_pax_size(content, pax_size) if kind in _EXTENDED else pax_size
+            continue
+        if kind == ord("S"):
+            raise InvalidLayerError("it holds a sparse file")
+        size, pax_size = 0 if kind in _WITHOUT_CONTENT else size if pax_size is None else pax_size, None
+        total, entries = total + size, entries + 1
+        if total > bytes_max:
+            raise InvalidLayerError(f"it would unpack to more than {bytes_max >> 20} MiB")
+        if entries > entries_max:
+            raise InvalidLayerError(f"it holds more than {entries_max} files")
+        _skip(file, size + -size % BLOCK_BYTES)
+    return LayerSize(total, entries)
+
+
+def _parse_size(field: bytes) -> int:
+    """Parse a tar size field: octal digits, or base 256 if the highest bit is set (GNU)."""
+    if field[0] & 0x80:
+        return int.from_bytes(field, "big") & ((1 << 95) - 1)
+    digits = field.strip(b" \0") or b"0"
+    if not _OCTAL.fullmatch(digits):
+        raise InvalidLayerError("it has a malformed header")
+    return int(digits, 8)
+
+
+def _read_extended_header(file: _Layer, size: int) -> bytes:
+    if size > EXTENDED_BYTES_MAX:
+        raise InvalidLayerError(f"it has an extended header of {size} bytes")
+    return file.read(size + -size % BLOCK_BYTES)[:size]
+
+
+def _parse_pax_size(records: bytes, size: int | None) -> int | None:
+    """Return the next file's size from pax records (`LENGTH KEY=VALUE` lines), or `size` if absent."""
+    at = 0
+    while at < len(records):
+        length = _LENGTH.match(records, at)
+        if length is None or not 0 < int(length[1]) <= len(records) - at:
+            raise InvalidLayerError("it has a malformed extended header")
+        key, _, value = records[length.end() : at + int(length[1]) - 1].partition(b"=")
+        if key.startswith(b"GNU.sparse."):
+            raise InvalidLayerError("it holds a sparse file")
+        if key == b"size":
+            if not value.isdigit():
+                raise InvalidLayerError("it has a malformed extended header")
+            size = int(value)
+        at += int(length[1])
+    return size
+
+
+def _skip(file: _Layer, left: int) -> None:
+    if isinstance(file, BufferedReader):
+        file.seek(left, 1)
+        return
+    while left > 0:
+        data = file.read(min(READ_BYTES, left))
+        if not data:
+            raise InvalidLayerError("it ends in the middle of a file")
+        left -= len(data)

@@ -1,0 +1,287 @@
+"""Prepares the mounts of a pod's containers, and measures how much they write.
+
+Compose volumes live in the service's volume directory if it has one, and are otherwise deleted with the
+replica. Invariants: mounts are prepared only while no container runs, and no symlink from an image, volume or
+artifact is followed, because the engine would mount whatever it points to.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+import subprocess
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from colla.environments.container.image import ContainerImage
+from colla.environments.container.plan import (
+    SINGLE_CONTAINER_NAME,
+    list_persistent_paths,
+    resolve_in_artifact,
+    volume_name,
+)
+from colla.environments.protocol import ReplicaSpec
+from colla.environments.runtime import check_artifact
+from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
+
+WRITTEN_BYTES_MAX: Final = 4 << 30
+"""How much a replica's containers may write in total outside their volumes."""
+FILE_BYTES_MIN: Final = 4096
+"""The size that is charged for an empty file, which still takes an inode."""
+TEXT_BYTES_MAX: Final = 1 << 20
+"""The maximum size of files with secrets, and of an image's user list."""
+LINKS_MAX: Final = 40
+
+
+def make_bind_mount(source: Path, target: str, read_only: bool) -> dict[str, Any]:
+    """Return the description of a bind mount in the format of Podman's API."""
+    options = ["bind", "nodev", "nosuid", "z", "ro" if read_only else "rw"]
+    return {"type": "bind", "source": str(source), "destination": target, "options": options}
+
+
+class PodMounts:
+    """Creates the host files and directories that are mounted into one pod.
+
+    `root_host_id` is the user ID of container root as this process sees it. All methods raise `OSError`.
+    """
+
+    def __init__(self, spec: ReplicaSpec, scratch: Path, memory: Path, root_host_id: int) -> None:
+        self._spec, self._scratch, self._memory, self._root_host_id = spec, scratch, memory, root_host_id
+        self._artifact = check_artifact(spec.artifact)
+        persistent_paths = list_persistent_paths(spec)
+        # A nested path would be a volume subpath that `plan.has_volume_subpath` does not detect.
+        outer = (
+            tuple(f"{one}/" for one in (VOLUMES, *persistent_paths)) if spec.specification.containers else ()
+        )
+        self._persistent_paths = {
+            volume_name(SINGLE_CONTAINER_NAME, target): target
+            for target in persistent_paths
+            if not target.startswith(outer)
+        }
+        self._created: set[Path] = set()
+        self._content: dict[object, Path] = {}
+        self._copied_bytes = 0
+
+    def prepare_mounts(self, program: ContainerSpec, etc: dict[str, str]) -> list[dict[str, Any]]:
+        """Create the sources of a container's mounts, and return the mounts in the format of Podman's API.
+
+        Args:
+            etc: Additional files to mount in /etc, as name -> content.
+        """
+        found = {}
+        for name, text in etc.items():
+            path = self._scratch / f"{program.name}.{name}"
+            path.write_text(text)
+            self._set_owner_and_mode(path, (0, 0), 0o644)
+            found[f"/etc/{name}"] = make_bind_mount(path, f"/etc/{name}", program.read_only)
+        for mount in program.mounts:
+            if mount.kind == "tmpfs":
+                options = [
+                    "nodev",
+                    "nosuid",
+                    "notmpcopyup",
+                    f"mode={0o1777 if mount.mode is None else mount.mode:o}",
+                ]
+                options += [f"size={mount.size_bytes}"] if mount.size_bytes else []
+                options += ["ro" if mount.read_only else "rw"]
+                found[mount.target] = {
+                    "type": "tmpfs",
+                    "source": "tmpfs",
+                    "destination": mount.target,
+                    "options": options,
+                }
+            else:
+                source = self._volume(mount) if mount.kind == "volume" else self._copy_content(mount)
+                found[mount.target] = make_bind_mount(source, mount.target, mount.read_only)
+        return list(found.values())
+
+    def _volume(self, mount: ContainerMount) -> Path:
+        path = Path(self._spec.volume_dir or self._scratch)
+        for part in self._persistent_paths.get(mount.source, f"{VOLUMES}/{mount.source}").split("/")[1:]:
+            path /= part
+            if path.is_symlink():
+                raise OSError(f"the volume {mount.source} is a symbolic link, which is not allowed")
+            if not path.exists():
+                path.mkdir()
+                self._created.add(path)
+                self._set_owner_and_mode(path, (0, 0), 0o755)
+        return path
+
+    def _copy_content(self, mount: ContainerMount) -> Path:
+        """Copy a mount's content from the artifact. Mounts of identical content share one copy."""
+        key = (mount.source, mount.has_secrets, mount.mode, mount.owner)
+        if key not in self._content:
+            source = resolve_in_artifact(self._artifact, mount.source)
+            path = (self._memory if mount.has_secrets else self._scratch) / f"content-{len(self._content)}"
+            self._content[key] = path
+            if mount.has_secrets:
+                self._render_secrets(source, path)
+                self._set_owner_and_mode(path, mount.owner, _plain_mode(source))
+            else:
+                self._copy(source, path, mount.owner)
+            if mount.mode is not None:
+                path.chmod(mount.mode)
+        return self._content[key]
+
+    def _render_secrets(self, source: Path, path: Path) -> None:
+        text = _read_text(source)
+        longest = max(map(len, self._spec.secrets.values()), default=0)
+        used_bytes = sum(file.stat().st_size for file in self._memory.iterdir())
+        if used_bytes + len(text) + text.count("{{secret:") * longest >= TEXT_BYTES_MAX:
+            raise OSError(f"files that contain secrets may total at most {TEXT_BYTES_MAX >> 20} MiB")
+        path.write_bytes(substitute_secrets(text, self._spec.secrets).encode(errors="surrogateescape"))
+
+    def _copy(self, source: Path, path: Path, owner: tuple[int, int]) -> None:
+        """Copy recursively from the artifact, which has no owners, and assign `owner`."""
+        if source.is_symlink():
+            path.symlink_to(source.readlink())
+            self._set_owner_and_mode(path, owner, None)
+            return
+        self._charge_quota(source.stat().st_size)
+        if source.is_dir():
+            path.mkdir(exist_ok=True)
+            for entry in source.iterdir():
+                self._copy(entry, path / entry.name, owner)
+        else:
+            shutil.copyfile(source, path)
+        self._set_owner_and_mode(path, owner, _plain_mode(source))
+
+    def _charge_quota(self, size_bytes: int) -> None:
+        self._copied_bytes += max(size_bytes, FILE_BYTES_MIN)
+        if self._copied_bytes > WRITTEN_BYTES_MAX:
+            raise OSError(f"the initial content of its mounts exceeds {WRITTEN_BYTES_MAX >> 30} GiB")
+
+    def _set_owner_and_mode(self, path: Path, owner: tuple[int, int], mode: int | None) -> None:
+        os.lchown(path, self._root_host_id + owner[0], self._root_host_id + owner[1])
+        if mode is not None:
+            path.chmod(mode)
+
+    def seed(
+        self, programs: Iterable[tuple[ContainerSpec, ContainerImage]], mount_root: Callable[[str], Path]
+    ) -> None:
+        """Fill empty volumes with the image's content at their mount points, including owners and modes.
+
+        Outer volumes are seeded first. `mount_root` returns the host path of a container's root file system.
+        """
+        wanted = [
+            (self._volume(mount), mount, program.name, program.user or image.user)
+            for program, image in programs
+            for mount in program.mounts
+            if mount.kind == "volume" and not mount.no_copy
+        ]
+        for path, mount, name, user in sorted(wanted, key=lambda one: (len(one[0].parts), not one[1].seed)):
+            if self._is_empty(path):
+                try:
+                    self._seed(path, mount, user, mount_root(name))
+                except OSError:
+                    shutil.rmtree(path)  # A partial seed would otherwise be persisted forever.
+                    raise
+
+    def _is_empty(self, path: Path) -> bool:
+        return path.is_dir() and all(
+            entry in self._created and self._is_empty(entry) for entry in path.iterdir()
+        )
+
+    def _seed(self, path: Path, mount: ContainerMount, user: str, root: Path) -> None:
+        if mount.seed:
+            self._copy(resolve_in_artifact(self._artifact, mount.seed), path, _resolve_user_ids(root, user))
+        elif (source := resolve_in_root(root, mount.target)).is_dir():
+            self._charge_quota(measure_disk_usage([source], WRITTEN_BYTES_MAX))
+            copied = subprocess.run(["cp", "-aT", source, path], capture_output=True, errors="replace")
+            if copied.returncode:
+                raise OSError(f"{mount.target} cannot be copied from the image: {copied.stderr[-300:]}")
+        elif path.stat().st_uid == self._root_host_id:
+            self._set_owner_and_mode(path, _resolve_user_ids(root, user), 0o755)
+
+
+def _plain_mode(path: Path) -> int:
+    return 0o755 if path.stat().st_mode & 0o100 else 0o644
+
+
+def _read_text(path: Path) -> str:
+    with path.open("rb") as file:
+        return file.read(TEXT_BYTES_MAX).decode(errors="surrogateescape")
+
+
+def resolve_in_root(root: Path, path: str) -> Path:
+    """Resolve `path` as if `root` were the root directory, so that no symlink leads outside it."""
+    current, left, links = root, path.split("/"), 0
+    while left:
+        part = left.pop(0)
+        if part == "..":
+            current = current if current == root else current.parent
+        elif (current / part).is_symlink():
+            links += 1
+            if links > LINKS_MAX:
+                raise OSError(f"{path} in the image is a symbolic link loop")
+            target = (current / part).readlink()
+            current, left = root if target.is_absolute() else current, [*str(target).split("/"), *left]
+        else:
+            current /= part
+    return current
+
+
+def _resolve_user_ids(root: Path, user: str) -> tuple[int, int]:
+    """Return the uid and gid for `USER[:GROUP]`.
+
+    An unknown name maps to root; the engine rejects it later.
+    """
+    name, _, group = user.partition(":")
+    uid, gid = (_find_account(root, "/etc/passwd", name) or ["", "", name, "0"])[2:4]
+    if group:
+        gid = (_find_account(root, "/etc/group", group) or ["", "", group])[2]
+    numbers = [int(text) if text.isdecimal() and len(text) < 7 else 0 for text in (uid, gid)]
+    return numbers[0], numbers[1]
+
+
+def _find_account(root: Path, table: str, name: str) -> list[str]:
+    """Return the fields of a user or group in an image's passwd or group file, or [] if it is missing."""
+    file = resolve_in_root(root, table)
+    lines = (line.split(":") for line in (_read_text(file) if file.is_file() else "").splitlines())
+    return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])
+
+
+def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
+    """Return the disk usage of the directories in bytes.
+
+    The scan stops early and returns more than `bytes_max` once the limit is exceeded or paths are too deep.
+    """
+    total, pending = 0, [str(directory) for directory in directories]
+    while pending:
+        try:
+            with os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    with suppress(FileNotFoundError):
+                        total += max(entry.stat(follow_symlinks=False).st_blocks * 512, FILE_BYTES_MIN)
+                        if entry.is_dir(follow_symlinks=False):
+                            pending.append(entry.path)
+                    if total > bytes_max:
+                        return total
+        except OSError as error:
+            if error.errno == errno.ENAMETOOLONG:
+                return bytes_max + 1
+            # Otherwise the directory was removed or replaced meanwhile.
+    return total
+
+
+def free_bytes(directory: Path) -> int:
+    """Return the free space of a directory's file system, counting each free inode as `FILE_BYTES_MIN`."""
+    disk = os.statvfs(directory)
+    return disk.f_bfree * disk.f_frsize + disk.f_ffree * FILE_BYTES_MIN
+
+
+def count_deleted_open_bytes(pids: Iterable[int]) -> int:
+    """Return the disk usage of deleted files that these processes still hold open."""
+    found = {}
+    for pid in pids:
+        with suppress(OSError):  # The process exited or closed the file.
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(OSError):
+                    file = descriptor.stat()
+                    if stat.S_ISREG(file.st_mode) and not file.st_nlink:
+                        found[file.st_dev, file.st_ino] = file.st_blocks * 512
+    return sum(found.values())

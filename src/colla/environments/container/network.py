@@ -1,0 +1,329 @@
+"""The network of a pod: container addresses, DNS, and the relays for inbound and outbound connections.
+
+The pod runner has its own network namespace, with one Linux bridge per Compose network and no address. Each
+container is connected to its bridges before its program starts (rtnetlink(7), veth(4)).
+
+Invariant: no interface leads to the host, so isolation does not depend on a firewall. The runner relays all
+traffic between a Unix socket and a socket that it creates in a container's namespace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import socket
+import struct
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from colla.environments.container.jail import NAMESPACES, system_call
+from colla.model.service import ContainerSpec
+
+PREFIX: Final = "172.29"
+"""The address prefix. It lies in Docker's range, which the configurations of many images trust."""
+RESOLVER: Final = "127.0.0.11"
+"""The address of Docker's embedded DNS server, which nginx configurations often hard-code."""
+BLOCK_BYTES: Final = 64 << 10
+CONNECTIONS_MAX: Final = 512
+"""The maximum number of connections in each direction."""
+NEW_LINK, DELETE_LINK, NEW_ADDRESS = 16, 17, 20
+REQUEST_WITH_ACK, CREATE = 0x5, 0x600
+HARDWARE_ADDRESS, NAME, MASTER, LINK_INFO, NAMESPACE = 1, 3, 10, 18, 28
+
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+def list_hostnames(program: ContainerSpec) -> list[str]:
+    """Return the names under which other containers can resolve this one: hostname, name and aliases."""
+    return list(dict.fromkeys([program.hostname or program.name, program.name, *program.aliases]))
+
+
+class PodAddressTable:
+    """Assigns IP addresses to a pod's containers, identically on every node.
+
+    In `programs`, a container must come after the one whose network it shares.
+    """
+
+    def __init__(self, programs: Sequence[ContainerSpec]) -> None:
+        self._programs = programs
+        self.networks = sorted({name for program in programs for name in program.networks})
+        self.by_container: dict[str, dict[int, str]] = {}
+        """Container name -> network index -> IP address."""
+        for number, program in enumerate(programs, 2):
+            own = {at: f"{PREFIX}.{at}.{number}" for at in map(self.networks.index, program.networks)}
+            self.by_container[program.name] = (
+                self.by_container[program.network_of] if program.network_of else own
+            )
+
+    def resolvable_hosts(self, program: ContainerSpec) -> dict[str, str]:
+        """Return the host names that a container can resolve, with their IP addresses."""
+        own = self.by_container[program.name]
+        known = dict.fromkeys(list_hostnames(program), next(iter(own.values()), "127.0.0.1"))
+        for other in self._programs:
+            for address in (address for at, address in self.by_container[other.name].items() if at in own):
+                for name in list_hostnames(other):
+                    known.setdefault(name, address)
+        return known | program.extra_hosts
+
+    def render_etc_files(self, program: ContainerSpec) -> dict[str, str]:
+        """Return the content of a container's `hosts` and `resolv.conf`, keyed by file name."""
+        lines = "".join(f"{address}\t{name}\n" for name, address in self.resolvable_hosts(program).items())
+        return {
+            "hosts": f"127.0.0.1\tlocalhost\n::1\tip6-localhost ip6-loopback\n{lines}",
+            "resolv.conf": f"nameserver {RESOLVER}\noptions ndots:0\n",
+        }
+
+
+def answer_dns_query(query: bytes, known: dict[str, str]) -> bytes:
+    """Build the response to a DNS query from `known` (name -> address), or empty bytes if it is malformed.
+
+    This serves programs that do not read /etc/hosts. Source: RFC 1035.
+    """
+    labels, at = [], 12
+    while at < len(query) and 0 < query[at] < 64:
+        labels.append(query[at + 1 : at + 1 + query[at]])
+        at += 1 + query[at]
+    if at + 5 > len(query) or query[at] or query[2] & 0x80:
+        return b""
+    wanted = b".".join(labels).decode("latin-1").lower()
+    address = next((address for name, address in known.items() if name.lower() == wanted), "")
+    record = b""
+    if address and ":" not in address and query[at + 1 : at + 3] == b"\0\1":
+        record = struct.pack("!HHHIH", 0xC00C, 1, 1, 600, 4) + socket.inet_aton(address)
+    head = struct.pack("!HHHHH", 0x8580 if address else 0x8583, 1, bool(record), 0, 0)
+    return query[:2] + head + query[12 : at + 5] + record
+
+
+# -- netlink --
+
+
+def _attribute(kind: int, value: bytes) -> bytes:
+    return struct.pack("HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def _link(name: str, up: bool = True) -> bytes:
+    return struct.pack("BxHiII", 0, 0, 0, up, up) + _attribute(NAME, name.encode() + b"\0")
+
+
+def _send_netlink_request(kind: int, flags: int, body: bytes) -> None:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
+        kernel.send(struct.pack("IHHII", 16 + len(body), kind, REQUEST_WITH_ACK | flags, 1, 0) + body)
+        (error,) = struct.unpack_from("i", kernel.recv(BLOCK_BYTES), 16)
+    if error:
+        raise OSError(
+            -error,
+            "cannot set up the pod's network (the kernel needs `bridge` and `veth` support): "
+            f"{os.strerror(-error)}",
+        )
+
+
+def create_pod_network(networks: int) -> None:
+    """Move this process into a new network namespace with `networks` Linux bridges. Raises `OSError`."""
+    system_call("unshare", NAMESPACES["net"])
+    for at in range(networks):
+        _send_netlink_request(
+            NEW_LINK, CREATE, _link(f"net{at}") + _attribute(LINK_INFO, _attribute(1, b"bridge"))
+        )
+
+
+class ContainerNetwork:
+    """A handle on one container's network namespace. All methods raise `OSError`."""
+
+    def __init__(self, pid: int, addresses: dict[int, str]) -> None:
+        self._pid = pid
+        self._namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY)
+        self._addresses = addresses
+        self._veth_names: list[str] = []
+        self._servers: list[asyncio.Server] = []
+        self._resolver: socket.socket | None = None
+        self._own_ports: set[int] = set()
+
+    @contextmanager
+    def _enter_namespace(self) -> Iterator[None]:
+        with Path("/proc/thread-self/ns/net").open("rb") as own_namespace:
+            system_call("setns", self._namespace, NAMESPACES["net"])
+            try:
+                yield
+            finally:
+                system_call("setns", own_namespace.fileno(), NAMESPACES["net"])
+
+    def attach_interfaces(self) -> None:
+        """Connect the container to each of its networks with a veth pair.
+
+        The MAC address is derived from the IP address, so neighbors' ARP caches stay valid after a restart.
+        """
+        for number, (at, address) in enumerate(self._addresses.items()):
+            name, packed = f"eth{number}", socket.inet_aton(address)
+            peer = _link(name, up=False) + _attribute(HARDWARE_ADDRESS, b"\x02\x42" + packed)
+            peer += _attribute(NAMESPACE, struct.pack("I", self._namespace))
+            pair = _attribute(LINK_INFO, _attribute(1, b"veth") + _attribute(2, _attribute(1, peer)))
+            bridge_attribute = _attribute(MASTER, struct.pack("I", socket.if_nametoindex(f"net{at}")))
+            _send_netlink_request(NEW_LINK, CREATE, _link(f"to{packed.hex()}") + bridge_attribute + pair)
+            self._veth_names.append(f"to{packed.hex()}")
+            with self._enter_namespace():
+                head = struct.pack("BBBBI", socket.AF_INET, 24, 0, 0, socket.if_nametoindex(name))
+                _send_netlink_request(
+                    NEW_ADDRESS, CREATE, head + _attribute(1, packed) + _attribute(2, packed)
+                )
+                _send_netlink_request(NEW_LINK, 0, _link(name))
+
+    def serve_dns(self, known: dict[str, str]) -> None:
+        """Serve DNS for the `known` names at the `RESOLVER` address inside the container."""
+        with self._enter_namespace():
+            self._resolver = resolver = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        resolver.bind((RESOLVER, 53))
+
+        def on_query() -> None:
+            with suppress(OSError):  # A datagram may be lost.
+                query, client_address = resolver.recvfrom(512)
+                if answer := answer_dns_query(query, known):
+                    resolver.sendto(answer, client_address)
+
+        asyncio.get_running_loop().add_reader(resolver, on_query)
+
+    async def serve(self, port: int, accepted: Callable[..., Awaitable[None]]) -> None:
+        """Listen on a loopback port inside the container, and pass each connection to `accepted`."""
+        with self._enter_namespace():
+            listener = socket.create_server(("127.0.0.1", port))
+        self._own_ports.add(port)
+        self._servers.append(await asyncio.start_server(accepted, sock=listener, limit=BLOCK_BYTES))
+
+    @property
+    def address(self) -> str:
+        """The IP address at which other containers reach this one."""
+        return next(iter(self._addresses.values()), "127.0.0.1")
+
+    def list_listening_ports(self, loopback: bool) -> dict[int, str]:
+        """Return the container's listening TCP ports, each with an address at which it can be reached.
+
+        Loopback-only ports are included if `loopback` is set. The container's own address is preferred,
+        because databases often skip authentication for loopback clients.
+        """
+        found: dict[int, str] = {}
+        for table in ("tcp6", "tcp"):
+            with (
+                suppress(OSError),
+                Path(f"/proc/{self._pid}/net/{table}").open() as lines,
+            ):  # The container has exited or has no IPv6.
+                next(lines)
+                for _, local, _, state, *_ in map(str.split, lines):
+                    if state != "0A":  # Listening sockets come first.
+                        break
+                    digits, _, port = local.partition(":")
+                    words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+                    address = ipaddress.ip_address(struct.pack(f"{len(words)}I", *words))
+                    address = getattr(address, "ipv4_mapped", None) or address
+                    if not address.is_loopback:
+                        found[int(port, 16)] = self.address if address.is_unspecified else str(address)
+                    elif loopback:
+                        found.setdefault(int(port, 16), str(address))
+        return {port: address for port, address in found.items() if port not in self._own_ports}
+
+    async def connect(self, address: str, port: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
+        """Return a non-blocking socket that is connected to an address inside the container's namespace."""
+        protocol = (
+            socket.IPPROTO_TCP if kind == socket.SOCK_STREAM else 0
+        )  # With this protocol number, asyncio sets TCP_NODELAY.
+        with self._enter_namespace():
+            made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind, protocol)
+        try:
+            made.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(made, (address, port))
+        except BaseException:
+            made.close()
+            raise
+        return made
+
+    def close(self) -> None:
+        """Stop the listeners inside the container, and delete its veth pairs."""
+        for server in self._servers:
+            server.close()
+        if self._resolver is not None:
+            asyncio.get_running_loop().remove_reader(self._resolver)
+            self._resolver.close()
+        for veth_name in self._veth_names:
+            _send_netlink_request(DELETE_LINK, 0, _link(veth_name))
+        os.close(self._namespace)
+
+
+# -- relays --
+
+
+ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+class PodConnectionLimiter:
+    """Limits a pod's concurrent connections in one direction to `CONNECTIONS_MAX`."""
+
+    def __init__(self) -> None:
+        self.open = 0
+
+    def limit(self, serve: ConnectionHandler) -> ConnectionHandler:
+        """Wrap a connection handler so that its connections are counted, limited and always closed."""
+
+        async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self.open += 1
+            try:
+                if self.open <= CONNECTIONS_MAX:
+                    await serve(reader, writer)
+            except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+                # The connection was refused or reset, or the runner is exiting. Aborting tells the peer.
+                writer.transport.abort()
+            finally:
+                self.open -= 1
+                writer.close()
+
+        return accepted
+
+    def proxy_to(self, socket_path: str, preamble: str = "") -> ConnectionHandler:
+        """Return a handler that relays connections to a Unix socket of the agent, sending `preamble`
+        first.
+        """
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            upstream = await asyncio.open_unix_connection(socket_path, limit=BLOCK_BYTES)
+            upstream[1].write(preamble.encode())
+            await relay_streams((reader, writer), upstream)
+
+        return self.limit(serve)
+
+
+async def relay_streams(client: StreamPair, upstream: StreamPair) -> None:
+    """Copy data in both directions until both sides have reached end of file."""
+    with closing(upstream[1]):
+        await asyncio.gather(_pump(client[0], upstream[1]), _pump(upstream[0], client[1]))
+
+
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    while data := await reader.read(BLOCK_BYTES):
+        writer.write(data)
+        await writer.drain()
+    writer.write_eof()
+
+
+async def relay_datagrams(client: StreamPair, upstream: socket.socket) -> None:
+    """Relay between a stream and a UDP socket. In the stream, each datagram has a two-byte length prefix.
+
+    A datagram is dropped if the buffer is full or nothing listens.
+    """
+    reader, writer = client
+
+    def on_datagram() -> None:
+        with suppress(OSError):
+            data = upstream.recv(0xFFFF)
+            if writer.transport.get_write_buffer_size() < 4 * BLOCK_BYTES:
+                writer.write(len(data).to_bytes(2) + data)
+
+    loop = asyncio.get_running_loop()
+    loop.add_reader(upstream, on_datagram)
+    try:
+        while True:
+            data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+            with suppress(OSError):
+                upstream.send(data)
+    finally:
+        loop.remove_reader(upstream)
+        upstream.close()

@@ -1,0 +1,457 @@
+"""Validates a pod's specification and builds the requests that create its containers.
+
+Invariant: a specification is untrusted. None of its paths may lead outside the service's artifact or volumes,
+and capabilities are granted only inside a user namespace.
+"""
+
+from __future__ import annotations
+
+import graphlib
+import hashlib
+import ipaddress
+import os
+import posixpath
+import re
+import resource
+import signal
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.capture.protocol import to_volume_path
+from colla.environments.cgroups import CPU_PERIOD_US
+from colla.environments.container.engine import LABEL, EngineCapabilities, container_name
+from colla.environments.container.image import ContainerImage, is_kernel_path, read_image
+from colla.environments.protocol import DATA_VARIABLE, ReplicaExit, ReplicaSpec
+from colla.environments.runtime import ProcessIdentity, check_artifact, make_error
+from colla.model.service import (
+    DEFAULT_CAPABILITIES,
+    EXTRA_CAPABILITIES,
+    VOLUMES,
+    ContainerMount,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    LimitName,
+    substitute_secrets,
+)
+
+SINGLE_CONTAINER_NAME: Final = "app"
+"""The name of the container in a pod that consists of a single image."""
+ROOT_HOST_ID: Final = 0x7000_0000
+"""The host uid of container root if the agent runs as root.
+
+Its range is unassigned (systemd.io/UIDS-GIDS).
+"""
+ID_COUNT: Final = 1 << 20
+NETWORKS_MAX: Final = 32
+OOM_SCORE: Final = 500
+"""Makes the OOM killer prefer a container to its runner and to the owner's own programs."""
+ULIMITS: Final = {"nofile": (65536, 65536), "nproc": (16384, 16384), "core": (0, 0)}
+"""These are set explicitly, because Podman's defaults exceed what an unprivileged user may set."""
+NEW_NAMESPACES: Final = 0x7E02_0000
+"""The flags of clone(2) that create namespaces."""
+WORKLOAD_API_DIR: Final = "/run/colla-group"
+"""The directory with the workload API socket inside a container. It is the same as in the sandbox."""
+WORKLOAD_API_SOCKET: Final = "group.sock"
+FIRST_OUTBOUND_PORT: Final = 42_001
+"""The loopback port of the first outbound route in each container. Further routes count up from it."""
+REPORT_FILE: Final = "household.json"
+CONFIG_VARIABLE: Final = "COLLA_RUNNER"
+"""The environment variable that holds the path of the runner's `PodPlan`."""
+
+
+class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The configuration that the container driver passes to the pod runner."""
+
+    spec: ReplicaSpec
+    engine: str
+    capabilities: EngineCapabilities = msgspec.field(name="abilities")
+    engine_variables: dict[str, str]
+    """The environment variables with which the `podman` command finds the same storage as its API service."""
+    replica_dir: str = msgspec.field(name="place")
+    endpoint: str
+    node_variables: dict[str, str] = msgspec.field(name="told")
+    """The variables that announce the workload API and the outbound routes to every container."""
+    written_bytes_max: int
+    outbound_preambles: tuple[str, ...] = msgspec.field(name="way_lines")
+    """The line that opens each outbound route's connections, in the order of the routes' ports."""
+
+
+class PodReport(msgspec.Struct):
+    """The pod's status, which the runner writes to a file in the replica's directory for the driver."""
+
+    materialized: bool = msgspec.field(name="laid", default=False)
+    ready: bool = False
+    problem: str = "its containers are being created"
+    """What the pod is waiting for or which container is unhealthy, or "" if all is well."""
+    init_processes: dict[str, ProcessIdentity] = msgspec.field(name="firsts", default={})
+    """The init process of each running container, by container name."""
+    freezers: list[str] = []
+    """The cgroup freezer files that must be thawed if the runner is killed."""
+    exit: ReplicaExit | None = None
+    containers_removed: bool = msgspec.field(name="cleared", default=False)
+    """Whether all containers have been removed from the engine."""
+
+
+def read_report(replica_dir: Path) -> PodReport:
+    """Read the pod's current report from the replica's directory, or return an initial one."""
+    try:
+        return msgspec.json.decode((replica_dir / REPORT_FILE).read_bytes(), type=PodReport)
+    # The report is not written yet, or was lost in a power failure.
+    except (FileNotFoundError, msgspec.DecodeError):
+        return PodReport()
+
+
+def get_secrets_dir(replica: str) -> Path:
+    """Return the replica's directory in /dev/shm for files that contain secrets."""
+    return Path(f"/dev/shm/colla-replica-{replica}")
+
+
+def list_ports(spec: ReplicaSpec) -> tuple[ContainerPort, ...]:
+    """Return the ports that the pod exposes. A single image has one default port."""
+    return (
+        spec.specification.ports if spec.specification.containers else (ContainerPort(SINGLE_CONTAINER_NAME),)
+    )
+
+
+def get_primary_port(spec: ReplicaSpec) -> ContainerPort | None:
+    """Return the port behind the replica's endpoint: the first that is not UDP. A pod of workers has none."""
+    return next((port for port in list_ports(spec) if port.protocol != "udp"), None)
+
+
+def get_default_container(spec: ReplicaSpec) -> str:
+    """Return the name of the container to use when none is specified: the primary port's, or the first."""
+    port = get_primary_port(spec)
+    return port.container if port else spec.specification.containers[0].name
+
+
+def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, ContainerImage]]:
+    """Return the pod's validated containers and images in dependency order.
+
+    Secrets are substituted, and each image's defaults are applied.
+
+    Raises:
+        EnvironmentCallError: The specification or an image is invalid.
+    """
+    artifact = check_artifact(spec.artifact)
+    specified = spec.specification.containers or (_single_container_spec(spec, read_image(artifact)),)
+    programs = {program.name: program for program in specified}
+    waits = {one.name: [*one.depends_on, *filter(None, [one.network_of])] for one in specified}
+    named = [
+        *(name for names in waits.values() for name in names),
+        *(port.container for port in list_ports(spec)),
+    ]
+    if missing := [name for name in named if name not in programs]:
+        raise _make_spec_error(f"The service refers to a container {missing[0]}, which it does not define")
+    if (
+        len(programs) < len(specified)
+        or len({name for one in specified for name in one.networks}) > NETWORKS_MAX
+    ):
+        raise _make_spec_error(
+            f"The service has two containers with the same name, or more than {NETWORKS_MAX} networks"
+        )
+    try:
+        order = list(graphlib.TopologicalSorter(waits).static_order())
+    except graphlib.CycleError as error:
+        raise _make_spec_error(
+            f"The service's containers have a dependency cycle: {', '.join(error.args[1])}"
+        ) from None
+    found = []
+    for name in order:
+        image = read_image(resolve_in_artifact(artifact, programs[name].image_dir))
+        program = _apply_image_and_secrets(programs[name], image, spec.secrets)
+        _validate_container(program, artifact)
+        found.append((program, image))
+    return found
+
+
+def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> ContainerSpec:
+    port = spec.specification.env.get("PORT") or str(image.port)
+    if not (port.isdecimal() and 0 < int(port) < 65536):
+        raise make_error(
+            "port_malformed", f"PORT={port!r} is not a valid port.", "Use a number from 1 to 65535."
+        )
+    persistent_paths = list_persistent_paths(spec)
+    env = {"PORT": port, "HOST": "127.0.0.1"} | (
+        {DATA_VARIABLE: persistent_paths[0]} if persistent_paths else {}
+    )
+    return ContainerSpec(
+        SINGLE_CONTAINER_NAME,
+        command=spec.specification.command,
+        env=env | spec.variables,
+        healthcheck=HealthCheck(),
+        mounts=tuple(
+            ContainerMount("volume", directory, volume_name(SINGLE_CONTAINER_NAME, directory))
+            for directory in persistent_paths
+        ),
+        networks=(),
+        init=True,
+    )
+
+
+def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
+    """Return the container paths that a single image persists besides the volumes that it declares."""
+    volume = spec.specification.volume
+    return (
+        [f"/{to_volume_path(directory)}" for directory in volume.paths if directory != VOLUMES]
+        if volume
+        else []
+    )
+
+
+def volume_name(program: str, target: str) -> str:
+    """Return the name of a container's anonymous volume, which is the same on every node and version."""
+    words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
+    return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
+
+
+def _apply_image_and_secrets(
+    program: ContainerSpec, image: ContainerImage, secrets: dict[str, str]
+) -> ContainerSpec:
+    def filled(words: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(substitute_secrets(word, secrets) for word in words)
+
+    mounts = {path: ContainerMount("volume", path, volume_name(program.name, path)) for path in image.volumes}
+    for mount in program.mounts:
+        target = posixpath.normpath("/" + mount.target.lstrip("/"))
+        mounts[target] = replace(mount, target=target)
+    health = program.healthcheck
+    return replace(
+        program,
+        command=filled(program.command),
+        entrypoint=None if program.entrypoint is None else filled(program.entrypoint),
+        env={name: substitute_secrets(text, secrets) for name, text in program.env.items()},
+        healthcheck=replace(health, command=filled(health.command)) if health else image.health,
+        mounts=tuple(mounts.values()),
+        stop_signal=program.stop_signal or image.stop_signal,
+    )
+
+
+def _validate_container(program: ContainerSpec, artifact: Path) -> None:
+    violations = [
+        name for name in program.capabilities if name not in DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+    ]
+    violations += [name for name in program.sysctls if not name.startswith("net.")]
+    violations += [
+        f"the limit {name}" for name in program.ulimits if not hasattr(resource, f"RLIMIT_{name.upper()}")
+    ]
+    if is_kernel_path(program.workdir):
+        violations.append(f"{program.workdir} as its working directory")
+    for mount in program.mounts:
+        if mount.target == "/" or is_kernel_path(mount.target):
+            violations.append(f"a mount at {mount.target}")
+        if mount.kind == "volume" and {"", ".", ".."} & set(mount.source.split("/")):
+            violations.append(f"a volume called {mount.source!r}")
+        resolve_in_artifact(artifact, mount.source if mount.kind == "content" else mount.seed)
+    if program.network_of and has_volume_subpath(program):
+        violations.append("both a volume subpath and another container's network")
+    for address in program.extra_hosts.values():
+        try:
+            ipaddress.ip_address(address)
+        except ValueError:
+            violations.append(f"{address!r} as an address")
+    if violations:
+        raise _make_spec_error(f"The container {program.name} cannot have {', '.join(violations)}")
+    stop_signal(program)
+
+
+def has_volume_subpath(program: ContainerSpec) -> bool:
+    """Return whether the container mounts a subdirectory of a volume.
+
+    Such a mount is made only while no container runs, since one could replace it with a symlink
+    (CVE-2017-1002101).
+    """
+    return any(mount.kind == "volume" and "/" in mount.source for mount in program.mounts)
+
+
+def resolve_in_artifact(artifact: Path, path: str) -> Path:
+    """Resolve a path in the artifact. Raises `EnvironmentCallError` if it is missing or leads outside."""
+    found = Path(os.path.realpath(artifact / path.replace("\0", "?")))
+    if not found.is_relative_to(artifact) or not found.exists():
+        raise _make_spec_error(f"{path[:100]!r} is not among the service's files")
+    return found
+
+
+def stop_signal(program: ContainerSpec) -> int:
+    """Return the number of the signal that stops the container. Raises `EnvironmentCallError` if invalid."""
+    name, _, more = (program.stop_signal.upper().removeprefix("SIG") or "TERM").partition("+")
+    number = int(name) if name.isdecimal() else signal.Signals.__members__.get(f"SIG{name}", 0)
+    number += int(more) if more.isdecimal() else 0
+    if not 0 < number < signal.NSIG:
+        raise _make_spec_error(
+            f"The stop signal {program.stop_signal[:20]} of the container {program.name} is not a "
+            "valid signal"
+        )
+    return number
+
+
+def _make_spec_error(why: str) -> Exception:
+    return make_error("pod_malformed", f"{why}.", "Change its Compose file, and deploy again.")
+
+
+# -- requests to the engine --
+
+
+def effective_limits(plan: PodPlan, program: ContainerSpec) -> dict[LimitName, float]:
+    """Return a container's enforceable limits: its own, capped by the service's and the contributed CPUs."""
+    every = [plan.spec.specification.limits.bounds, program.limits.bounds]
+    if 0 < plan.spec.contributed_cpus < (os.cpu_count() or 1):
+        every.append({"cpus": max(plan.spec.contributed_cpus, 0.01)})
+    specified = {
+        name: [limit_values[name] for limit_values in every if name in limit_values]
+        for name in plan.capabilities.limits
+    }
+    return {name: min(values) for name, values in specified.items() if values}
+
+
+def _variables(plan: PodPlan, program: ContainerSpec) -> dict[str, str]:
+    ours = {"COLLA_SERVICE": plan.spec.specification.name, "COLLA_REPLICA": plan.spec.replica}
+    return ours | program.env | plan.node_variables
+
+
+def _ulimits(program: ContainerSpec) -> list[tuple[str, int, int]]:
+    """Return the container's ulimits as (name, soft, hard), capped by this process's hard limits."""
+    found = []
+    for name, wanted in (ULIMITS | program.ulimits).items():
+        own = resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))[1]
+        if name == "nproc":  # Podman lowers its own to this.
+            own = min(own % 2**64, int(Path("/proc/sys/kernel/pid_max").read_text()))
+        soft, hard = (min(value % 2**64, own % 2**64) for value in wanted)
+        found.append((name, min(soft, hard), hard))
+    return found
+
+
+def build_podman_request(
+    plan: PodPlan,
+    program: ContainerSpec,
+    image: ContainerImage,
+    mounts: list[dict[str, Any]],
+    root_host_id: int,
+) -> dict[str, Any]:
+    """Build the body of Podman's request to create a container. The runner adds the network afterward.
+
+    A `root_host_id` of 0 means rootless Podman, which already runs in a user namespace.
+    """
+    limit_values = effective_limits(plan, program)
+    limits: dict[str, Any] = {}
+    if memory := int(limit_values.get("memory_bytes", 0)):
+        limits["memory"] = {"limit": memory, "swap": memory}
+    if "cpus" in limit_values:
+        limits["cpu"] = {"quota": int(limit_values["cpus"] * CPU_PERIOD_US), "period": CPU_PERIOD_US}
+    if "processes" in limit_values:
+        limits["pids"] = {"limit": int(limit_values["processes"])}
+    request: dict[str, Any] = {
+        "name": container_name(plan.spec.replica, program.name),
+        "image": image.id,
+        "labels": {LABEL: plan.spec.replica},
+        "entrypoint": None if program.entrypoint is None else program.entrypoint or [""],
+        "command": program.command,
+        "env": _variables(plan, program),
+        "httpproxy": False,
+        "user": program.user,
+        "groups": program.groups,
+        "work_dir": program.workdir,
+        "create_working_dir": True,
+        "hostname": (program.hostname or program.name)[:63],
+        "netns": {"nsmode": "none"},
+        "use_image_hosts": True,
+        "use_image_resolve_conf": True,
+        # Many images listen on port 80 as an unprivileged user.
+        "sysctl": {"net.ipv4.ip_unprivileged_port_start": "0"} | program.sysctls,
+        "mounts": mounts,
+        "image_volume_mode": "ignore",
+        "read_only_filesystem": program.read_only,
+        "shm_size": program.shm_bytes or None,
+        "cap_drop": ["ALL"],
+        "cap_add": program.capabilities,
+        "no_new_privileges": program.no_new_privileges,
+        "resource_limits": limits or None,
+        "r_limits": [{"type": name, "soft": soft, "hard": hard} for name, soft, hard in _ulimits(program)],
+        "oom_score_adj": OOM_SCORE,
+        "log_configuration": {"driver": "none"},
+        "healthconfig": {"Test": ["NONE"]},
+        "systemd": "false",
+        "init": program.init and plan.capabilities.has_init,
+        "terminal": program.tty,
+        "stdin": program.stdin_open,
+        "stop_signal": stop_signal(program),
+        "stop_timeout": 0,
+    }
+    if not is_root(program.user or image.user):
+        # Podman would grant added capabilities to any user, whereas Docker grants them only to root.
+        request["cap_add"] = []
+        request["cap_drop"] = [
+            name for name in DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES if name not in program.capabilities
+        ]
+    if root_host_id:
+        ids = [{"container_id": 0, "host_id": root_host_id, "size": ID_COUNT}]
+        request |= {"userns": {"nsmode": "private"}, "idmappings": {"UIDMap": ids, "GIDMap": ids}}
+    if program.network_of:
+        shared = {"nsmode": "container", "value": container_name(plan.spec.replica, program.network_of)}
+        request |= {"netns": shared, "sysctl": {}} | (
+            {"userns": shared, "idmappings": None} if root_host_id else {}
+        )
+    return request
+
+
+def is_root(user: str) -> bool:
+    """Return whether a `USER[:GROUP]` string means root."""
+    return user.partition(":")[0] in ("", "0", "root")
+
+
+def deny_namespace_creation(seccomp_profile: bytes) -> bytes:
+    """Return Podman's seccomp profile (JSON), changed to forbid creating namespaces, as Docker's does.
+
+    In its own namespace a program has all capabilities and reaches much more of the kernel. Unlisted calls
+    fail with ENOSYS, so libraries fall back from clone3 to clone.
+    """
+    profile = msgspec.json.decode(seccomp_profile)
+    for rule in profile["syscalls"]:
+        rule["names"] = [
+            name for name in rule["names"] if name not in ("clone", "clone3", "unshare", "keyctl")
+        ]
+    plain = {"index": 0, "value": NEW_NAMESPACES, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}
+    profile["syscalls"].append({"names": ["clone", "unshare"], "action": "SCMP_ACT_ALLOW", "args": [plain]})
+    return msgspec.json.encode(profile)
+
+
+def build_docker_request(
+    plan: PodPlan, program: ContainerSpec, image: ContainerImage, api_directory: Path | None
+) -> dict[str, Any]:
+    """Build the body of Docker's request to create a container.
+
+    Docker has no per-container user namespace, so the container gets no capabilities, no network, a read-only
+    root and a small tmpfs.
+    """
+    limit_values = effective_limits(plan, program)
+    host = {
+        "NetworkMode": "none",
+        "ReadonlyRootfs": True,
+        "Tmpfs": {"/tmp": "size=64m,mode=1777"} | dict.fromkeys(image.volumes, "size=16m"),
+        "Mounts": [
+            {"Type": "bind", "Source": str(api_directory), "Target": WORKLOAD_API_DIR, "ReadOnly": True}
+        ]
+        if api_directory
+        else [],
+        "CapDrop": ["ALL"],
+        "SecurityOpt": ["no-new-privileges"],
+        "Sysctls": {"net.ipv4.ip_unprivileged_port_start": "0"},
+        "Memory": int(limit_values.get("memory_bytes", 0)),
+        "MemorySwap": int(limit_values.get("memory_bytes", 0)),
+        "NanoCpus": round(limit_values.get("cpus", 0) * 1e9),
+        "PidsLimit": int(limit_values.get("processes", 0)),
+        "Ulimits": [{"Name": name, "Soft": soft, "Hard": hard} for name, soft, hard in _ulimits(program)],
+        "LogConfig": {"Type": "none"},
+        "Init": plan.capabilities.has_init,
+    }
+    return {
+        "Image": image.id,
+        "Cmd": program.command or None,
+        "Env": [f"{name}={text}" for name, text in _variables(plan, program).items()],
+        "Labels": {LABEL: plan.spec.replica},
+        "Healthcheck": {"Test": ["NONE"]},
+        "HostConfig": host,
+    }

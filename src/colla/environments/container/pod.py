@@ -1,0 +1,852 @@
+"""The pod runner: the process that starts a replica's containers in order, proxies for them, and stops them.
+
+It runs under the process environment's shim, which owns the listener, the log and recovery. Startup proceeds
+in this order: the volume is materialized, all containers are created, empty volumes are seeded, each
+container gets its mounts and address, and only then does the first program start.
+
+A container that exits is restarted according to its `restart` policy. The replica ends when an essential
+container fails permanently, when the container behind the endpoint has finished, or when all containers have.
+Failures do not count while other containers are still starting, because many programs simply exit until their
+database responds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from colla.atomic_file import write_atomically
+from colla.capture.freezer import Freezer
+from colla.capture.protocol import READY_DIR, to_volume_path
+from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
+from colla.environments.container import jail, mounts, network, plan, processes
+from colla.environments.container.engine import (
+    LIBPOD,
+    SIGNAL_EXIT_CODES,
+    ContainerEngine,
+    container_name,
+    open_stream,
+    read_stream_chunks,
+    run_health_command,
+)
+from colla.environments.container.image import ContainerImage
+from colla.environments.protocol import EnvironmentCallError, ReplicaExit
+from colla.environments.runtime import (
+    ProcessIdentity,
+    ReplicaPaths,
+    listen_on,
+    log_warning,
+    make_error,
+    make_private_directory,
+    wait_for_process_exit,
+)
+from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
+
+LISTENER: Final = 3
+"""The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
+FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+POLL_S: Final = 0.1
+"""The polling interval. No event signals that a program listens or that the engine has noticed an exit."""
+LINE_BYTES_MAX: Final = 8000
+OUTPUT_DRAIN_S: Final = 2.0
+"""How long to wait for a container's remaining output after it exits."""
+FAILURES_MAX: Final = 3
+"""The number of consecutive failures, each within `STARTUP_WINDOW_S` of its start, that is permanent."""
+STARTUP_WINDOW_S: Final = 60.0
+RESTART_S_MAX: Final = 5.0
+EXPECTED_PORT_WAIT_S: Final = 10.0
+"""How long a program is expected at a port that its image exposes, before other ports are accepted."""
+CHECK_SOON_S, CHECK_HEALTHY_S = 2.0, 30.0
+"""The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
+WATCH_S: Final = 1.0
+UNMEASURED_S_MAX: Final = 60.0
+RESCAN_FRACTION: Final = 1 / 32
+"""Disk usage is rescanned when free space has dropped by this fraction of the write quota."""
+NO_SUBUIDS_HINT: Final = (
+    "This node's user has no subordinate user IDs, which images that switch users need. Install `uidmap` "
+    "and check /etc/subuid."
+)
+
+
+class PodContainer:
+    """One container of a pod, across all of its restarts."""
+
+    def __init__(self, pod: Pod, program: ContainerSpec, image: ContainerImage) -> None:
+        self.pod, self.program, self.image = pod, program, image
+        self.name = container_name(pod.spec.replica, program.name)
+        self.init_process: ProcessIdentity | None = None
+        """The container's init process, from the creation of its namespaces until it exits."""
+        self.network: network.ContainerNetwork | None = None
+        self.cgroups: processes.ContainerCgroups | None = None
+        self.writable_layer: Path | None = None
+        """The host directory in which the engine stores writes to the container's root file system."""
+        self.reached: set[Condition] = set()
+        self.running = self.finished = False
+        self.problem = "has not started"
+        self.code = 0
+        self.first_started_s = 0.0
+        self.port_targets: dict[ContainerPort, tuple[str, int]] = {}
+        self._last_line = ""
+        self._output: asyncio.Task[None] | None = None
+        self._cleanup = ExitStack()
+
+    async def _call(self, method: str, what: str) -> Any:
+        return await asyncio.to_thread(self.pod.engine.call, method, f"/containers/{self.name}/{what}")
+
+    async def attach(self) -> None:
+        """Attach to the container's output, and connect it to the pod's network.
+
+        On attach, Podman creates the namespaces and mounts but does not run the program yet. Docker has to
+        start it first.
+        """
+        pod = self.pod
+        try:
+            reader, writer = await open_stream(
+                pod.engine.url, f"/containers/{self.name}/attach?stream=1&stdout=1&stderr=1"
+            )
+        except EnvironmentCallError as error:
+            raise make_error(error.code, f"{self.program.name}: {error.message}") from None
+        self._cleanup.callback(writer.close)
+        self._output = pod.spawn(self._copy_output(reader))
+        if not pod.plan.capabilities.is_podman:
+            await self._call("POST", "start")
+        info = await self._call("GET", "json")
+        self.init_process = ProcessIdentity.of(info["State"]["Pid"])
+        if self.init_process is None:
+            return
+        self.cgroups = processes.ContainerCgroups(self.init_process.pid, info["Id"])
+        pod.publish_report()
+        if pod.plan.capabilities.is_podman and pod.root_host_id:
+            processes.make_stdio_accessible(self.init_process.pid)
+        if pod.plan.capabilities.is_podman and self.writable_layer is None:
+            upper = (info["GraphDriver"]["Data"] or {}).get("UpperDir")
+            self.writable_layer = (
+                Path(upper) if upper else await asyncio.to_thread(pod.mount_root, self.program.name)
+            )
+            if not upper:
+                size_bytes = await asyncio.to_thread(
+                    mounts.measure_disk_usage, [self.writable_layer], sys.maxsize
+                )
+                pod.written_bytes_max += size_bytes
+        self.network = network.ContainerNetwork(
+            self.init_process.pid, pod.addresses.by_container[self.program.name]
+        )
+        self._cleanup.callback(self.network.close)
+        if not self.program.network_of:
+            self.network.attach_interfaces()
+            if self.program.networks and 53 not in (
+                *self.image.ports,
+                *(port.number for port in pod.ports),
+            ):
+                self.network.serve_dns(pod.addresses.resolvable_hosts(self.program))
+            for port, handler in enumerate(pod.outbound_handlers, plan.FIRST_OUTBOUND_PORT):
+                await self.network.serve(port, handler)
+
+    async def _copy_output(self, reader: asyncio.StreamReader) -> None:
+        rests = {1: b"", 2: b""}
+        async for stream, piece in read_stream_chunks(reader, multiplexed=not self.program.tty):
+            *lines, rests[stream] = (rests[stream] + piece).split(b"\n")
+            if len(rests[stream]) > LINE_BYTES_MAX:
+                lines.append(rests[stream])
+                rests[stream] = b""
+            self._write_log_lines(stream, lines)
+        for stream, rest in rests.items():
+            self._write_log_lines(stream, [rest] if rest else [])
+
+    def _write_log_lines(self, stream: int, lines: list[bytes]) -> None:
+        before = f"{self.program.name} | ".encode() if len(self.pod.containers) > 1 else b""
+        file = (sys.stdout if stream == 1 else sys.stderr).buffer
+        file.write(b"".join(before + line.rstrip(b"\r") + b"\n" for line in lines))
+        last = next((line for line in reversed(lines) if line.strip()), b"")
+        self._last_line = last[:300].decode(errors="replace").strip() or self._last_line
+
+    async def supervise(self) -> None:
+        """Wait for the container's dependencies, then run and restart it until it has finished for good."""
+        pod, program = self.pod, self.program
+        awaited: dict[str, Condition] = {program.network_of: "started"} if program.network_of else {}
+        for name, condition in (awaited | program.depends_on).items():
+            other = pod.containers[name]
+            self._set_status(
+                f"is waiting for {name}" + ("" if other.program.essential else f" to be {condition}")
+            )
+            await pod.wait_until(functools.partial(other.is_condition_settled, condition))
+            if condition not in other.reached:
+                raise make_error(
+                    "not_started", f"{program.name} depends on {name}. {other.describe_exit().message}"
+                )
+        failures, pause_s = 0, 0.25
+        while not pod.ending.is_set():
+            excused = any(one.is_starting_up() for one in pod.containers.values() if self._may_need(one))
+            started_s = time.monotonic()
+            exit = await self._run()
+            if time.monotonic() - started_s > STARTUP_WINDOW_S:
+                failures, pause_s = 0, 0.25
+            failures += bool(self.code) and not excused
+            again = program.restart == "always" or (program.restart == "on-failure" and bool(self.code))
+            is_critical = program.essential or self is pod.primary_container
+            if not again or not self._can_restart_alone() or (failures >= FAILURES_MAX and is_critical):
+                self.finished = True
+                needed = self is pod.primary_container or all(one.finished for one in pod.containers.values())
+                if needed or (is_critical and (again or self.code)):
+                    pod.end(exit)
+                else:
+                    self._set_status("")
+                return
+            if not pod.ending.is_set():
+                log_warning(f"{exit.message} Restarting it.")
+                self._set_status(f"exited with code {self.code}" if self.code else "")
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, RESTART_S_MAX if self.code and is_critical else STARTUP_WINDOW_S)
+
+    def _may_need(self, other: PodContainer) -> bool:
+        return other is not self and not other.waits_for(self.program.name)
+
+    def waits_for(self, name: str) -> bool:
+        """Return whether this container depends on the container `name`, directly or transitively."""
+        behind = {name}
+        for one in self.pod.containers.values():
+            if behind & {*one.program.depends_on, one.program.network_of}:
+                behind.add(one.program.name)
+        return self.program.name in behind - {name}
+
+    def _can_restart_alone(self) -> bool:
+        others = [one.program for one in self.pod.containers.values() if one is not self]
+        shares_network = any(one.network_of == self.program.name for one in others)
+        return bool(others) and not shares_network and not plan.has_volume_subpath(self.program)
+
+    def is_condition_settled(self, condition: Condition) -> bool:
+        """Return whether the container has reached `condition` or has finished without reaching it."""
+        return condition in self.reached or self.finished
+
+    def is_unchecked_database(self) -> bool:
+        """Return whether this looks like a database without a health check, so the pod should wait for its
+        port.
+
+        Until such a container listens, users would see errors. Workers, which never listen, are recognized by
+        sharing their application's image.
+        """
+        alone = sum(one.image.id == self.image.id for one in self.pod.containers.values()) == 1
+        checked = self.program.healthcheck is not None and bool(self.program.healthcheck.command)
+        return (
+            alone
+            and bool(self.image.volumes)
+            and self.program.essential
+            and not checked
+            and self is not self.pod.primary_container
+        )
+
+    def is_starting_up(self) -> bool:
+        """Return whether the container is still starting, so that failures of other containers are
+        excused.
+        """
+        young = not self.first_started_s or time.monotonic() - self.first_started_s < STARTUP_WINDOW_S
+        silent = bool(self.image.ports) and not (self.network and self.network.list_listening_ports(False))
+        return young and not self.finished and (bool(self.problem) or silent)
+
+    async def _run(self) -> ReplicaExit:
+        if self._output is None:
+            await self.attach()
+        self.running = True
+        if self.pod.plan.capabilities.is_podman:
+            await asyncio.to_thread(self.pod.start, self)
+        self.first_started_s = self.first_started_s or time.monotonic()
+        self.reached.add("started")
+        checking = self.pod.spawn(self._monitor_health(self.program.healthcheck or HealthCheck()))
+        if self.init_process is not None:
+            # The engine's wait call uses a whole CPU core with Podman 4.3.
+            await wait_for_process_exit(self.init_process)
+        checking.cancel()
+        out_of_memory = self.cgroups is not None and self.cgroups.ran_out_of_memory()
+        self.init_process, self.cgroups, self.network, self.port_targets = None, None, None, {}
+        self._set_status("has exited")
+        while (found := (await self._call("GET", "json"))["State"])["Running"]:  # noqa: ASYNC110 - see POLL_S
+            await asyncio.sleep(POLL_S)
+        assert self._output is not None, "the container was attached"
+        await asyncio.wait([self._output], timeout=OUTPUT_DRAIN_S)
+        self._cleanup.close()
+        self._output, self.running, self.code = None, False, int(found["ExitCode"])
+        if not self.code:
+            self.reached.add("completed")
+        self.pod.publish_report()
+        return self.describe_exit(bool(self.code and (out_of_memory or found.get("OOMKilled"))))
+
+    def describe_exit(self, out_of_memory: bool = False) -> ReplicaExit:
+        """Describe the container's last exit.
+
+        In a pod of several, quote its last line, which is hard to find.
+        """
+        who, text = "It", ""
+        if len(self.pod.containers) > 1:
+            who, text = (
+                f"The container {self.program.name}",
+                f' Its last log line was "{self._last_line}".' * bool(self._last_line),
+            )
+        if out_of_memory:
+            return ReplicaExit(
+                reason="out_of_memory", message=f"{who} needed more memory than its limit allows."
+            )
+        if self.code in SIGNAL_EXIT_CODES:
+            # Not every engine reports an out-of-memory kill.
+            hint = ", possibly because it ran out of memory" if self.code - 128 == signal.SIGKILL else ""
+            return ReplicaExit(
+                reason="killed",
+                signal=self.code - 128,
+                message=f"{who} was killed by signal {self.code - 128}{hint}.",
+            )
+        message = f"{who} exited with code {self.code}.{text}{_ids_hint(self._last_line)}"
+        return ReplicaExit(reason="exited", code=self.code, message=message)
+
+    async def _monitor_health(self, check: HealthCheck) -> None:
+        if not check.command:
+            self.reached.add("healthy")
+            self._set_status("")
+            return
+        self._set_status("is not healthy yet")
+        # Databases pass their check during initialization, before they listen. Docker also waits one
+        # interval.
+        until_s = time.monotonic() + max(check.interval_s, EXPECTED_PORT_WAIT_S) * bool(self.image.ports)
+        while time.monotonic() < until_s and not (self.network and self.network.list_listening_ports(False)):  # noqa: ASYNC110 - see POLL_S
+            await asyncio.sleep(POLL_S)
+        failures = 0
+        while True:
+            try:
+                problem, text = await run_health_command(self.pod.engine, self.name, check)
+            except EnvironmentCallError as error:
+                problem, text = error.message.rstrip("."), ""
+            failures = failures + 1 if problem else 0
+            if not problem:
+                self.reached.add("healthy")
+                self._set_status("")
+            elif self.problem or failures >= check.retries:
+                self._set_status(f"is not healthy: {problem}" + (f" ({text})" if text else ""))
+            pause_s = max(check.interval_s, CHECK_SOON_S if problem else CHECK_HEALTHY_S)
+            await asyncio.sleep(CHECK_SOON_S if self.problem else pause_s)
+
+    def _set_status(self, problem: str) -> None:
+        self.problem = problem
+        self.pod.publish_report()
+
+    def expected_ports(self, port: ContainerPort) -> list[int]:
+        """Return the port numbers at which the container is expected to serve `port`, most likely first."""
+        text = self.program.env.get("PORT", "")
+        exposed = sorted(
+            self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
+        )
+        return [port.number] if port.number else [int(text)] if text.isdecimal() else exposed
+
+    def resolve_port(self, port: ContainerPort) -> tuple[str, int] | None:
+        """Return the address and port inside the container that serve `port`, or None if nothing
+        listens yet.
+        """
+        if port not in self.port_targets and self.network is not None and self.first_started_s:
+            # A loopback-only listener may be a database that is initializing and has no password yet.
+            found = self.network.list_listening_ports(port.protocol == "http" or not self.program.networks)
+            usual = self.expected_ports(port)
+            numbers = usual[:1]
+            if not port.number and (
+                not usual or time.monotonic() - self.first_started_s > EXPECTED_PORT_WAIT_S
+            ):
+                numbers = [
+                    *usual,
+                    *sorted(self.network.list_listening_ports(False)),
+                    *([] if usual else sorted(found)),
+                ]
+            if number := next((number for number in numbers if number in found), 0):
+                if port.number or number in usual[:1] or not usual:
+                    self.port_targets[port] = found[number], number
+                return found[number], number
+        return self.port_targets.get(port)
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the container's init process, if it is running."""
+        if self.init_process is not None and self.init_process.is_alive():
+            with suppress(ProcessLookupError):
+                os.kill(self.init_process.pid, number)
+
+    async def stop(self) -> None:
+        """Stop the container after its dependents, which get half of the grace period.
+
+        The driver kills whatever is left after the full grace period.
+        """
+        needing = [one for one in self.pod.containers.values() if one.waits_for(self.program.name)]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.pod.spec.specification.stop_grace_s / 2):
+                await self.pod.wait_until(lambda: not any(one.running for one in needing))
+        if self.running:
+            self.send_signal(plan.stop_signal(self.program))
+            await self.pod.wait_until(lambda: not self.running)
+
+
+def _ids_hint(text: str) -> str:
+    alone = Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+    return (
+        f" {NO_SUBUIDS_HINT}"
+        if alone and any(word in text.lower() for word in ("invalid argument", "not permitted", "unmapped"))
+        else ""
+    )
+
+
+class Pod:
+    """Runs all containers of one replica.
+
+    It also implements `SupervisedWorkload` for the capture supervisor, which calls it from another thread.
+    """
+
+    def __init__(self, pod_plan: plan.PodPlan, root_host_id: int) -> None:
+        self.plan, self.spec, self.engine = pod_plan, pod_plan.spec, ContainerEngine(pod_plan.engine)
+        self.root_host_id = root_host_id
+        self._paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
+        self._programs = plan.resolve_containers(pod_plan.spec)
+        self.containers = {
+            program.name: PodContainer(self, program, image) for program, image in self._programs
+        }
+        self.addresses = network.PodAddressTable([program for program, _ in self._programs])
+        self.ports, self._primary_port = plan.list_ports(pod_plan.spec), plan.get_primary_port(pod_plan.spec)
+        self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
+        self._inbound, self._outbound = network.PodConnectionLimiter(), network.PodConnectionLimiter()
+        self.outbound_handlers = [
+            self._outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line)
+            for line in pod_plan.outbound_preambles
+            if pod_plan.spec.workload_api
+        ]
+        self.written_bytes_max = pod_plan.written_bytes_max
+        self.ending = asyncio.Event()
+        self._report = plan.PodReport()
+        self._changed = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._freezer = Freezer(self._list_cgroups, processes.set_frozen, self._list_pids_without_cgroup)
+        self._freeze_lock = threading.Lock()
+        """Held during a freeze, and while volumes are seeded so that a partial seed is never captured."""
+        self._holds_freeze_lock = False
+        self._supervisor: CaptureSupervisor | None = None
+
+    # --- lifecycle ---
+
+    async def run(self) -> int:
+        """Start the pod, wait until it ends, clean up, and return the main container's exit code."""
+        first = self.containers[plan.get_default_container(self.spec)]
+        self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
+        for number in FORWARDED_SIGNALS:
+            self._loop.add_signal_handler(number, first.send_signal, number)
+        await self.spawn(self._start_pod())
+        await self.ending.wait()
+        stopping = [self.spawn(one.stop()) for one in self.containers.values()]
+        await asyncio.wait(
+            stopping, timeout=self.spec.specification.stop_grace_s if self._report.exit else None
+        )
+        for task in self._tasks:
+            task.cancel()
+        for one in self.containers.values():
+            one.send_signal(signal.SIGKILL)
+        await asyncio.gather(
+            *(wait_for_process_exit(one.init_process) for one in self.containers.values() if one.init_process)
+        )
+        if self._supervisor is not None:
+            await asyncio.to_thread(self._supervisor.end)
+        try:
+            for one in reversed(self.containers.values()):
+                await asyncio.to_thread(self.engine.remove, one.name)
+            self._report.containers_removed = True
+        except EnvironmentCallError as error:
+            log_warning(f"the containers will be removed later: {error.message}")
+        self._report.exit = self._report.exit or first.describe_exit()
+        self.publish_report()
+        return first.code
+
+    def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Run a coroutine as a background task. If it raises an exception, the replica ends."""
+
+        async def guarded() -> None:
+            try:
+                await work
+            except Exception as error:
+                reason = (
+                    error.message
+                    if isinstance(error, EnvironmentCallError)
+                    else f"{type(error).__name__}: {error}"
+                )
+                message = f"The pod cannot run: {reason.rstrip('.')}.{_ids_hint(reason)}"
+                self.end(ReplicaExit(reason="lost" if self._report.ready else "not_started", message=message))
+
+        task = asyncio.create_task(guarded())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: work.close())
+        return task
+
+    def end(self, exit: ReplicaExit, at_once: bool = False) -> None:
+        """Begin shutting down the pod, killing its containers if `at_once`.
+
+        Only the first `exit` is reported.
+        """
+        if not self.ending.is_set():
+            self._report.exit = exit
+            self.ending.set()
+        for one in self.containers.values() if at_once else ():
+            one.send_signal(signal.SIGKILL)
+
+    async def wait_until(self, predicate: Callable[[], bool]) -> None:
+        """Wait until `predicate` is true. It is evaluated again after each `publish_report`."""
+        while not predicate():
+            await self._changed.wait()
+
+    def publish_report(self) -> None:
+        """Wake the tasks that wait for a state change, and write the pod's report file for the driver."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+        report, containers = self._report, self.containers.items()
+        report.problem = self._describe_problem()
+        report.init_processes = {name: one.init_process for name, one in containers if one.init_process}
+        report.freezers = [
+            str(one.cgroups.freezer) for _, one in containers if one.cgroups and one.cgroups.freezer
+        ]
+        try:
+            write_atomically(self._paths.path / plan.REPORT_FILE, msgspec.json.encode(report))
+        except OSError as error:
+            log_warning(f"cannot write the pod's status report: {error}")
+
+    def _describe_problem(self) -> str:
+        for name, one in self.containers.items():
+            if one.problem and one.program.essential:
+                return f"the container {name} {one.problem}"
+            if not self._report.ready and one.is_unchecked_database() and one.is_starting_up():
+                return f"the container {name} is not listening yet"
+        if (
+            self._report.ready
+            or not (self.primary_container and self._primary_port)
+            or self.primary_container.resolve_port(self._primary_port)
+        ):
+            return ""
+        usual = " or ".join(map(str, self.primary_container.expected_ports(self._primary_port)))
+        found = (
+            self.primary_container.network.list_listening_ports(True)
+            if self.primary_container.network
+            else {}
+        )
+        others = ", ".join(f"{address}:{port}" for port, address in sorted(found.items())[:8])
+        where = (f" on port {usual}" if usual else "") + (f", only on {others}" if others else "")
+        return f"nothing in the container {self._primary_port.container} listens{where}"
+
+    async def _start_pod(self) -> None:
+        network.create_pod_network(len(self.addresses.networks))
+        if self.spec.volume_dir:
+            self._supervisor = supervisor = self._start_capture(
+                self.spec.specification.volume or VolumeSpec()
+            )
+            while not (self.ending.is_set() or await asyncio.to_thread(supervisor.wait_materialized, POLL_S)):
+                if supervisor.error:
+                    raise make_error("not_started", supervisor.error)
+        if self.ending.is_set():
+            return
+        self._report.materialized = True
+        self.publish_report()
+        await asyncio.to_thread(self._create_containers, await self._open_listeners())
+        await asyncio.wait(
+            [self.spawn(one.attach()) for one in self.containers.values() if not one.program.network_of]
+        )
+        if not self.ending.is_set():
+            for work in (
+                *(one.supervise() for one in self.containers.values()),
+                self._wait_until_ready(),
+                self._watch_resource_usage(),
+                self._watch_disk(),
+            ):
+                self.spawn(work)
+
+    def _create_containers(self, api_directory: Path | None) -> None:
+        if not self.plan.capabilities.is_podman:
+            (one,) = self.containers.values()
+            self.engine.call(
+                "POST",
+                f"/containers/create?name={one.name}",
+                plan.build_docker_request(self.plan, one.program, one.image, api_directory),
+            )
+            return
+        directories = mounts.PodMounts(
+            self.spec, self._paths.scratch, plan.get_secrets_dir(self.spec.replica), self.root_host_id
+        )
+        more = {}
+        if usual := self.plan.capabilities.seccomp_profile:
+            stricter = self._paths.scratch / "system-calls.json"
+            stricter.write_bytes(plan.deny_namespace_creation(Path(usual).read_bytes()))
+            more["seccomp_profile_path"] = str(stricter)
+        with self._freeze_lock:
+            for program, image in self._programs:
+                mounted = directories.prepare_mounts(program, self.addresses.render_etc_files(program))
+                mounted += (
+                    [mounts.make_bind_mount(api_directory, plan.WORKLOAD_API_DIR, read_only=True)]
+                    if api_directory
+                    else []
+                )
+                request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
+                self.engine.call("POST", f"{LIBPOD}/containers/create", request | more)
+            directories.seed(self._programs, functools.cache(self.mount_root))
+
+    def mount_root(self, program: str) -> Path:
+        """Mount the root file system of the container `program`, and return its host path. This blocks."""
+        return Path(self.engine.call("POST", f"{LIBPOD}/containers/{self.containers[program].name}/mount"))
+
+    async def _wait_until_ready(self) -> None:
+        while problem := self._describe_problem():
+            if problem != self._report.problem:
+                self.publish_report()
+            await asyncio.sleep(POLL_S)
+        self._report.ready = not self.ending.is_set()
+        self.publish_report()
+
+    # --- inbound and outbound connections ---
+
+    async def _open_listeners(self) -> Path | None:
+        """Start the pod's listeners, and return the directory with the containers' workload API socket.
+
+        That socket is a proxy, because only the node's owner can access the agent's own socket.
+        """
+        listeners = {
+            socket.socket(fileno=LISTENER): self._on_endpoint_connection,
+            listen_on(self._paths.ports): self._on_port_connection,
+        }
+        for listener, serve in listeners.items():
+            await asyncio.start_unix_server(
+                self._inbound.limit(serve), sock=listener, backlog=network.CONNECTIONS_MAX
+            )
+        if self.spec.workload_api is None:
+            return None
+        api_directory = make_private_directory(self._paths.path / "door")
+        directory = os.open(api_directory, os.O_PATH)
+        try:
+            # The full path may be too long for a Unix socket.
+            listener = listen_on(Path(f"/proc/self/fd/{directory}/{plan.WORKLOAD_API_SOCKET}"))
+        finally:
+            os.close(directory)
+        # Other host users cannot reach this directory, and the container may run as any user.
+        (api_directory / plan.WORKLOAD_API_SOCKET).chmod(0o666)
+        api_directory.chmod(0o755)
+        await asyncio.start_unix_server(self._outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
+        return api_directory
+
+    async def _on_endpoint_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        if self._primary_port is not None:
+            await self._forward_connection(self._primary_port, (reader, writer))
+
+    async def _on_port_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        port = msgspec.json.decode(await reader.readuntil(), type=ContainerPort)
+        if port not in self.ports:  # The port belongs to another version of the service.
+            return
+        find = self.containers[port.container].resolve_port
+        # Raw TCP access to an HTTP port would let a client forge identity headers.
+        http_targets = (
+            find(one) for one in self.ports if (one.container, one.protocol) == (port.container, "http")
+        )
+        if port.protocol != "tcp" or find(port) not in http_targets:
+            await self._forward_connection(port, (reader, writer))
+
+    async def _forward_connection(self, port: ContainerPort, client: network.StreamPair) -> None:
+        container = self.containers[port.container]
+        inside = container.network
+        if inside is not None and port.protocol == "udp":
+            await network.relay_datagrams(
+                client, await inside.connect(inside.address, port.number, socket.SOCK_DGRAM)
+            )
+        elif inside is not None and (found := container.resolve_port(port)):
+            try:
+                upstream = await inside.connect(*found)
+            except ConnectionRefusedError:
+                container.port_targets.pop(port, None)
+                raise
+            await network.relay_streams(client, await asyncio.open_connection(sock=upstream))
+
+    # --- limits of the whole pod ---
+
+    async def _watch_resource_usage(self) -> None:
+        """Enforce the service's limits on the sum of all containers.
+
+        The kernel enforces them only on each.
+        """
+        limits = self.spec.specification.limits.bounds
+        while len(self.containers) > 1:
+            await asyncio.sleep(WATCH_S)
+            uses = [one.cgroups.read_usage() for one in self.containers.values() if one.cgroups]
+            exceeded = [
+                name for name, limit in limits.items() if sum(use.get(name, 0) for use in uses) > limit
+            ]
+            if "memory_bytes" in exceeded:
+                self.end(
+                    ReplicaExit(
+                        reason="out_of_memory",
+                        message="Its containers together needed more memory than the service's limit allows.",
+                    ),
+                    at_once=True,
+                )
+            elif exceeded:
+                self.abort(f"its containers had more than {limits['processes']} processes together")
+
+    async def _watch_disk(self) -> None:
+        free, measured_s = dict[Path, int](), 0.0
+        while True:
+            await asyncio.sleep(WATCH_S)
+            directories = [
+                self._paths.scratch,
+                *(one.writable_layer for one in self.containers.values() if one.writable_layer),
+            ]
+            now = {directory: mounts.free_bytes(directory) for directory in directories}
+            filling = any(
+                free.get(directory, 0) - free_bytes > RESCAN_FRACTION * self.plan.written_bytes_max
+                for directory, free_bytes in now.items()
+            )
+            if filling or time.monotonic() - measured_s > UNMEASURED_S_MAX:
+                if violation := await asyncio.to_thread(self._check_disk_quota, directories):
+                    self.abort(violation)
+                free, measured_s = now, time.monotonic()
+
+    def _check_disk_quota(self, directories: Iterable[Path]) -> str:
+        if (
+            mounts.measure_disk_usage(directories, self.written_bytes_max)
+            + mounts.count_deleted_open_bytes(self.list_pids())
+            > self.written_bytes_max
+        ):
+            return (
+                f"it wrote more than {self.plan.written_bytes_max >> 20} MiB outside its volumes; add a "
+                "volume for that data"
+            )
+        # The sidecar enforces the size of captured files. This check also covers excluded files.
+        bytes_max = (
+            self.spec.specification.volume or VolumeSpec()
+        ).max_size_bytes + self.plan.written_bytes_max
+        if (
+            self.spec.volume_dir
+            and mounts.measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max
+        ):
+            return f"its volumes exceed {bytes_max >> 20} MiB"
+        return ""
+
+    # --- change capture ---
+
+    def _start_capture(self, volume: VolumeSpec) -> CaptureSupervisor:
+        from colla.environments import sandbox
+
+        root = Path(self.spec.volume_dir)
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ready = root / READY_DIR.decode()
+        # While the root is still owned by this user, as the node created it, no container can modify it.
+        if (
+            root.stat().st_uid == os.getuid() != self.root_host_id
+            and ready.is_dir()
+            and not ready.is_symlink()
+        ):
+            for path in (*ready.iterdir(), ready):
+                os.chown(path, self.root_host_id, self.root_host_id, follow_symlinks=False)
+        os.chown(root, self.root_host_id, self.root_host_id)
+        sidecar_config = SidecarConfig(
+            root=jail.VOLUME_ROOT,
+            folders=[
+                to_volume_path(directory) for directory in (VOLUMES, *plan.list_persistent_paths(self.spec))
+            ],
+            ignore=list(volume.exclude),
+            bytes_max=volume.max_size_bytes,
+            owners=True,
+            filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
+        )
+        system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_DIRECTORIES) if Path(name).is_dir())
+        visible_paths = (
+            *system,
+            *sandbox.interpreter_directories(),
+            sandbox.get_import_root() / "colla/capture",
+        )
+        words = (
+            self.root_host_id,
+            plan.ID_COUNT,
+            root,
+            make_private_directory(self._paths.scratch / "jail"),
+            *visible_paths,
+        )
+        before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
+        return CaptureSupervisor(sidecar_config, listen_on(self._paths.capture_socket).detach(), self, before)
+
+    def _running_cgroups(self) -> dict[int, processes.ContainerCgroups]:
+        both = ((one.init_process, one.cgroups) for one in self.containers.values() if one.running)
+        return {first.pid: groups for first, groups in both if first and groups}
+
+    def list_pids(self) -> list[int]:
+        """Return the host pids of all processes in all running containers."""
+        found = {first: groups.pids() for first, groups in self._running_cgroups().items()}
+        return (
+            [pid for container_pids in found.values() for pid in container_pids]
+            if all(found.values())
+            else processes.list_container_pids(found)
+        )
+
+    def _list_cgroups(self) -> list[Path]:
+        return [groups.freezer for groups in self._running_cgroups().values() if groups.freezer]
+
+    def _list_pids_without_cgroup(self) -> list[int]:
+        init_pids = [pid for pid, groups in self._running_cgroups().items() if groups.freezer is None]
+        return processes.list_container_pids(init_pids) if init_pids else []
+
+    def freeze(self, deadline_s: float) -> bool:
+        """Freeze all containers and block new starts.
+
+        Return whether that succeeded by the monotonic deadline.
+        """
+        self._holds_freeze_lock = self._freeze_lock.acquire(timeout=max(0.0, deadline_s - time.monotonic()))
+        return self._holds_freeze_lock and self._freezer.freeze(deadline_s)
+
+    def thaw(self) -> None:
+        """Resume all containers and allow starts again."""
+        self._freezer.thaw()
+        if self._holds_freeze_lock:
+            self._holds_freeze_lock = False
+            self._freeze_lock.release()
+
+    def start(self, container: PodContainer) -> None:
+        """Start a container's program. This blocks during a freeze, when the runtime could not start it."""
+        with self._freeze_lock:
+            self.engine.call("POST", f"/containers/{container.name}/start")
+
+    def abort(self, reason: str) -> None:
+        """Kill all containers immediately and report `reason`. This may be called from any thread."""
+        self._loop.call_soon_threadsafe(
+            self.end, ReplicaExit(reason="killed", message=f"It was killed because {reason}."), True
+        )
+
+
+async def _run(pod_plan: plan.PodPlan, root_host_id: int) -> int:
+    return await Pod(pod_plan, root_host_id).run()
+
+
+def main() -> int:
+    """Read the pod's plan, enter the engine's namespaces, run the pod, and return its exit code."""
+    path = Path(os.environ.pop(plan.CONFIG_VARIABLE))
+    pod_plan = msgspec.json.decode(path.read_bytes(), type=plan.PodPlan)
+    path.unlink()
+    root_host_id = plan.ROOT_HOST_ID if os.getuid() == 0 else 0
+    try:
+        if not root_host_id and pod_plan.capabilities.is_podman:
+            processes.enter_podman(pod_plan.engine_variables)
+        elif not root_host_id:
+            processes.enter_rootless_docker(pod_plan.engine)
+    except OSError as error:
+        log_warning(
+            f"Cannot enter the namespaces of this engine's containers ({error}). Use Podman, which works "
+            "without root."
+        )
+        return os.EX_UNAVAILABLE
+    return asyncio.run(_run(pod_plan, root_host_id))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

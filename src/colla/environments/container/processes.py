@@ -1,0 +1,119 @@
+"""Inspects and controls container processes from outside: namespaces (setns(2)), usage and freezing.
+
+This bypasses the engine, because each of its API calls takes longer than a whole freeze may.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from colla.environments.cgroups import FREEZER_FILES, ROOT
+from colla.environments.container.jail import NAMESPACES, system_call
+
+UNRECLAIMABLE_MEMORY: Final = ("anon", "shmem", "rss")
+"""The keys in `memory.stat`, of either cgroup version, for memory that the kernel cannot reclaim."""
+
+
+def enter_namespaces(pid: int, *kinds: str) -> None:
+    """Join the given namespaces of another process. Call this before starting threads. Raises `OSError`."""
+    for kind in kinds:
+        with Path(f"/proc/{pid}/ns/{kind}").open("rb") as namespace:
+            system_call("setns", namespace.fileno(), NAMESPACES[kind])
+
+
+def enter_podman(variables: dict[str, str]) -> None:
+    """Join rootless Podman's user and mount namespaces as root. Raises `OSError`."""
+    words = ["podman", "unshare", "sh", "-c", "echo $$; read -r _; true"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, env=variables, cwd="/", stdin=pipe, stdout=pipe, stderr=pipe) as inside:
+        assert inside.stdout is not None, "it was given a pipe"
+        pid = inside.stdout.readline()
+        if not pid:
+            raise OSError(f"`podman unshare` failed: {inside.communicate()[1].decode(errors='replace')}")
+        enter_namespaces(int(pid), "user", "mnt")
+
+
+def enter_rootless_docker(url: str) -> None:
+    """Join the user namespace of the rootless Docker daemon at `url`. Raises `OSError`."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(url.removeprefix("unix://"))
+        enter_namespaces(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), "user")
+
+
+def make_stdio_accessible(pid: int) -> None:
+    """Let any user reopen the stdio pipes of a container that has not started yet.
+
+    The engine owns these pipes, and web servers reopen them as /dev/stderr.
+    """
+    for stream in (Path(f"/proc/{pid}/fd/{number}") for number in range(3)):
+        if stream.is_fifo():
+            stream.chmod(0o666)
+
+
+def list_container_pids(init_pids: Iterable[int]) -> list[int]:
+    """Return all pids in the PID namespaces of these init processes. Containers cannot create nested ones."""
+    wanted = {_namespace(str(pid)) for pid in init_pids} - {"", _namespace("self")}
+    return [int(name) for name in os.listdir("/proc") if name.isdigit() and _namespace(name) in wanted]  # noqa: PTH208 - within a pause
+
+
+def _namespace(pid: str) -> str:
+    try:
+        return os.readlink(f"/proc/{pid}/ns/pid")  # noqa: PTH115 - within a pause
+    except OSError:  # The process has exited or belongs to another user.
+        return ""
+
+
+class ContainerCgroups:
+    """The cgroups that the engine created for one container. A rootless engine may create none."""
+
+    def __init__(self, pid: int, container_id: str) -> None:
+        self._directories: list[Path] = []
+        for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if container_id in path:
+                self._directories.append(ROOT / controllers / path.lstrip("/"))
+        files = (
+            directory / names[1] for directory in self._directories for names, _ in FREEZER_FILES.values()
+        )
+        self.freezer = next((file for file in files if os.access(file, os.W_OK)), None)
+
+    def _lines(self, name: str) -> list[list[str]]:
+        for directory in self._directories:
+            with suppress(OSError):  # The file belongs to another controller, or the container has exited.
+                return [line.split() for line in (directory / name).read_text().splitlines()]
+        return []
+
+    def pids(self) -> list[int]:
+        """Return the container's pids, or an empty list if it has no cgroup."""
+        return [int(line[0]) for line in self._lines("cgroup.procs")]
+
+    def read_usage(self) -> dict[str, int]:
+        """Return the current usage, keyed by limit name: `memory_bytes` and `processes`."""
+        memory = sum(int(line[1]) for line in self._lines("memory.stat") if line[0] in UNRECLAIMABLE_MEMORY)
+        return {
+            "memory_bytes": memory,
+            "processes": sum(int(line[0]) for line in self._lines("pids.current")),
+        }
+
+    def ran_out_of_memory(self) -> bool:
+        """Return whether the OOM killer has hit the container, as far as its cgroup still exists."""
+        lines = self._lines("memory.events") + self._lines("memory.oom_control")
+        return any(line[0] == "oom_kill" and line[1] != "0" for line in lines)
+
+
+def set_frozen(freezer: Path, frozen: bool) -> bool:
+    """Freeze or thaw a cgroup through its freezer file, and return whether it is fully frozen or gone."""
+    names, (on, off, frozen_marker) = FREEZER_FILES[1 if freezer.name == "freezer.state" else 2]
+    try:
+        freezer.write_text(on if frozen else off)
+        return frozen_marker in freezer.with_name(names[2]).read_text()
+    except OSError:
+        if freezer.exists():
+            raise
+        return True

@@ -1,0 +1,1017 @@
+"""The environment server that all built-in environments share: serves the protocol and tracks replicas.
+
+The server owns its runtime directory, by holding its lock, and every replica in it. Each kind of environment
+supplies an `EnvironmentDriver`, which launches replicas, and a `RunningReplica`. Neither knows about HTTP,
+events or records.
+
+A replica goes through starting → ready ⇄ unhealthy → exited, with stopping before the exit if a stop was
+requested. The server never restarts a replica; that is the executor's decision. A replica's record is written
+before each event is emitted, so a restarted server reports the same history. At startup the server adopts the
+replicas that still run and reports the others as exited. If the server is signaled or killed, replicas keep
+running where their kind allows it. Only the `shut_down` call stops them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import re
+import signal
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+
+import msgspec
+from aiohttp import web
+
+import colla
+from colla.atomic_file import write_atomically
+from colla.environments.protocol import (
+    BODY_BYTES_MAX,
+    CALLS,
+    EVENTS_RETAINED_MAX,
+    EXIT_LINES_MAX,
+    PROTOCOL_VERSION,
+    CaptureSocketResponse,
+    EmptyProtocolResponse,
+    EnvironmentCallError,
+    EnvironmentEvent,
+    EnvironmentHandshake,
+    EnvironmentHealth,
+    EnvironmentInfo,
+    FreezeRequest,
+    FreezeStatus,
+    PrepareProgress,
+    PrepareRequest,
+    ProtocolErrorResponse,
+    ProtocolStruct,
+    RecoverReplicaRequest,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaExit,
+    ReplicaExitedEvent,
+    ReplicaList,
+    ReplicaLogLine,
+    ReplicaPhase,
+    ReplicaReadyEvent,
+    ReplicaSignal,
+    ReplicaSpec,
+    ReplicaStartedEvent,
+    ReplicaStats,
+    ReplicaStatus,
+    ReplicaUnhealthyEvent,
+    ReplicaUnixEndpoint,
+    SignalReplicaRequest,
+    StartReplicaRequest,
+    StartReplicaResponse,
+    StopReplicaRequest,
+    StopSignal,
+    UnpersistedWriteEvent,
+)
+from colla.environments.runtime import (
+    ReplicaPaths,
+    ReplicaRecord,
+    RuntimeDirectory,
+    listen_on,
+    log_warning,
+    make_error,
+    remove_stale_socket_directories,
+    remove_tree,
+)
+from colla.http_head import probe
+from colla.model.public_json import decode_public
+from colla.model.service import HealthCheck, LimitName
+
+# -- interfaces that each kind of environment implements --
+
+
+class RunningReplica(Protocol):
+    """A driver's handle on one replica that it has launched or adopted."""
+
+    @property
+    def handle(self) -> str:
+        """An opaque string with which the driver can find the replica after the server restarts."""
+
+    @property
+    def limits_enforced(self) -> tuple[LimitName, ...]:
+        """The names of the limits that are enforced for this replica."""
+
+    async def wait_until_listening(self) -> None:
+        """Wait until the replica's endpoint accepts connections.
+
+        This is canceled when the start period ends.
+        """
+
+    async def wait_for_exit(self) -> ReplicaExit:
+        """Wait until all of the replica's processes have exited and its resources are released."""
+
+    async def stop(self, signal: StopSignal, grace_s: float) -> None:
+        """Signal the replica, kill it after `grace_s` seconds, and return once all its processes have
+        exited.
+        """
+
+    async def signal(self, signal: ReplicaSignal) -> None:
+        """Send a signal to the replica's program (capability `signal`)."""
+
+    async def get_health_error(self) -> str:
+        """Return why the health check command last failed, or "" if it passed (capability
+        `check_command`).
+        """
+
+    def explain_not_listening(self) -> str:
+        """Return a diagnosis of why the program is not accepting connections, or "" if there is none."""
+
+    def stats(self) -> ReplicaStats:
+        """Return the replica's current resource usage."""
+
+
+@runtime_checkable
+class SupportsExec(Protocol):
+    """A `RunningReplica` that can run commands beside its program (capability `exec`)."""
+
+    def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command, and yield its output and finally its exit code.
+
+        Closing the iterator kills the command. Raises `EnvironmentCallError`.
+        """
+
+
+@runtime_checkable
+class SupportsFreeze(Protocol):
+    """A `RunningReplica` whose program can be frozen (capability `freeze`)."""
+
+    def freeze(self, request: FreezeRequest) -> AsyncIterator[FreezeStatus]:
+        """Freeze the program, and yield a status when it is frozen and another when it has resumed.
+
+        Closing the iterator thaws the program early. Raises `EnvironmentCallError`.
+        """
+
+
+@runtime_checkable
+class SupportsCapture(Protocol):
+    """A `RunningReplica` that runs a capture sidecar if it has a volume (capability `follow`)."""
+
+    async def wait_materialized(self) -> None:
+        """Wait until the volume's files are on disk. The replica's start period begins only then."""
+
+
+@runtime_checkable
+class SupportsScratchScan(Protocol):
+    """A `RunningReplica` whose scratch directory is scanned for data that should be in a volume."""
+
+    async def wait_for_unpersisted_write(self) -> str:
+        """Wait until the program appears to store data outside its volume, and return that directory."""
+
+
+make_builtin_info: Final = partial(
+    EnvironmentInfo,
+    protocol_versions=(PROTOCOL_VERSION,),
+    version=colla.__version__,
+    artifact_kinds=("folder",),
+)
+"""Creates an `EnvironmentInfo` with the fields that all of colla's own environments share."""
+
+
+class EnvironmentDriver(Protocol):
+    """The part of an environment server that is specific to one kind of environment."""
+
+    @property
+    def info(self) -> EnvironmentInfo:
+        """The environment's description, with the capabilities that work on this node."""
+
+    def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
+        """Raise `EnvironmentCallError` if this driver cannot run the replica on this node."""
+
+    def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
+        """Prepare the artifact at this path for running, and yield progress updates."""
+
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> RunningReplica:
+        """Start a replica that serves on `paths.endpoint`.
+
+        Raises:
+            EnvironmentCallError: The launch failed. Nothing is left running.
+        """
+
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> RunningReplica | None:
+        """Recover a replica that an earlier server launched, even if it has exited.
+
+        Return None if impossible.
+        """
+
+    async def abandon(self, paths: ReplicaPaths) -> None:
+        """Kill any processes that an earlier server launched for the replica at these paths."""
+
+    async def close(self) -> None:
+        """Stop the driver's helper processes. This is called after the last replica has stopped."""
+
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        """Return the replica's retained log lines numbered above `after`, in order."""
+
+
+# -- health probes: a minimal HTTP request over the replica's socket (RFC 9112) --
+
+
+HEALTHY_BELOW: Final = 400
+TCP_PROBE_HOLD_S: Final = 0.1
+"""A TCP probe passes if its connection stays open for this many seconds."""
+_PATH = re.compile(r"/[!-~]{0,2000}")
+
+
+def validate_health_check(health: HealthCheck) -> None:
+    """Raise `EnvironmentCallError` if the health check's settings are invalid."""
+    if health.path and not _PATH.fullmatch(health.path):
+        raise make_error(
+            "health_path_malformed",
+            f"{health.path!r} is not a valid health check path.",
+            "The path must begin with a slash.",
+        )
+    if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
+        raise make_error(
+            "health_check_malformed",
+            "A health check may set only one of path, tcp and command.",
+            "Choose one.",
+        )
+    if min(health.interval_s, health.timeout_s, health.start_period_s, health.retries) <= 0:
+        raise make_error(
+            "health_check_malformed",
+            "The interval, timeout, start period and retries of a health check must be greater than zero.",
+        )
+
+
+async def probe_http(socket: Path, path: str, timeout_s: float) -> str:
+    """Send `GET path` to a Unix socket. Return "" if the status is below 400, or else what went wrong."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            connect = asyncio.open_unix_connection(str(socket))
+            status = await probe(connect, path, ("Host", "localhost"), ("User-Agent", "colla-health"))
+    except TimeoutError:
+        return f"no response to GET {path} within {timeout_s:g} s"
+    except (OSError, ValueError) as error:
+        return f"GET {path} failed: {error}"
+    if status is None:
+        return f"GET {path} was not answered in HTTP"
+    return "" if status < HEALTHY_BELOW else f"GET {path} returned status {status}"
+
+
+async def probe_tcp(socket: Path, timeout_s: float) -> str:
+    """Connect to a Unix socket. Return "" if the connection stays open briefly, or else what went wrong.
+
+    Connecting alone proves nothing: the shim accepts every connection, and drops it if the program is not
+    listening.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await asyncio.open_unix_connection(str(socket))
+    except TimeoutError:
+        return f"no connection within {timeout_s:g} s"
+    except OSError as error:
+        return f"no connection: {error}"
+    try:
+        async with asyncio.timeout(TCP_PROBE_HOLD_S):
+            return "" if await reader.read(1) else "connections are closed immediately"
+    except TimeoutError:
+        return ""
+    except OSError as error:
+        return f"the connection failed immediately: {error}"
+    finally:
+        writer.close()
+
+
+# -- one replica
+# ----------------------------------------------------------------------------------------------
+
+
+NEVER_LISTENED_GRACE_S: Final = 2.0
+"""The stop grace period for a program that did not become ready within its start period."""
+STARTUP_CHECK_INTERVAL_S: Final = 0.02
+"""The interval between health checks until the first one passes."""
+EXIT_LINE_CHARS_MAX: Final = 1000
+
+
+class ReplicaEventLog:
+    """A bounded log of replica events, numbered within one run of the server, that clients can replay."""
+
+    def __init__(self, instance: str) -> None:
+        self.instance = instance
+        self._events: deque[EnvironmentEvent] = deque(maxlen=EVENTS_RETAINED_MAX)
+        self._last_number = 0
+        self._event_added = asyncio.Event()
+
+    def append(self, make: Callable[..., EnvironmentEvent]) -> None:
+        """Append the event that `make` builds from `instance`, `number` and `at`, and wake the readers."""
+        self._last_number += 1
+        self._events.append(make(instance=self.instance, number=self._last_number, at=time.time()))
+        self._event_added.set()
+        self._event_added = asyncio.Event()
+
+    def after(self, number: int) -> list[EnvironmentEvent]:
+        """Return the retained events whose number is greater than `number`."""
+        return [event for event in self._events if event.number > number]
+
+    async def follow(self, number: int, quiet_s: float) -> AsyncIterator[EnvironmentEvent | None]:
+        """Yield all events after `number` indefinitely, and None after each `quiet_s` seconds without one."""
+        while True:
+            event_added = self._event_added
+            for event in self.after(number):
+                number = event.number
+                yield event
+            try:
+                async with asyncio.timeout(quiet_s):
+                    await event_added.wait()
+            except TimeoutError:
+                yield None
+
+
+class ManagedReplica:
+    """The server's state for one replica, from its launch or adoption until its deletion."""
+
+    def __init__(
+        self,
+        driver: EnvironmentDriver,
+        paths: ReplicaPaths,
+        record: ReplicaRecord,
+        running: RunningReplica | None,
+        events: ReplicaEventLog,
+    ) -> None:
+        self.paths = paths
+        self.record = record
+        self._driver = driver
+        self._running = running
+        self._events = events
+        self._unhealthy_reason = ""
+        self._ended = asyncio.Event()
+        self._stopping = False
+        self._exit_override: ReplicaExit | None = None
+        """The reason to report if the server itself stopped the replica."""
+        self._monitor_task: asyncio.Task[None] | None = None
+        self._startup_timeout_task: asyncio.Task[None] | None = None
+
+    def start_monitoring(self, recovered: bool) -> None:
+        """Start monitoring the replica's health and exit.
+
+        A replica that has already exited is only listed.
+        """
+        if self._running is None:
+            self._ended.set()
+            return
+        self._emit(ReplicaStartedEvent, recovered=recovered)
+        self._monitor_task = asyncio.create_task(self._monitor(self._running))
+
+    # --- status ---
+
+    @property
+    def phase(self) -> ReplicaPhase:
+        """The replica's lifecycle phase, derived from its record and its last health checks."""
+        if self.record.exit is not None:
+            return "exited"
+        if self._stopping:
+            return "stopping"
+        if self.record.ready_at is None:
+            return "starting"
+        return "unhealthy" if self._unhealthy_reason else "ready"
+
+    @property
+    def running(self) -> RunningReplica | None:
+        """The driver's handle on the replica, or None after it has exited."""
+        return None if self.record.exit is not None else self._running
+
+    @property
+    def status(self) -> ReplicaStatus:
+        return ReplicaStatus(
+            replica=self.record.spec.replica,
+            service=self.record.spec.specification.name,
+            phase=self.phase,
+            handle=self.record.handle,
+            endpoint=ReplicaUnixEndpoint(path=str(self.paths.endpoint)),
+            started_at=self.record.started_at,
+            ready_at=self.record.ready_at,
+            unhealthy_reason=self._unhealthy_reason,
+            limits_enforced=self._running.limits_enforced if self._running else (),
+            exit=self.record.exit,
+            labels=self.record.spec.labels,
+        )
+
+    async def wait_until_exited(self, timeout_s: float | None) -> None:
+        """Wait until the replica has exited or `timeout_s` seconds have passed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._ended.wait()
+
+    # --- monitoring ---
+
+    async def _monitor(self, running: RunningReplica) -> None:
+        watches = [asyncio.create_task(watch(running)) for watch in (self._watch_health, self._watch_scratch)]
+        try:
+            exit = await running.wait_for_exit()
+        finally:
+            for watch in watches:
+                watch.cancel()
+            for problem in await asyncio.gather(*watches, return_exceptions=True):
+                if isinstance(problem, Exception):
+                    log_warning(f"monitoring replica {self.record.spec.replica} failed: {problem!r}")
+        await self._on_exit(exit)
+
+    async def _watch_scratch(self, running: RunningReplica) -> None:
+        if isinstance(running, SupportsScratchScan):
+            self._emit(UnpersistedWriteEvent, directory=await running.wait_for_unpersisted_write())
+
+    async def _on_exit(self, exit: ReplicaExit) -> None:
+        override = self._exit_override
+        if override is not None and exit.reason in ("stopped", "exited", "killed"):
+            exit = msgspec.structs.replace(override, code=exit.code, signal=exit.signal)
+        lines = self._driver.logs(self.paths, 0)[-EXIT_LINES_MAX:]
+        exit = msgspec.structs.replace(
+            exit, last_lines=tuple(line.text[:EXIT_LINE_CHARS_MAX] for line in lines)
+        )
+        # Clean up before emitting the exit event, but do not let a disk error suppress the event.
+        try:
+            await asyncio.to_thread(self.paths.clear_scratch)
+        except OSError as error:
+            log_warning(f"cannot remove the scratch files of replica {self.record.spec.replica}: {error}")
+        self._update_record(exit=exit)
+        self._emit(ReplicaExitedEvent, exit=exit)
+        self._ended.set()
+
+    async def _watch_health(self, running: RunningReplica) -> None:
+        check = self.record.spec.specification.healthcheck
+        if self.record.ready_at is None:
+            if self.record.spec.volume_dir and isinstance(running, SupportsCapture):
+                await running.wait_materialized()
+            try:
+                async with asyncio.timeout(check.start_period_s):
+                    await running.wait_until_listening()
+                    while problem := await self._run_health_check(running, check):
+                        self._unhealthy_reason = problem
+                        await asyncio.sleep(STARTUP_CHECK_INTERVAL_S)
+            except TimeoutError:
+                reason = self._unhealthy_reason or running.explain_not_listening()
+                message = f"It was not ready within {check.start_period_s:g} s: {reason}."
+                self._exit_override = ReplicaExit(reason="never_listened", message=message)
+                # Use a separate task, because this one is canceled as soon as the program exits.
+                self._startup_timeout_task = asyncio.create_task(
+                    running.stop("SIGTERM", NEVER_LISTENED_GRACE_S)
+                )
+                return
+            self._unhealthy_reason = ""
+            self._update_record(ready_at=time.time())
+            self._emit_ready()
+        while check.path or check.tcp or check.command or self.record.spec.specification.containers:
+            await self._check_until_health_changes(running, check)
+
+    async def _check_until_health_changes(self, running: RunningReplica, check: HealthCheck) -> None:
+        """Run health checks periodically, and return after emitting one change of health."""
+        failures = 0
+        while True:
+            await asyncio.sleep(check.interval_s)
+            problem = await self._run_health_check(running, check)
+            failures = failures + 1 if problem else 0
+            if problem and failures == check.retries and not self._unhealthy_reason:
+                self._unhealthy_reason = problem
+                self._emit(ReplicaUnhealthyEvent, message=problem)
+                return
+            if not problem and self._unhealthy_reason:
+                self._unhealthy_reason = ""
+                self._emit_ready()
+                return
+
+    async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> str:
+        if self.record.spec.specification.containers and (problem := await running.get_health_error()):
+            return problem
+        if check.path:
+            return await probe_http(self.paths.endpoint, check.path, check.timeout_s)
+        if check.tcp:
+            return await probe_tcp(self.paths.endpoint, check.timeout_s)
+        return await running.get_health_error() if check.command else ""
+
+    def _emit_ready(self) -> None:
+        assert self.record.ready_at is not None
+        self._emit(
+            ReplicaReadyEvent, start_to_ready_s=round(self.record.ready_at - self.record.started_at, 4)
+        )
+
+    def _emit(self, kind: type[EnvironmentEvent], **fields: Any) -> None:
+        replica = self.record.spec.replica
+        self._events.append(partial(kind, replica=replica, **fields))
+
+    def _update_record(self, **fields: Any) -> None:
+        self.record = msgspec.structs.replace(self.record, **fields)
+        try:
+            self.paths.write(self.record)
+        except OSError as error:
+            # A full disk must not suppress the event. After a restart, the state is discovered again.
+            log_warning(f"cannot write the record of {self.record.spec.replica}: {error}")
+
+    # --- operations ---
+
+    async def stop(self, signal: StopSignal, grace_s: float) -> None:
+        """Stop the replica and wait for its exit.
+
+        A second call with a shorter grace period takes precedence.
+        """
+        if self._running is None or self._ended.is_set():
+            return
+        if not self._stopping:
+            self._stopping = True
+            self._exit_override = self._exit_override or ReplicaExit(reason="stopped")
+        await self._running.stop(signal, grace_s)
+        await self._ended.wait()
+
+    async def delete(self, data: bool) -> None:
+        """Kill the replica and delete its files, including its volume directory only if `data` is set."""
+        await self.stop("SIGTERM", 0)
+        if data and self.record.spec.volume_dir:
+            await asyncio.to_thread(remove_tree, Path(self.record.spec.volume_dir))
+        await asyncio.to_thread(self.paths.delete)
+
+    async def detach(self) -> None:
+        """Stop monitoring the replica, which keeps running if its kind of environment allows that."""
+        if self._monitor_task is not None:
+            self._monitor_task.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._monitor_task
+
+
+# -- the server --
+
+
+REPLICAS_RUNNING_MAX: Final = 256
+EXITED_RETAINED_MAX: Final = 64
+"""How many exited but undeleted replicas are retained. The oldest are removed first."""
+KEEPALIVE_S: Final = 2.0
+"""The interval at which an idle stream sends an empty keep-alive line."""
+STREAMS_END_S: Final = 0.1
+"""How long open streams may take to finish when the server exits."""
+FOLLOW_POLL_S: Final = 0.1
+WAIT_S_MAX: Final = 600.0
+TRUE: Final = ("1", "true")
+"""The query parameter values that mean true."""
+GRACE_S_MAX: Final = 600.0
+SHUTDOWN_PARALLEL_MAX: Final = 16
+STATUS_OF_CODE: Final = {
+    "replica_unknown": 404,
+    "replica_differs": 409,
+    "too_many_replicas": 503,
+    "not_supported": 501,
+}
+_SERVICE = re.compile(r"[^\x00-\x1f\x7f/]{1,200}")
+
+HttpResponse = web.StreamResponse
+BodyType = TypeVar("BodyType", bound=ProtocolStruct)
+LineType = TypeVar("LineType", bound=ProtocolStruct)
+
+
+class EnvironmentServer:
+    """Serves the environment protocol over HTTP for one driver and one runtime directory."""
+
+    def __init__(self, driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
+        self._driver = driver
+        self._directory = directory
+        self._events = ReplicaEventLog(driver.info.instance)
+        self._replicas: dict[str, ManagedReplica] = {}
+        self._starting: dict[str, asyncio.Task[ManagedReplica]] = {}
+        self.exit_requested = asyncio.Event()
+        """Set when the server should exit."""
+
+    # --- replicas ----------------------------------------------------------------------------------------
+
+    async def recover_all(self) -> None:
+        """Adopt the replicas that an earlier server left, and clean up those that cannot be recovered."""
+        for paths in self._directory.list_replica_paths():
+            record = paths.read_record()
+            running = None
+            if record is not None and record.exit is None:
+                try:
+                    running = await self._driver.adopt(record.spec, paths, record.handle)
+                except (EnvironmentCallError, OSError) as error:
+                    log_warning(f"cannot recover {record.spec.replica}: {error}")
+            if record is None or (record.exit is None and running is None):
+                # The launch was interrupted or the replica's files are gone, so it cannot be trusted.
+                await self._driver.abandon(paths)
+                await asyncio.to_thread(paths.delete)
+                continue
+            replica = ManagedReplica(self._driver, paths, record, running, self._events)
+            self._replicas[record.spec.replica] = replica
+            replica.start_monitoring(recovered=True)
+
+    async def _start(self, spec: ReplicaSpec) -> ManagedReplica:
+        paths = self._directory.replica_paths(spec.replica_id)
+        record = ReplicaRecord(spec=spec.without_secrets, started_at=time.time())
+        try:
+            await asyncio.to_thread(paths.create, record)
+            running = await self._driver.launch(spec, paths)
+        except BaseException:
+            await asyncio.to_thread(paths.delete)
+            raise
+        record = msgspec.structs.replace(record, handle=running.handle)
+        paths.write(record)
+        replica = ManagedReplica(self._driver, paths, record, running, self._events)
+        self._replicas[spec.replica] = replica
+        replica.start_monitoring(recovered=False)
+        return replica
+
+    async def start_replica(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> ManagedReplica:
+        """Start a replica, or return the existing one with the same ID.
+
+        Raises:
+            EnvironmentCallError: The spec is invalid, unsupported or differs from the existing replica's, or
+                the launch failed.
+        """
+        known = self._replicas.get(spec.replica)
+        if known is None:
+            _check_spec(spec)
+            if (
+                spec.specification.healthcheck.command
+                and "check_command" not in self._driver.info.capabilities
+            ):
+                raise make_error(
+                    "not_supported",
+                    "This environment does not support health check commands.",
+                    "Use a `path` or `tcp` health check.",
+                )
+            if spec.secrets and "secrets" not in self._driver.info.capabilities:
+                raise make_error("not_supported", "This environment does not support secrets.")
+            if spec.volume_dir and "capture" not in self._driver.info.capabilities:
+                raise make_error(
+                    "not_supported",
+                    f"The {self._driver.info.kind} environment does not support volumes on this node.",
+                    "Remove [volume] from colla.toml, or deploy the service as a program or a "
+                    "container on Linux.",
+                )
+            self._driver.check(spec, allow_unsandboxed)
+            # The task continues if the caller disconnects, so a replica is started completely or not at all.
+            task = self._starting.get(spec.replica)
+            if task is None:
+                self._reserve_slot()
+                task = asyncio.create_task(self._start(spec))
+                self._starting[spec.replica] = task
+                task.add_done_callback(lambda _: self._starting.pop(spec.replica, None))
+            known = await asyncio.shield(task)
+        if known.record.spec != spec.without_secrets:
+            raise make_error(
+                "replica_differs", f"Replica {spec.replica} was started with another specification."
+            )
+        return known
+
+    def _reserve_slot(self) -> None:
+        running = sum(replica.phase != "exited" for replica in self._replicas.values()) + len(self._starting)
+        if running >= REPLICAS_RUNNING_MAX:
+            raise make_error(
+                "too_many_replicas",
+                f"This environment is already running its maximum of {running} replicas.",
+                retryable=True,
+            )
+        ended = [replica for replica in self._replicas.values() if replica.phase == "exited"]
+        for replica in ended[: max(0, len(ended) - EXITED_RETAINED_MAX + 1)]:
+            del self._replicas[replica.record.spec.replica]
+            replica.paths.delete()
+
+    def _replica(self, name: str) -> ManagedReplica:
+        replica = self._replicas.get(name)
+        if replica is None:
+            raise make_error("replica_unknown", f"This environment has no replica {name}.")
+        return replica
+
+    async def shut_down(self, request: StopReplicaRequest) -> None:
+        """Stop every replica, close the driver, and tell the server to exit."""
+        while self._starting:
+            await asyncio.wait(list(self._starting.values()))
+        slots = asyncio.Semaphore(SHUTDOWN_PARALLEL_MAX)
+
+        async def stop(replica: ManagedReplica) -> None:
+            async with slots:
+                await replica.stop(request.signal, request.grace_s)
+
+        await asyncio.gather(*(stop(replica) for replica in self._replicas.values()))
+        await self._driver.close()
+        self.exit_requested.set()
+
+    async def detach(self) -> None:
+        """Stop monitoring all replicas without stopping them, before the server exits."""
+        for replica in self._replicas.values():
+            await replica.detach()
+
+    # --- calls -------------------------------------------------------------------------------------------
+
+    async def on_info(self, request: web.Request) -> HttpResponse:
+        return _json(self._driver.info)
+
+    async def on_health(self, request: web.Request) -> HttpResponse:
+        running = sum(replica.phase != "exited" for replica in self._replicas.values())
+        return _json(EnvironmentHealth(healthy=True, replicas_running=running))
+
+    async def on_prepare(self, request: web.Request) -> HttpResponse:
+        requested = await _parse_body(request, PrepareRequest)
+
+        async def lines() -> AsyncIterator[PrepareProgress]:
+            try:
+                async for line in self._driver.prepare(requested.artifact):
+                    yield line
+            except EnvironmentCallError as error:
+                yield PrepareProgress(error=_make_error_response(error))
+
+        return await _stream(request, _with_keepalives(lines()))
+
+    async def on_start(self, request: web.Request) -> HttpResponse:
+        requested = await _parse_body(request, StartReplicaRequest)
+        return _json(
+            _make_start_response(await self.start_replica(requested.spec, requested.allow_unsandboxed))
+        )
+
+    async def on_recover(self, request: web.Request) -> HttpResponse:
+        requested = await _parse_body(request, RecoverReplicaRequest)
+        replica = self._replica(requested.replica)
+        if replica.record.handle != requested.handle:
+            raise make_error("replica_unknown", f"Replica {requested.replica} has another handle.")
+        return _json(_make_start_response(replica))
+
+    async def on_list(self, request: web.Request) -> HttpResponse:
+        return _json(ReplicaList(replicas=tuple(replica.status for replica in self._replicas.values())))
+
+    async def on_inspect(self, request: web.Request) -> HttpResponse:
+        return _json(self._replica(request.match_info["replica"]).status)
+
+    async def on_stop(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        requested = await _parse_body(request, StopReplicaRequest)
+        await replica.stop(requested.signal, min(max(requested.grace_s, 0.0), GRACE_S_MAX))
+        return _json(replica.status)
+
+    async def on_wait(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        await replica.wait_until_exited(
+            min(_parse_query_number(request, "timeout_s", WAIT_S_MAX), WAIT_S_MAX)
+        )
+        return _json(replica.status)
+
+    async def on_delete(self, request: web.Request) -> HttpResponse:
+        name = request.match_info["replica"]
+        replica = self._replica(name)
+        await replica.delete(request.query.get("purge", "") in TRUE)
+        self._replicas.pop(name, None)
+        return _json(EmptyProtocolResponse())
+
+    async def on_signal(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        requested = await _parse_body(request, SignalReplicaRequest)
+        if replica.running is not None:
+            await replica.running.signal(requested.signal)
+        return _json(EmptyProtocolResponse())
+
+    async def on_exec(self, request: web.Request) -> HttpResponse:
+        running = self._replica(request.match_info["replica"]).running
+        requested = await _parse_body(request, ReplicaExecRequest)
+        if not isinstance(running, SupportsExec):
+            raise make_error("not_running", "The replica is not running.")
+        if not requested.command or requested.timeout_s <= 0:
+            raise make_error(
+                "command_missing",
+                "The request needs a command and a timeout greater than zero.",
+                "Specify the command to run.",
+            )
+        return await _stream(request, _with_keepalives(running.exec(requested)), may_fail=True)
+
+    async def on_freeze(self, request: web.Request) -> HttpResponse:
+        running = self._replica(request.match_info["replica"]).running
+        requested = await _parse_body(request, FreezeRequest)
+        if not isinstance(running, SupportsFreeze):
+            raise make_error("not_running", "The replica is not running.")
+        return await _stream(request, _with_keepalives(running.freeze(requested)), may_fail=True)
+
+    async def on_capture(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        if replica.running is None or not replica.record.spec.volume_dir:
+            raise make_error("not_running", "The replica is not running or has no volume.")
+        return _json(CaptureSocketResponse(socket=str(replica.paths.capture_socket)))
+
+    async def on_stats(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        if replica.running is None:
+            return _json(ReplicaStats(replica=replica.record.spec.replica))
+        return _json(await asyncio.to_thread(replica.running.stats))
+
+    async def on_logs(self, request: web.Request) -> HttpResponse:
+        replica = self._replica(request.match_info["replica"])
+        follow = request.query.get("follow", "") in TRUE
+        return await _stream(
+            request, self._lines(replica, int(_parse_query_number(request, "after", 0)), follow)
+        )
+
+    async def _lines(
+        self, replica: ManagedReplica, after: int, follow: bool
+    ) -> AsyncIterator[ProtocolStruct | None]:
+        quiet_since = time.monotonic()
+        while True:
+            # Check for the exit before reading, so that no line written before the exit is missed.
+            last = replica.phase == "exited" or not follow
+            for line in await asyncio.to_thread(self._driver.logs, replica.paths, after):
+                after, quiet_since = line.number, time.monotonic()
+                yield line
+            if last:
+                return
+            if time.monotonic() - quiet_since >= KEEPALIVE_S:
+                quiet_since = time.monotonic()
+                yield None
+            await replica.wait_until_exited(FOLLOW_POLL_S)
+
+    async def on_events(self, request: web.Request) -> HttpResponse:
+        after = int(_parse_query_number(request, "after", 0))
+        if request.query.get("instance", self._events.instance) != self._events.instance:
+            after = 0
+        return await _stream(request, self._events.follow(after, KEEPALIVE_S))
+
+    async def on_shut_down(self, request: web.Request) -> HttpResponse:
+        await self.shut_down(await _parse_body(request, StopReplicaRequest))
+        return _json(EmptyProtocolResponse())
+
+    def application(self) -> web.Application:
+        """Build the aiohttp application, which routes each protocol call NAME to the method `on_NAME`."""
+        application = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_convert_errors])
+        claimed = self._driver.info.capabilities
+        for name, call in CALLS.items():
+            served = not call.capability or call.capability in claimed
+            handler = getattr(self, f"on_{name}") if served else _not_supported
+            application.router.add_route(call.method, call.path, handler)
+        return application
+
+
+def _check_spec(spec: ReplicaSpec) -> None:
+    try:
+        canonical = spec.replica_id.hex() == spec.replica
+    except ValueError as error:
+        raise make_error("replica_malformed", f"{error}.") from None
+    if not canonical:
+        raise make_error("replica_malformed", f"{spec.replica!r} is not in lower-case hexadecimal digits.")
+    requested = spec.specification
+    if not _SERVICE.fullmatch(requested.name):
+        raise make_error("service_malformed", f"{requested.name!r} is not a valid service name.")
+    if min(requested.limits.memory_bytes, requested.limits.processes) <= 0:
+        raise make_error("limits_malformed", "The memory and process limits must be greater than zero.")
+    validate_health_check(requested.healthcheck)
+
+
+async def _not_supported(request: web.Request) -> HttpResponse:
+    raise make_error(
+        "not_supported",
+        "This environment does not support this call.",
+        "GET /v1/info lists its capabilities.",
+    )
+
+
+def _make_start_response(replica: ManagedReplica) -> StartReplicaResponse:
+    status = replica.status
+    return StartReplicaResponse(replica=status.replica, handle=status.handle, endpoint=status.endpoint)
+
+
+def _make_error_response(error: EnvironmentCallError) -> ProtocolErrorResponse:
+    return ProtocolErrorResponse(
+        code=error.code, message=error.message, hint=error.hint, retryable=error.retryable
+    )
+
+
+def _json(value: ProtocolStruct, status: int = 200) -> web.Response:
+    return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
+
+
+async def _parse_body(request: web.Request, kind: type[BodyType]) -> BodyType:
+    try:
+        return decode_public(await request.read() or b"{}", kind)
+    except msgspec.DecodeError as error:
+        raise make_error(
+            "body_malformed", f"The request body is not a valid {kind.__name__}: {error}."
+        ) from None
+
+
+def _parse_query_number(request: web.Request, name: str, default: float) -> float:
+    try:
+        number = float(request.query.get(name, default))
+    except ValueError:
+        number = -1.0
+    if not 0 <= number < 2**53:
+        raise make_error("query_malformed", f"The query parameter {name} must be a non-negative number.")
+    return number
+
+
+async def _with_keepalives(lines: AsyncIterator[LineType]) -> AsyncIterator[LineType | None]:
+    """Yield the lines, and None whenever the next one is slow to arrive, as while an image loads."""
+
+    async def next_line() -> LineType | None:
+        return await anext(lines, None)
+
+    pending = asyncio.ensure_future(next_line())
+    try:
+        while True:
+            if not (await asyncio.wait({pending}, timeout=KEEPALIVE_S))[0]:
+                yield None
+                continue
+            if (line := pending.result()) is None:
+                return
+            pending = asyncio.ensure_future(next_line())
+            yield line
+    finally:
+        pending.cancel()
+        await asyncio.gather(pending, return_exceptions=True)
+        if isinstance(lines, AsyncGenerator):
+            await lines.aclose()
+
+
+async def _stream(
+    request: web.Request, lines: AsyncIterator[ProtocolStruct | None], *, may_fail: bool = False
+) -> web.StreamResponse:
+    """Send the lines as NDJSON. With `may_fail`, an error before the first line becomes an error response."""
+    first = await anext(lines, None) if may_fail else None
+    response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+    await response.prepare(request)
+    # A client that disconnects is not an error. It reconnects and resumes where it stopped.
+    with suppress(ConnectionError):
+        if first is not None:
+            await response.write(msgspec.json.encode(first) + b"\n")
+        async for line in lines:
+            await response.write((b"" if line is None else msgspec.json.encode(line)) + b"\n")
+        await response.write_eof()
+    return response
+
+
+@web.middleware
+async def _convert_errors(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[HttpResponse]]
+) -> HttpResponse:
+    try:
+        return await handler(request)
+    except EnvironmentCallError as error:
+        status = STATUS_OF_CODE.get(error.code, 503 if error.retryable else 400)
+        return _json(_make_error_response(error), status)
+    except web.HTTPRequestEntityTooLarge:
+        return _json(
+            ProtocolErrorResponse(
+                code="body_too_long", message=f"The request body exceeds {BODY_BYTES_MAX} bytes."
+            ),
+            413,
+        )
+    except web.HTTPException as error:
+        return _json(
+            ProtocolErrorResponse(code="call_unknown", message=f"There is no such call: {error.reason}."),
+            error.status,
+        )
+    except OSError as error:
+        return _json(
+            ProtocolErrorResponse(
+                code="system_error", message=f"A system call failed on this node: {error}.", retryable=True
+            ),
+            503,
+        )
+
+
+def take_lock(directory: RuntimeDirectory) -> int | None:
+    """Lock the runtime directory until this process exits.
+
+    Returns:
+        The lock's file descriptor, or None if another server holds the lock.
+    """
+    fd = os.open(directory.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(fd)
+        return None
+    return fd
+
+
+async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
+    """Recover replicas, print the handshake, and serve until `shut_down` is called or a signal arrives.
+
+    The caller must hold the runtime directory's lock.
+    """
+    program = EnvironmentServer(driver, directory)
+    await program.recover_all()
+    await asyncio.to_thread(remove_stale_socket_directories)
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, program.exit_requested.set)
+    runner = web.AppRunner(program.application(), access_log=None, shutdown_timeout=STREAMS_END_S)
+    await runner.setup()
+    await web.SockSite(runner, listen_on(directory.control)).start()
+    handshake = EnvironmentHandshake(
+        colla_environment=PROTOCOL_VERSION,
+        kind=driver.info.kind,
+        socket=str(directory.control),
+        pid=os.getpid(),
+    )
+    line = msgspec.json.encode(handshake)
+    write_atomically(directory.handshake, line)
+    print(line.decode(), flush=True)
+    # Nobody reads stdout from now on, and writing to a closed pipe would fail.
+    null_fd = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null_fd, 1)
+    os.close(null_fd)
+    try:
+        await program.exit_requested.wait()
+    finally:
+        directory.handshake.unlink(missing_ok=True)
+        await runner.cleanup()
+        await program.detach()
+        directory.remove_sockets()

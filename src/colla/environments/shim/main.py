@@ -1,0 +1,1024 @@
+"""The shim: the parent process of one program, which runs inside the program's sandbox.
+
+Like containerd's shim, it owns what must outlive the environment server: the listener, the log and the status
+file. A replica therefore keeps running, and its exit is recorded, whatever happens to the environment or the
+agent. It is started with `python -I -S -c` and reads its configuration from a file descriptor (see
+`sandbox`). The shim
+
+- accepts on the inherited Unix socket and relays bytes to the program's port (`port_finder`), which is
+  unreachable from outside the network namespace; a program with socket activation accepts by itself;
+- opens a loopback port for each destination that the program may reach (`OutboundPort`);
+- writes the program's output, numbered and timestamped, to two log segments of bounded size;
+- forwards signals to the program's process group, with SIGALRM forwarded as SIGKILL; as PID 1 of a namespace,
+  a program without handlers could not be signaled;
+- confines the program with `landlock` if no sandbox surrounds both processes;
+- runs commands beside the program, or freezes it, when the environment requests it (`ShimControlRequest`);
+- kills the program if its scratch directory exceeds the quota (`DiskQuotaMonitor`);
+- has the volume materialized before the start and captured until the exit (`ShimVolumeWorkload`);
+- reaps orphans and leaves no process behind when the program exits.
+
+The status file holds JSON lines: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent":
+[port]}, {"check": text}, {"failed": text}, {"overfull": text}, {"unkept": directory}, {"exited": code|null,
+"signal": n|null}.
+
+The shim uses only the standard library and the capture package; the rest of colla is not visible in the
+sandbox.
+"""
+
+# Importing pathlib would add a fifth to the time until the program starts.
+# ruff: noqa: PTH116, PTH123, PTH208
+from __future__ import annotations
+
+import _thread
+import contextlib
+import errno
+import json
+import os
+import resource
+import selectors
+import signal
+import socket
+import stat
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from colla.capture.freezer import Freezer
+
+from .port_finder import PortFinder
+
+CONNECTIONS_MAX = 512
+"""The most connections to relay at once. Further ones wait in the listener's backlog."""
+POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
+DRAIN_BYTES_MAX = 1 << 20
+"""How much remaining output is read from each pipe after the program has exited."""
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class Shim:
+    """The shim's event loop, which owns the program's process and all inherited file descriptors."""
+
+    def __init__(self, config: dict[str, Any]) -> None:
+        self.config = config
+        for fd in (config["listener"], config["status"], *config["logs"]):
+            os.set_inheritable(fd, False)
+        self.selector: selectors.BaseSelector = selectors.DefaultSelector()
+        self.listener = socket.socket(fileno=config["listener"])
+        self.log = LogSegments(config["logs"], config["log_bytes_max"])
+        self.port: int = config["port"] or find_free_port()
+        self.env: dict[str, str] = config["env"] | {"PORT": str(self.port)}
+        self.target: tuple[int, Any] | None = None
+        self.finder = PortFinder(config, self.port, self.selector, self.write_status)
+        self.relays: dict[int, SocketRelay] = {}
+        self.accepting = False
+        self.over_quota = self.unpersisted_reported = False
+        self.program_pid = 0
+        self.program_status: int | None = None
+        self.outputs: list[OutputPipeReader] = []
+        self.health_check = HealthCheckRunner(self)
+        self.freezer = create_freezer(config["group"])
+        self.freezer_lock = _thread.allocate_lock()
+        """Held from before `freeze` until after `thaw`."""
+        self.requests = ShimControlServer(self)
+        self.scratch_quota = DiskQuotaMonitor(config)
+        self.volume: ShimVolumeWorkload | None = None
+        self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
+        if config.get("fence"):
+            config["fence"]["ways"] = [way.port for way in self.outbound_ports]
+        self.signals, wake = os.pipe()
+        for fd in (self.signals, wake):
+            os.set_blocking(fd, False)
+        signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+        for number in (*FORWARDED_SIGNALS, signal.SIGCHLD, signal.SIGALRM):
+            signal.signal(number, lambda *_: None)
+        self.selector.register(self.signals, selectors.EVENT_READ, self.on_signals)
+
+    def write_status(self, **facts: object) -> None:
+        """Append one JSON line to the status file. Write errors are ignored."""
+        with contextlib.suppress(OSError):
+            os.write(self.config["status"], json.dumps(facts).encode() + b"\n")
+
+    def update_selector(self, sock: Any, before: int, after: int, relay: SocketRelay) -> None:
+        """Change the events that the selector watches on `sock` from the mask `before` to `after`."""
+        if before == after:
+            return
+        if not before:
+            self.selector.register(sock, after, relay.on_ready)
+        elif not after:
+            self.selector.unregister(sock)
+        else:
+            self.selector.modify(sock, after, relay.on_ready)
+
+    # --- the program -------------------------------------------------------------------------------------
+
+    def launch(self) -> None:
+        """Start the program in its own session, and record its pid or the reason why it failed to start."""
+        reads = []
+        writes = []
+        for _ in ("stdout", "stderr", "problem"):
+            read, write = os.pipe()
+            reads.append(read)
+            writes.append(move_fd_above_3(write))
+        self.program_pid = os.fork()
+        if not self.program_pid:
+            exec_program(self.config, self.env, writes)
+        for write in writes:
+            os.close(write)
+        problem = os.read(reads[2], 4096)
+        os.close(reads[2])
+        if problem:
+            self.write_status(failed=problem.decode(errors="replace"))
+            os.waitpid(self.program_pid, 0)
+            sys.exit(127)
+        self.write_status(program=self.program_pid, port=self.port)
+        for fd, stream in ((reads[0], "o"), (reads[1], "e")):
+            output = OutputPipeReader(fd, stream, self.log)
+            self.outputs.append(output)
+            self.selector.register(fd, selectors.EVENT_READ, self.on_output)
+
+    def on_output(self, fd: Any, _mask: int) -> None:
+        """Copy available output of the program to the log, and close the pipe at end of file."""
+        for output in self.outputs:
+            if output.fd == fd and output.read() == 0:
+                self.selector.unregister(fd)
+                os.close(fd)
+                self.outputs.remove(output)
+                return
+
+    def on_signals(self, _fd: Any, _mask: int) -> None:
+        """Forward pending signals to the program's process group, and reap exited children."""
+        for number in os.read(self.signals, 256):
+            if number != signal.SIGCHLD and self.program_status is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(self.program_pid, signal.SIGKILL if number == signal.SIGALRM else number)
+        self.reap()
+
+    def reap(self) -> None:
+        """Collect the exit status of every child that has exited."""
+        with contextlib.suppress(ChildProcessError):
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    return
+                if pid == self.program_pid:
+                    self.program_status = status
+                elif pid == self.health_check.pid:
+                    self.health_check.on_exit(status)
+                else:
+                    self.requests.on_child_exit(pid, status)
+
+    # --- the endpoint ------------------------------------------------------------------------------------
+
+    def find_target(self) -> bool:
+        """Look for the address where the program listens, and start relaying connections to it.
+
+        Returns:
+            True if the program listens at its assigned address, which ends the search. Until then, any other
+            port on which it serves is used.
+        """
+        found, final = self.finder.find(list_descendants)
+        if found is not None and found != self.target:
+            self.target = found
+            self.listener.setblocking(False)
+            self.write_status(listening="unix" if found[0] == socket.AF_UNIX else "port")
+            self.update_accepting()
+        return final
+
+    def accept(self, _listener: Any, _mask: int) -> None:
+        """Accept one connection and relay it to the program."""
+        assert self.target is not None
+        try:
+            client, _ = self.listener.accept()
+        except OSError:
+            return
+        family, address = self.target
+        upstream = socket.socket(family, socket.SOCK_STREAM)
+        for sock in (client, upstream):
+            sock.setblocking(False)
+        if family != socket.AF_UNIX:
+            upstream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if upstream.connect_ex(address) not in (0, errno.EINPROGRESS):
+            client.close()
+            upstream.close()
+            return
+        relay = SocketRelay(self, client, upstream)
+        self.relays[id(relay)] = relay
+        self.update_accepting()
+
+    def on_relay_closed(self, relay: SocketRelay) -> None:
+        """Forget a closed relay, and resume accepting if the limit had been reached."""
+        self.relays.pop(id(relay), None)
+        self.update_accepting()
+
+    def update_accepting(self) -> None:
+        """Accept connections only while the program listens and fewer than `CONNECTIONS_MAX` are open."""
+        has_capacity = self.target is not None and len(self.relays) < CONNECTIONS_MAX
+        if has_capacity and not self.accepting:
+            self.selector.register(self.listener, selectors.EVENT_READ, self.accept)
+        elif self.accepting and not has_capacity:
+            self.selector.unregister(self.listener)
+        self.accepting = has_capacity
+
+    # --- lifecycle ---
+
+    def run(self) -> NoReturn:
+        """Start the program, serve until it exits, and exit with its status."""
+        if "kept" in self.config:
+            self.volume = ShimVolumeWorkload(self)
+        self.launch()
+        pause: float | None = None if self.config["listen"] == "fds" else POLL_FIRST_S
+        search_deadline_s = time.monotonic() + self.config["start_period_s"]
+        due = time.monotonic()
+        while self.program_status is None:
+            if pause is not None and (self.finder.has_new_response or time.monotonic() >= due):
+                if self.find_target() or time.monotonic() > search_deadline_s:
+                    pause = None
+                else:
+                    pause = min(pause * POLL_GROWTH, POLL_MAX_S)
+                    due = time.monotonic() + pause
+            waits = [max(0.0, due - time.monotonic())] if pause is not None else []
+            steps = (self.health_check.step(), self.enforce_scratch_quota(), self.requests.step())
+            waits += [wait for wait in steps if wait is not None]
+            timeout = min(waits, default=None)
+            for key, mask in self.selector.select(timeout):
+                # A callback may have closed the descriptor of a later key in the same batch.
+                if self.selector.get_map().get(key.fd) is key:
+                    key.data(key.fileobj, mask)
+        self.shut_down(self.program_status)
+
+    def enforce_scratch_quota(self) -> float | None:
+        """Kill the program if it exceeds its scratch quota.
+
+        Return the seconds until the next check, if any.
+        """
+        again, violation = self.scratch_quota.step()
+        if self.scratch_quota.unpersisted_dir and not self.unpersisted_reported:
+            self.unpersisted_reported = True
+            self.write_status(unkept=self.scratch_quota.unpersisted_dir)
+        if violation and not self.over_quota:
+            self.over_quota = True
+            self.write_status(overfull=f"it wrote {violation} into its scratch directory")
+        if self.over_quota and self.program_status is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.program_pid, signal.SIGKILL)  # `shut_down` kills its descendants.
+        return again
+
+    def shut_down(self, status: int) -> NoReturn:
+        """Kill leftover processes, flush logs and the volume, record the wait `status`, and exit."""
+        self.health_check.kill()
+        kill_descendants(self.program_pid)
+        for output in self.outputs:
+            left = DRAIN_BYTES_MAX
+            while left > 0 and (count := output.read()):
+                left -= count
+            if output.partial_line:
+                self.log.write(output.stream, output.partial_line)
+        if self.volume is not None:
+            self.volume.supervisor.end()
+        code = os.waitstatus_to_exitcode(status)
+        if code < 0:
+            self.write_status(exited=None, signal=-code)
+            sys.exit(128 - code)
+        self.write_status(exited=code, signal=None)
+        sys.exit(code)
+
+
+def find_free_port() -> int:
+    """Return a loopback TCP port that was just free.
+
+    Without a network namespace, this race is unavoidable.
+    """
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
+
+
+def main() -> NoReturn:
+    """Read the configuration from the file descriptor in the first argument, and run the shim."""
+    with open(int(sys.argv[1]), "rb") as file:
+        config = json.load(file)
+    if not config["contained"]:
+        prctl(PR_SET_CHILD_SUBREAPER, 1)
+    Shim(config).run()
+
+
+# -- executing the program --
+
+
+FORWARDED_SIGNALS = tuple(
+    getattr(signal, f"SIG{name}") for name in ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2")
+)
+PR_SET_PDEATHSIG = 1
+
+
+def move_fd_above_3(fd: int) -> int:
+    """Renumber `fd` above 3 if needed, so that the program's inherited listener (3) cannot overwrite it."""
+    import fcntl
+
+    if fd > 3:
+        return fd
+    other: int = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 10)
+    os.close(fd)
+    return other
+
+
+def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int]) -> NoReturn:
+    """Set up a forked child and exec the command.
+
+    Args:
+        writes: The descriptors for standard output, standard error, and the message if the exec fails.
+    """
+    try:
+        os.setsid()
+        for number in (*FORWARDED_SIGNALS, signal.SIGCHLD, signal.SIGPIPE):
+            signal.signal(number, signal.SIG_DFL)
+        if not config["contained"]:
+            prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if config["group"]:
+            os.write(config["group"]["enter"], b"0")
+        env = dict(env)
+        if config["listen"] == "fds":
+            os.dup2(config["listener"], 3, inheritable=True)
+            os.set_inheritable(3, True)
+            env |= {"LISTEN_FDS": "1", "LISTEN_FDNAMES": "http", "LISTEN_PID": str(os.getpid())}
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(writes[0], 1)
+        os.dup2(writes[1], 2)
+        for name, value in config["rlimits"].items():
+            kind = getattr(resource, name)
+            hard = resource.getrlimit(kind)[1]
+            limit = value if hard == resource.RLIM_INFINITY else min(value, hard)
+            resource.setrlimit(kind, (limit, limit))
+        os.chdir(config["cwd"])
+        command = config["command"]
+        if config.get("fence"):
+            from colla.capture.landlock import apply_landlock
+
+            apply_landlock(config["fence"], int(env["PORT"]))
+        os.execvpe(command[0], command, env)
+    except OSError as problem:
+        os.write(writes[2], f"{config['command'][0]}: {problem.strerror or problem}".encode())
+    except BaseException as problem:
+        os.write(writes[2], repr(problem).encode())
+    os._exit(127)
+
+
+def prctl(option: int, value: int) -> None:
+    """Call prctl(2) on Linux. On other systems this does nothing, and only the process group is tracked."""
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(option, int(value), 0, 0, 0)
+
+
+# -- health check command --
+
+
+# Limits the health entries in the status file. It is odd, so that endless flapping ends as unhealthy.
+CHECK_CHANGES_MAX = 401
+
+
+class HealthCheckRunner:
+    """Runs the health check command periodically, one at a time, and records changes of its result."""
+
+    def __init__(self, shim: Shim) -> None:
+        self.shim, self.config = shim, shim.config
+        self.pid = 0
+        self.due = time.monotonic()
+        self.last_result: str | None = None
+        self.changes = 0
+
+    def step(self) -> float | None:
+        """Start a check that is due or kill one that timed out. Return the seconds until the next step."""
+        if not self.config.get("check"):
+            return None
+        if time.monotonic() >= self.due:
+            if self.pid:
+                self.record_result(
+                    f"the health check command took longer than {self.config['check_timeout_s']:g} s"
+                )
+                self.kill()
+            else:
+                self.launch()
+            self.due = time.monotonic() + self.config["check_timeout_s"]
+        return max(0.0, self.due - time.monotonic())
+
+    def launch(self) -> None:
+        """Start the health check command with its output discarded."""
+        nowhere = move_fd_above_3(os.open(os.devnull, os.O_RDWR))
+        self.pid = os.fork()
+        if not self.pid:
+            command = {"command": self.config["check"], "listen": "port"}
+            exec_program(self.config | command, self.shim.env, [nowhere] * 3)
+        os.close(nowhere)
+
+    def on_exit(self, status: int) -> None:
+        """Record the result of the check from its wait `status`, and schedule the next one."""
+        code = os.waitstatus_to_exitcode(status)
+        if code != -signal.SIGKILL:  # SIGKILL means a timeout, which is already recorded.
+            self.record_result("" if code == 0 else f"the health check command exited with code {code}")
+        self.pid = 0
+        # An unhealthy program is checked again sooner.
+        self.due = time.monotonic() + min(
+            self.config["check_interval_s"], 0.2 if self.last_result else 3600.0
+        )
+
+    def record_result(self, last_result: str) -> None:
+        """Write the result to the status file if it has changed. An empty result means healthy."""
+        if last_result != self.last_result and self.changes < CHECK_CHANGES_MAX:
+            self.last_result, self.changes = last_result, self.changes + 1
+            self.shim.write_status(check=last_result)
+
+    def kill(self) -> None:
+        """Kill the running check's process group, if there is one."""
+        with contextlib.suppress(ProcessLookupError):
+            if self.pid:
+                os.killpg(self.pid, signal.SIGKILL)
+
+
+# -- control requests from the environment --
+
+
+REQUESTS_MAX = 4
+"""The most concurrent control requests. Further connections are closed."""
+REQUEST_BYTES_MAX = 128 << 10
+TIMEOUT_S_MAX = 3600.0
+FREEZE_S_MAX = 1.0
+"""The longest freeze. It is short so that clients do not consider the program dead."""
+
+
+class ShimControlServer:
+    """Accepts and tracks requests on the shim's control socket. Each starts with one line of JSON."""
+
+    def __init__(self, shim: Shim) -> None:
+        self.shim = shim
+        self.open: list[ShimControlRequest] = []
+        os.set_inheritable(shim.config["control"], False)
+        self.listener = socket.socket(fileno=shim.config["control"])
+        self.listener.setblocking(False)
+        shim.selector.register(self.listener, selectors.EVENT_READ, self.accept)
+
+    def accept(self, _listener: Any, _mask: int) -> None:
+        """Accept a control connection, or close it if too many are open."""
+        with contextlib.suppress(OSError):
+            connection, _ = self.listener.accept()
+            if len(self.open) >= REQUESTS_MAX:
+                connection.close()
+                return
+            # The socket becomes the command's output, so it must block. The shim itself uses MSG_DONTWAIT.
+            connection.setblocking(True)
+            self.open.append(ShimControlRequest(self, connection))
+
+    def on_child_exit(self, pid: int, status: int) -> None:
+        """Pass a child's wait `status` to the request that started it, if any."""
+        for request in self.open:
+            if request.pid == pid:
+                request.on_exit(status)
+
+    def step(self) -> float | None:
+        """Stop requests that have timed out. Return the seconds until the next deadline, if any."""
+        for request in list(self.open):
+            if time.monotonic() >= request.deadline_s:
+                request.stop()
+        now = time.monotonic()
+        return min(
+            (request.deadline_s - now for request in self.open if now < request.deadline_s), default=None
+        )
+
+
+class ShimControlRequest:
+    """One exec or freeze request to the shim. Closing the connection cancels it.
+
+    `{"command": [...], "timeout_s": n}` runs a command with the program's isolation, variables and limits.
+    The response is the command's output, followed by a zero byte, the exit code and a newline.
+
+    `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
+    When the time is up, it thaws them and closes the connection.
+    """
+
+    def __init__(self, requests: ShimControlServer, connection: socket.socket) -> None:
+        self.requests, self.connection, self.shim = requests, connection, requests.shim
+        self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
+        self.freezes = False
+        self.trailer = b""
+        self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
+
+    def on_ready(self, _connection: Any, mask: int) -> None:
+        """Handle a socket event: read the request, send the exit code, or notice a disconnect."""
+        try:
+            if mask & selectors.EVENT_WRITE:
+                self.connection.send(self.trailer, socket.MSG_DONTWAIT)
+                self.close()
+                return
+            data = self.connection.recv(REQUEST_BYTES_MAX, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        begun = self.pid or self.freezes
+        self.request_bytes += b"" if begun else data
+        if not data or len(self.request_bytes) > REQUEST_BYTES_MAX:
+            self.kill()
+            self.close()
+        elif not begun and self.request_bytes.endswith(b"\n"):
+            try:
+                self.begin(json.loads(self.request_bytes))
+            except (ValueError, KeyError, TypeError, OSError):
+                self.close()
+
+    def begin(self, request: dict[str, Any]) -> None:
+        """Start the requested freeze or command. An invalid or failed request raises an exception."""
+        if "freeze_s" in request:
+            self.deadline_s = time.monotonic() + min(float(request["freeze_s"]), FREEZE_S_MAX)
+            if not self.shim.freezer_lock.acquire(blocking=False):
+                raise ValueError("the program is already frozen")
+            self.freezes = True
+            if not self.shim.freezer.freeze(self.deadline_s):
+                raise ValueError("the program could not be frozen in time")
+            self.connection.send(b"frozen\n", socket.MSG_DONTWAIT)
+            return
+        command, timeout_s = [str(word) for word in request["command"]], float(request["timeout_s"])
+        self.deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
+        self.pid = os.fork()
+        if not self.pid:
+            output = move_fd_above_3(os.dup(self.connection.fileno()))
+            told = self.shim.config | {"command": command, "listen": "port"}
+            exec_program(told, self.shim.env, [output] * 3)
+
+    def on_exit(self, status: int) -> None:
+        """Kill what is left of the command's process group, and queue its exit code for sending."""
+        self.kill()
+        self.pid = 0
+        self.trailer = b"\0%d\n" % os.waitstatus_to_exitcode(status)
+        self.deadline_s = time.monotonic() + TIMEOUT_S_MAX
+        self.shim.selector.modify(self.connection, selectors.EVENT_WRITE, self.on_ready)
+
+    def stop(self) -> None:
+        """End the request after its timeout. A command that is killed still reports its exit code."""
+        if self.pid:
+            self.kill()
+        else:
+            self.close()
+
+    def kill(self) -> None:
+        """Kill the command and its process group."""
+        if self.pid:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Thaw the program if needed, and shut down the connection even if a process still holds it open."""
+        if self.freezes:
+            self.shim.freezer.thaw()
+            self.shim.freezer_lock.release()
+        self.shim.selector.unregister(self.connection)
+        self.requests.open.remove(self)
+        with contextlib.suppress(OSError):
+            self.connection.shutdown(socket.SHUT_RDWR)
+        self.connection.close()
+
+
+def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
+    """Create the freezer for the program and for all commands that run beside it.
+
+    Args:
+        cgroup: The program's cgroup, or None to use signals. It holds three file descriptors: a process
+            joins by writing to `enter`, `freeze` accepts the values `on` and `off`, and `state` contains
+            the value `frozen` once all processes are suspended.
+    """
+
+    def set_frozen(descriptor: int, frozen: bool) -> bool:
+        assert cgroup is not None
+        os.pwrite(descriptor, cgroup["on" if frozen else "off"].encode(), 0)
+        return cgroup["frozen"].encode() in os.pread(cgroup["state"], 4096, 0)
+
+    if not cgroup:
+        return Freezer(list, set_frozen, list_descendants)
+    for name in ("enter", "freeze", "state"):
+        os.set_inheritable(cgroup[name], False)
+    return Freezer(lambda: [cgroup["freeze"]], set_frozen, list)
+
+
+# -- volume --
+
+
+VOLUME_FILES_MAX = 1_000_000
+
+
+class ShimVolumeWorkload:
+    """Adapts the shim's program to the capture supervisor's `SupervisedWorkload` protocol.
+
+    The constructor starts the supervisor and blocks until the volume is materialized.
+    """
+
+    def __init__(self, shim: Shim) -> None:
+        from colla.capture.supervisor import CaptureSupervisor
+
+        self.shim, config = shim, shim.config
+        self.holds_freezer_lock = False
+        for file in config["kept_files"]:
+            os.set_inheritable(file, False)
+        self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
+        SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
+        if not self.supervisor.wait_materialized():
+            shim.write_status(failed=self.supervisor.error)
+            sys.exit(127)
+        if shim.scratch_quota.bytes_max:
+            _thread.start_new_thread(self.enforce_quota, ())
+
+    def enforce_quota(self) -> None:
+        """Abort the workload once its volume directory exceeds the volume size plus the scratch quota.
+
+        This runs in its own thread, because there may be too many files to scan in the event loop.
+        """
+        sidecar_config = self.shim.config["kept"]
+        bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
+        has_capacity = DiskQuotaMonitor(
+            {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max}, VOLUME_FILES_MAX
+        )
+        while not (found := has_capacity.step())[1]:
+            time.sleep(found[0] or 0.0)
+        self.abort(f"it wrote {found[1]} to its volume directories")
+
+    def list_pids(self) -> list[int]:
+        return list_descendants()
+
+    def freeze(self, deadline_s: float) -> bool:
+        self.holds_freezer_lock = self.shim.freezer_lock.acquire(
+            timeout=max(0.0, deadline_s - time.monotonic())
+        )
+        return self.holds_freezer_lock and self.shim.freezer.freeze(deadline_s)
+
+    def thaw(self) -> None:
+        if self.holds_freezer_lock:
+            self.shim.freezer.thaw()
+            self.shim.freezer_lock.release()
+
+    def abort(self, reason: str) -> None:
+        self.shim.write_status(overfull=reason)
+        os.kill(os.getpid(), signal.SIGALRM)
+
+
+# -- connections
+# ----------------------------------------------------------------------------------------------
+
+
+CHUNK_BYTES = 64 << 10
+
+
+class SocketRelay:
+    """Copies bytes between two sockets in both directions, buffering at most one chunk each way."""
+
+    def __init__(
+        self, shim: Shim, client: socket.socket, upstream: socket.socket, preamble: bytes = b""
+    ) -> None:
+        self.shim, self.client, self.upstream = shim, client, upstream
+        self.pending = {client: b"", upstream: preamble}
+        """The bytes not yet written to each socket. `preamble` precedes all data from the client."""
+        self.at_eof = {client: False, upstream: False}
+        self.connecting = True
+        self.masks = {client: 0, upstream: 0}
+        self.update_selector()
+
+    def update_selector(self) -> None:
+        """Register both sockets for the events that the relay can currently handle."""
+        for sock, other in ((self.client, self.upstream), (self.upstream, self.client)):
+            mask = 0
+            if self.connecting:
+                mask = selectors.EVENT_WRITE if sock is self.upstream else 0
+            else:
+                if not self.at_eof[sock] and not self.pending[other]:
+                    mask |= selectors.EVENT_READ
+                if self.pending[sock]:
+                    mask |= selectors.EVENT_WRITE
+            self.shim.update_selector(sock, self.masks[sock], mask, self)
+            self.masks[sock] = mask
+
+    def on_ready(self, sock: Any, mask: int) -> None:
+        """Move data for a socket that is ready, and close the relay on an error or once both sides
+        are done.
+        """
+        other = self.upstream if sock is self.client else self.client
+        try:
+            if self.connecting:
+                if problem := self.upstream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    raise OSError(problem, os.strerror(problem))
+                self.connecting = False
+            if mask & selectors.EVENT_WRITE and self.pending[sock]:
+                self.write(sock)
+            if mask & selectors.EVENT_READ and not self.pending[other]:
+                data = sock.recv(CHUNK_BYTES)
+                self.pending[other] = data
+                if data:
+                    self.write(other)
+                else:
+                    self.at_eof[sock] = True
+                    other.shutdown(socket.SHUT_WR)
+        except BlockingIOError:
+            pass
+        except OSError:
+            # Whichever side failed, closing both tells the other.
+            self.close()
+            return
+        if all(self.at_eof.values()) and not any(self.pending.values()):
+            self.close()
+        else:
+            self.update_selector()
+
+    def write(self, sock: socket.socket) -> None:
+        """Write as many pending bytes to `sock` as it accepts without blocking."""
+        with contextlib.suppress(BlockingIOError):
+            sent = sock.send(self.pending[sock])
+            self.pending[sock] = self.pending[sock][sent:]
+
+    def close(self) -> None:
+        """Close both sockets and remove the relay from the shim."""
+        for sock in (self.client, self.upstream):
+            self.shim.update_selector(sock, self.masks[sock], 0, self)
+            sock.close()
+        self.shim.on_relay_closed(self)
+
+
+OUTBOUND_CONNECTIONS_MAX = 256
+"""The number of open relays at which new outbound connections are closed immediately."""
+BACKLOG = 64
+
+
+class OutboundPort:
+    """A loopback port in the sandbox that forwards the program's connections to a Unix socket of the node.
+
+    It listens before the program starts, and environment variables tell the program its number.
+    """
+
+    def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
+        self.shim, self.socket_path, self.preamble = shim, config["socket"], config["first"].encode()
+        self.listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
+        self.listener.setblocking(False)
+        self.port: int = self.listener.getsockname()[1]
+        shim.env |= {name: text.format(self.port) for name, text in config["variables"].items()}
+        shim.selector.register(self.listener, selectors.EVENT_READ, self.accept)
+
+    def accept(self, _listener: Any, _mask: int) -> None:
+        """Relay a new connection to the node's socket. If the agent is down, the connection is closed."""
+        try:
+            client, _ = self.listener.accept()
+        except OSError:
+            return
+        upstream = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            if len(self.shim.relays) >= OUTBOUND_CONNECTIONS_MAX:
+                raise ConnectionRefusedError
+            for sock in (client, upstream):
+                sock.setblocking(False)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            upstream.connect(self.socket_path)
+        except OSError:
+            for sock in (client, upstream):
+                with contextlib.suppress(OSError):
+                    sock.close()
+            return
+        relay = SocketRelay(self.shim, client, upstream, self.preamble)
+        self.shim.relays[id(relay)] = relay
+
+
+# -- stdout and stderr --
+
+
+CHUNK_BYTES = 64 << 10
+LINE_BYTES_MAX = 8192
+"""Longer log lines are split."""
+
+
+class LogSegments:
+    """A bounded log of two files.
+
+    When the current file reaches `bytes_max`, the other is emptied and used.
+    """
+
+    def __init__(self, fds: list[int], bytes_max: int) -> None:
+        self.fds, self.bytes_max = fds, bytes_max
+        self.current, self.written, self.number = 0, 0, 0
+
+    def write(self, stream: str, text: bytes) -> None:
+        """Append one line with its sequence number, time and stream (`o` or `e`)."""
+        self.number += 1
+        line = b"%d %.3f %s %s\n" % (self.number, time.time(), stream.encode(), text)
+        if self.written + len(line) > self.bytes_max:
+            self.current, self.written = 1 - self.current, 0
+            os.ftruncate(self.fds[self.current], 0)
+            os.lseek(self.fds[self.current], 0, os.SEEK_SET)
+        # A full disk loses log lines, never the service.
+        with contextlib.suppress(OSError):
+            self.written += os.write(self.fds[self.current], line)
+
+
+class OutputPipeReader:
+    """Reads the program's stdout or stderr pipe and writes it to the log line by line."""
+
+    def __init__(self, fd: int, stream: str, log: LogSegments) -> None:
+        self.fd, self.stream, self.log, self.partial_line = fd, stream, log, b""
+        os.set_blocking(fd, False)
+
+    def read(self) -> int | None:
+        """Log the available output.
+
+        Return the number of bytes read, 0 at end of file, or None if it would block.
+        """
+        try:
+            data = os.read(self.fd, CHUNK_BYTES)
+        except BlockingIOError:
+            return None
+        *lines, self.partial_line = (self.partial_line + data).split(b"\n")
+        if len(self.partial_line) >= LINE_BYTES_MAX or (not data and self.partial_line):
+            lines.append(self.partial_line)
+            self.partial_line = b""
+        for line in lines:
+            for at in range(0, max(len(line), 1), LINE_BYTES_MAX):
+                self.log.write(self.stream, line[at : at + LINE_BYTES_MAX])
+        return len(data)
+
+
+# -- scratch quota --
+
+
+QUOTA_CHECK_INTERVAL_S = 1.0
+UNMEASURED_S_MAX = 15.0
+"""The longest time between scans. Space that others free can hide the program's writes until then."""
+FREE_SPACE_DIVISOR = 8
+REST_FACTOR = 20.0
+FILES_MAX = 100_000
+DEPTH_MAX = 100
+BLOCK_BYTES = 512
+CACHES = (".cache", ".npm", ".gunicorn", "node-compile-cache")
+TMP_GROWTHS = 3
+"""/tmp counts as holding persistent data only after this many scans have each found a new maximum."""
+
+
+class DiskQuotaMonitor:
+    """Checks periodically that a program's directories stay within their byte and file limits."""
+
+    def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
+        self.volume_home = config.get("kept_home")
+        """The volume's home directory, which is mounted inside the scratch directory but not counted."""
+        self.files_max = files_max or FILES_MAX
+        self.directories: list[str] = config.get("scratch", [])
+        self.bytes_max: int = config.get("scratch_bytes_max", 0)
+        self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
+        self.unpersisted_dir = ""
+        """Where the program appears to store data that is not persisted: a path in `~`, `/tmp`, or ""."""
+        self.tmp_bytes = self.tmp_growths = 0
+        self.measured = time.monotonic()
+        self.last_free: list[tuple[int, int]] = (
+            [get_free_space(directory) for directory in self.directories] if self.bytes_max else []
+        )
+        """The free bytes and inodes on each directory's file system at the last scan."""
+
+    def step(self) -> tuple[float | None, str]:
+        """Scan the directories if a check is due.
+
+        Returns:
+            The seconds until the next call (None if there is no quota), and a description of the exceeded
+            limit or "".
+        """
+        if not self.bytes_max:
+            return None, ""
+        now = time.monotonic()
+        if now < self.due:
+            return self.due - now, ""
+        found = self.measure() if self.is_disk_filling() or now - self.measured > UNMEASURED_S_MAX else ""
+        took_s = time.monotonic() - now
+        self.due = now + max(QUOTA_CHECK_INTERVAL_S, REST_FACTOR * took_s)
+        return self.due - now, found
+
+    def is_disk_filling(self) -> bool:
+        """Return whether free space has dropped enough since the last scan to justify another one."""
+        current_free = [get_free_space(directory) for directory in self.directories]
+        for now, before in zip(current_free, self.last_free, strict=True):
+            if (
+                before[0] - now[0] > self.bytes_max // FREE_SPACE_DIVISOR
+                or before[1] - now[1] > FILES_MAX // FREE_SPACE_DIVISOR
+            ):
+                self.last_free = current_free
+                return True
+        # If other processes freed space, that becomes the new baseline.
+        pairs = zip(current_free, self.last_free, strict=True)
+        self.last_free = [(max(now[0], before[0]), max(now[1], before[1])) for now, before in pairs]
+        return False
+
+    def measure(self) -> str:
+        """Scan the directories, and return a description of the exceeded limit, or "" if there is none."""
+        self.measured = time.monotonic()
+        files, written = 0, 0
+        bytes_by_directory: dict[str, int] = {}
+        pending = [(directory, 0) for directory in self.directories]
+        while pending:
+            directory, depth = pending.pop()
+            with contextlib.suppress(OSError), os.scandir(directory) as entries:
+                for entry in entries:
+                    files += 1
+                    if files > self.files_max:
+                        return f"more than {self.files_max} files"
+                    with contextlib.suppress(OSError):
+                        written += entry.stat(follow_symlinks=False).st_blocks * BLOCK_BYTES
+                        if entry.is_file(follow_symlinks=False):
+                            bytes_by_directory[directory] = (
+                                bytes_by_directory.get(directory, 0)
+                                + entry.stat(follow_symlinks=False).st_size
+                            )
+                        elif entry.is_dir(follow_symlinks=False) and entry.path != self.volume_home:
+                            if depth == DEPTH_MAX:
+                                return f"directories nested deeper than {DEPTH_MAX} levels"
+                            pending.append((entry.path, depth + 1))
+            if written > self.bytes_max:
+                break
+        else:
+            written += count_deleted_open_bytes(self.directories)
+            self.detect_unpersisted_writes(bytes_by_directory)
+        return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
+
+    def detect_unpersisted_writes(self, bytes_by_directory: dict[str, int]) -> None:
+        """Set `unpersisted_dir` from the size of the files in each directory."""
+        homes, tmp_bytes = set(), 0
+        for directory, size in bytes_by_directory.items():
+            _, top, below, *_ = f"{directory.removeprefix(self.directories[0])}//".split("/", 3)
+            if size and below not in CACHES:
+                homes |= {f"~/{below}".rstrip("/")} if top == "home" else set()
+                tmp_bytes += size if top == "tmp" else 0
+        if tmp_bytes > self.tmp_bytes:
+            self.tmp_bytes, self.tmp_growths = tmp_bytes, self.tmp_growths + 1
+        if homes:
+            self.unpersisted_dir = homes.pop() if len(homes) == 1 else "~"
+        elif self.tmp_growths >= TMP_GROWTHS:
+            self.unpersisted_dir = "/tmp"
+
+
+def get_free_space(directory: str) -> tuple[int, int]:
+    """Return the free bytes and inodes of a directory's file system, or zeros if they are unknown."""
+    try:
+        disk = os.statvfs(directory)
+    except OSError:
+        return 0, 0
+    return disk.f_bfree * disk.f_frsize, disk.f_ffree
+
+
+def count_deleted_open_bytes(directories: list[str]) -> int:
+    """Return the disk usage of deleted files that descendants hold open on the directories' file systems."""
+    disks = set()
+    for directory in directories:
+        with contextlib.suppress(OSError):
+            disks.add(os.stat(directory).st_dev)
+    found: dict[int, int] = {}
+    for pid in list_descendants():
+        with contextlib.suppress(OSError):
+            for fd in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    file = os.stat(f"/proc/{pid}/fd/{fd}")
+                    if stat.S_ISREG(file.st_mode) and not file.st_nlink and file.st_dev in disks:
+                        found[file.st_ino] = file.st_blocks * BLOCK_BYTES
+    return sum(found.values())
+
+
+# -- process cleanup --
+
+
+KILL_PASSES_MAX = 100
+SIDECAR_PID_GETTERS: list[Callable[[], int]] = []
+"""Functions that return the pids of children that are not part of the workload: the capture sidecar."""
+
+
+def list_descendants() -> list[int]:
+    """Return the pids of all descendants except the capture sidecar, or an empty list without /proc."""
+    parents: dict[int, int] = {}
+    with contextlib.suppress(OSError):
+        for name in os.listdir("/proc"):
+            if name.isdigit():
+                with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
+                    parents[int(name)] = int(file.read().rpartition(b")")[2].split()[1])
+    for ours in SIDECAR_PID_GETTERS:
+        parents.pop(ours(), None)
+    below: list[int] = []
+    frontier = [os.getpid()]
+    while frontier:
+        above = frontier.pop()
+        children = [pid for pid, parent in parents.items() if parent == above]
+        below += children
+        frontier += children
+    return below
+
+
+def kill_descendants(group: int) -> None:
+    """Kill the process group `group` and all other descendants, including orphans adopted by the shim."""
+    with contextlib.suppress(OSError):
+        os.killpg(group, signal.SIGKILL)
+    for _ in range(KILL_PASSES_MAX):
+        left = list_descendants()
+        if not left:
+            return
+        for pid in left:
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        time.sleep(0.002)

@@ -1,0 +1,156 @@
+"""Finds where a program listens: at its assigned address (`PORT`, `COLLA_SOCKET`) or on its own port.
+
+An open port does not prove that the program serves: gunicorn listens before it loads the application, and
+another port may belong to an embedded database. Each candidate is therefore probed once with `GET /`. At the
+assigned address any response counts; elsewhere it must be HTTP. Only sockets that the program's own processes
+hold are considered (proc(5)). This module uses only the standard library.
+"""
+
+# Importing pathlib would add a fifth to the time until the program starts.
+# ruff: noqa: PTH115, PTH123, PTH208
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+PORTS_MAX = 16
+PORT_SCAN_INTERVAL_S = 0.25
+"""The interval between scans for ports that the program chose itself."""
+RAW_TCP_GRACE_S = 1.0
+"""How long a raw TCP service, which cannot be probed, has to open `PORT` after it opened another port."""
+RESPONSE_BYTES_MAX = 4 << 20
+"""How much of a probe's response is read, so that the program does not log an aborted request."""
+NODE_INSPECTOR = 9229
+PROBE_REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\nUser-Agent: colla-health\r\nConnection: close\r\n\r\n"
+
+ListenAddress = tuple[int, Any]
+"""A socket family and an address."""
+
+
+class PortFinder:
+    """Discovers the address where a program serves, without blocking on probe responses.
+
+    The shim calls `find` periodically, and immediately when `has_new_response` is set.
+    """
+
+    def __init__(
+        self,
+        config: dict[str, Any],
+        port: int,
+        selector: selectors.BaseSelector,
+        write_status: Callable[..., None],
+    ) -> None:
+        self.config, self.selector, self.write_status = config, selector, write_status
+        self.assigned: list[ListenAddress] = []
+        if config["listen"] in ("auto", "unix"):
+            self.assigned.append((socket.AF_UNIX, config["socket"]))
+        if config["listen"] in ("auto", "port"):
+            self.assigned += [(socket.AF_INET, ("127.0.0.1", port)), (socket.AF_INET6, ("::1", port))]
+        self.discovered: dict[ListenAddress, float] = {}
+        """The addresses where the program was found listening, with the monotonic time of discovery."""
+        self.responses: dict[ListenAddress, bytes | None] = {}
+        """The first bytes of each probe's response, or None while the response is pending."""
+        self.chosen: ListenAddress | None = None
+        self.has_new_response = False
+        self.due = time.monotonic() + PORT_SCAN_INTERVAL_S
+
+    def find(self, processes: Callable[[], list[int]]) -> tuple[ListenAddress | None, bool]:
+        """Return the address where the program serves (or None), and whether it is the assigned address."""
+        self.has_new_response, auto = False, self.config["listen"] == "auto"
+        send_request = auto and not self.config["raw"] and not self.config["checked"]
+        for target in self.assigned:
+            if self.probe_address(target, send_request) is not None:
+                return target, True
+        if not auto or self.chosen is not None:
+            return self.chosen, False
+        now = time.monotonic()
+        if now >= self.due:
+            self.due = now + PORT_SCAN_INTERVAL_S
+            new = [
+                target for target in list_listening_addresses(processes()) if target not in self.discovered
+            ]
+            for target in new[: PORTS_MAX - len(self.discovered)]:
+                self.discovered[target] = now
+                self.write_status(silent=sorted({address[1] for _, address in self.discovered}))
+        self.chosen = next(
+            (one for one in self.discovered if one not in self.assigned and self.is_serving(one, now)), None
+        )
+        return self.chosen, False
+
+    def is_serving(self, target: ListenAddress, now: float) -> bool:
+        """Return whether a port that the program chose speaks HTTP or, for raw TCP, accepts connections."""
+        if self.config["raw"]:
+            return (
+                now - self.discovered[target] >= RAW_TCP_GRACE_S
+                and self.probe_address(target, False) is not None
+            )
+        return (self.probe_address(target, True) or b"").startswith(b"HTTP/")
+
+    def probe_address(self, target: ListenAddress, send_request: bool) -> bytes | None:
+        """Probe an address, and return the first bytes of its response, or None if there is none yet.
+
+        Without `send_request`, an accepted connection counts as an empty response.
+        """
+        if target in self.responses:
+            return self.responses[target]
+        with contextlib.suppress(OSError), socket.socket(target[0], socket.SOCK_STREAM) as probe:
+            probe.settimeout(0.2)
+            probe.connect(target[1])
+            if not send_request:
+                return b""
+            probe.sendall(PROBE_REQUEST)
+            self.responses[target] = None
+            self.watch_response(target, probe.dup())
+        return None
+
+    def watch_response(self, target: ListenAddress, probe: socket.socket) -> None:
+        """Read the response to a probe in the background, and store its first bytes."""
+        left = RESPONSE_BYTES_MAX
+
+        def on_ready(_probe: Any, _mask: int) -> None:
+            nonlocal left
+            first = self.responses[target] is None
+            try:
+                data = probe.recv(64 << 10)
+            except OSError:
+                data = b""
+                if first:
+                    del self.responses[target]  # The request was not read, so the probe is repeated.
+            else:
+                if first:
+                    self.responses[target], self.has_new_response = data[:8], True
+            left -= len(data)
+            if not data or left <= 0:
+                self.selector.unregister(probe)
+                probe.close()
+
+        self.selector.register(probe, selectors.EVENT_READ, on_ready)
+
+
+def list_listening_addresses(pids: list[int]) -> list[ListenAddress]:
+    """Return the TCP addresses on which these processes listen, sorted by port. Empty without /proc."""
+    open_files = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            for fd in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    open_files.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
+    found: list[ListenAddress] = []
+    for family, table, loopback in ((socket.AF_INET, "tcp", "127.0.0.1"), (socket.AF_INET6, "tcp6", "::1")):
+        with contextlib.suppress(OSError), open(f"/proc/net/{table}") as lines:
+            for columns in map(str.split, lines):
+                if columns[3] == "0A" and f"socket:[{columns[9]}]" in open_files:
+                    digits, _, port = columns[1].partition(":")
+                    words = (int(digits[at : at + 8], 16) for at in range(0, len(digits), 8))
+                    packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+                    address = socket.inet_ntop(family, packed) if any(packed) else loopback
+                    found.append((family, (address, int(port, 16))))
+                    if address == "::1" and not any(packed):
+                        found.append((socket.AF_INET, ("127.0.0.1", int(port, 16))))  # IPv6 may be disabled.
+    return sorted((one for one in found if one[1][1] != NODE_INSPECTOR), key=lambda one: one[1][1])

@@ -1,0 +1,119 @@
+"""The workload API: the calls that a service's program, or its environment, can make to the group.
+
+The agent serves these calls as HTTP/1.1 with JSON on the Unix socket in `ReplicaSpec.workload_api`. The
+replica's secret token, sent as `X-Colla-Token`, identifies the caller. An environment passes both to the
+program as COLLA_GROUP_SOCKET and COLLA_GROUP_TOKEN.
+
+Each service has a private key-value namespace that all its replicas share. A key's value is an object.
+Replicas can coordinate with conditional writes (RFC 9110): `If-Match: "OBJECT"` writes only if the value is
+unchanged, and `If-None-Match: *` only if the key does not exist.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from colla.environments.protocol import EmptyProtocolResponse, ProtocolCall, ProtocolStruct
+
+TOKEN_HEADER: Final = "X-Colla-Token"
+CONTENT_BYTES_MAX: Final = 16 << 20
+"""The maximum size of a key's value."""
+TEXT_CHARS_MAX: Final = 1000
+
+
+class WorkloadReportRequest(ProtocolStruct, frozen=True, kw_only=True):
+    """A message from a workload, which becomes a node event (`report`) or a line in the node's log
+    (`log`).
+    """
+
+    text: str
+
+
+class WorkloadIdentity(ProtocolStruct, frozen=True, kw_only=True):
+    """The calling replica's identity: its service, replica ID, node and group."""
+
+    service: str
+    replica: str
+    node: str
+    group: str
+
+
+class ServiceReplica(ProtocolStruct, frozen=True, kw_only=True):
+    """One running replica of a service, and the node that runs it."""
+
+    replica: str
+    node: str
+
+
+class ServiceLocation(ProtocolStruct, frozen=True, kw_only=True):
+    """Where a service currently runs. Only services that list it in `uses` can connect to it."""
+
+    service: str
+    active: bool
+    replicas: tuple[ServiceReplica, ...]
+
+
+class WorkloadKeyInfo(ProtocolStruct, frozen=True, kw_only=True):
+    """One key in the service's namespace, and the object that it points to."""
+
+    key: str
+    object: str
+    size_bytes: int
+    written_at: float
+
+
+class WorkloadKeysResponse(ProtocolStruct, frozen=True, kw_only=True):
+    """A sorted page of keys.
+
+    If `more` is set, request the next page with `start_after` set to the last key.
+    """
+
+    keys: tuple[WorkloadKeyInfo, ...]
+    more: bool = False
+
+
+class WorkloadWriteResponse(ProtocolStruct, frozen=True, kw_only=True):
+    """The result of writing or deleting a key.
+
+    `object` is the key's new value, or "" after a deletion. `durable_nodes` is the number of nodes that have
+    stored the change.
+    """
+
+    key: str
+    object: str
+    durable_nodes: int
+
+
+class WorkloadPublishRequest(ProtocolStruct, frozen=True, kw_only=True):
+    """An application event to publish under a topic. Subscribers receive each publisher's events in order."""
+
+    topic: str
+    data: Any
+
+
+class WorkloadPublishResponse(ProtocolStruct, frozen=True, kw_only=True):
+    """The ID of a published event, and the number of nodes that have stored it durably."""
+
+    event: str
+    durable_nodes: int
+
+
+def _build_workload_calls() -> dict[str, ProtocolCall]:
+    name = "/v1/group/keys/{key}"
+    calls = (
+        ProtocolCall(name="group_self", method="GET", path="/v1/group/self", response=WorkloadIdentity, summary="Get the calling replica's identity"),
+        ProtocolCall(name="group_report", method="POST", path="/v1/group/report", body=WorkloadReportRequest, response=EmptyProtocolResponse, summary="Report a message as a node event"),
+        ProtocolCall(name="group_log", method="POST", path="/v1/group/log", body=WorkloadReportRequest, response=EmptyProtocolResponse, summary="Write a line to this node's log"),
+        ProtocolCall(name="group_locate", method="GET", path="/v1/group/services/{name}", response=ServiceLocation, summary="Find where a service runs"),
+        ProtocolCall(name="group_names", method="GET", path="/v1/group/keys", query=("prefix", "start_after"), response=WorkloadKeysResponse, summary=("List the service's keys with a prefix, starting after " "`start_after`")),
+        ProtocolCall(name="group_read", method="GET", path=name, response=msgspec.Raw, summary=("Read a key's value; the ETag is " "its object ID")),
+        ProtocolCall(name="group_write", method="PUT", path=name, body=msgspec.Raw, response=WorkloadWriteResponse, summary=("Write a key's value, conditionally with If-Match or " "If-None-Match")),
+        ProtocolCall(name="group_remove", method="DELETE", path=name, response=WorkloadWriteResponse, summary=("Delete a key, conditionally " "with If-Match")),
+        ProtocolCall(name="group_publish", method="POST", path="/v1/group/events", body=WorkloadPublishRequest, response=WorkloadPublishResponse, summary="Publish an application event"),
+    )  # fmt: skip
+    return {call.name: call for call in calls}
+
+
+WORKLOAD_API_CALLS: Final[dict[str, ProtocolCall]] = _build_workload_calls()

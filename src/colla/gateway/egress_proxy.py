@@ -1,0 +1,217 @@
+"""The egress proxy, an HTTP forward proxy that gives replicas access to the public Internet only.
+
+Each connection carries one request: either CONNECT (for encrypted traffic) or plain HTTP with an absolute
+URL.
+
+To prevent server-side request forgery, the proxy connects only to an IP address that it has checked, never to
+a name. It rejects this machine, its networks and its site's public address, which many routers loop back into
+the LAN. It also rejects loopback, link-local (cloud metadata), private and multicast addresses.
+
+Source: RFC 9110 and RFC 9112.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Iterable, Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import psutil
+
+from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
+from colla.http_head import HEAD_END, encode_head, encode_text_response, parse_request_head
+
+HEAD_BYTES_MAX: Final = 16 << 10
+HEAD_S_MAX: Final = 10.0
+CONNECT_S_MAX: Final = 10.0
+ADDRESSES_MAX: Final = 4
+"""The most addresses of one host name that are tried, one after another."""
+PORTS_REFUSED: Final = frozenset({25})
+"""SMTP is blocked, because mail sent from a member's home would put its address on spam blocklists."""
+INTERNAL_IPV6_NETWORKS: Final = tuple(
+    map(ipaddress.ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48", "fec0::/10"))
+)
+"""Site-local addresses, and prefixes that embed an IPv4 address for a possibly local translator.
+
+`is_global` accepts some of them.
+"""
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class EgressRejectedError(Exception):
+    """The egress proxy cannot fulfill a request. `status` is the HTTP status text to respond with."""
+
+    def __init__(self, status: str, reason: str) -> None:
+        super().__init__(reason)
+        self.status, self.reason = status, reason
+
+
+class EgressTarget(msgspec.Struct, frozen=True):
+    """The destination of an egress connection, and the bytes to send there first (none for CONNECT)."""
+
+    host_name: str
+    port: int
+    initial_bytes: bytes
+
+
+async def serve_egress(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, public_addresses: Sequence[str] = ()
+) -> None:
+    """Serve one proxy connection from a replica until it ends.
+
+    Args:
+        public_addresses: The public IP addresses or host names of this machine, which replicas must not
+            reach.
+    Raises:
+        ConnectionError: The connection to either side failed.
+    """
+    client = SocketStream(reader, writer)
+    try:
+        destination = parse_egress_request(await _receive_head(reader))
+        upstream = await _connect(destination, public_addresses)
+    except EgressRejectedError as refused:
+        await client.write(encode_text_response(refused.status, refused.reason))
+        await client.finish()
+        return
+    try:
+        await (
+            upstream.write(destination.initial_bytes)
+            if destination.initial_bytes
+            else client.write(b"HTTP/1.1 200 Connected\r\n\r\n")
+        )
+        await pump(client, upstream)
+    finally:
+        await upstream.abort()
+
+
+async def _receive_head(reader: asyncio.StreamReader) -> bytes:
+    try:
+        async with asyncio.timeout(HEAD_S_MAX):
+            return await reader.readuntil(HEAD_END)
+    except (TimeoutError, asyncio.LimitOverrunError, asyncio.IncompleteReadError):
+        raise EgressRejectedError("400 Bad Request", "The request head is incomplete or too long.") from None
+
+
+def parse_egress_request(head: bytes) -> EgressTarget:
+    """Return the destination of the proxy request with this head.
+
+    Raises:
+        EgressRejectedError: The request is malformed or is not a supported proxy request.
+    """
+    try:
+        method, target, version, headers = parse_request_head(head)
+        connecting = method == "CONNECT"
+        parts = urlsplit(f"//{target}" if connecting else target)
+        port = parts.port or (None if connecting else 80)
+    except ValueError:
+        raise EgressRejectedError("400 Bad Request", "The request is malformed.") from None
+    if not parts.hostname or port is None:
+        raise EgressRejectedError("400 Bad Request", "The request does not name a host and port.")
+    if connecting:
+        return EgressTarget(parts.hostname, port, b"")
+    if parts.scheme != "http":
+        raise EgressRejectedError(
+            "400 Bad Request", "Only http:// URLs can be requested directly. Use CONNECT for other schemes."
+        )
+    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    dropped = ("proxy-", "connection:", "keep-alive:", "host:")
+    forwarded = [(name, value) for name, value in headers if not f"{name.lower()}:".startswith(dropped)]
+    own = [("Host", parts.netloc.rpartition("@")[2]), ("Connection", "close")]
+    return EgressTarget(parts.hostname, port, encode_head(f"{method} {path} {version}", own + forwarded))
+
+
+async def _connect(destination: EgressTarget, public_addresses: Sequence[str]) -> SocketStream:
+    if destination.port in PORTS_REFUSED:
+        raise EgressRejectedError("403 Forbidden", f"The egress proxy blocks port {destination.port}.")
+    own = await asyncio.to_thread(list_local_networks)
+    try:
+        async with asyncio.timeout(CONNECT_S_MAX):
+            return await _connect_checked(destination, own + await resolve_to_networks(public_addresses))
+    except TimeoutError:
+        raise EgressRejectedError(
+            "504 Gateway Timeout", f"The connection to {destination.host_name} timed out."
+        ) from None
+    except OSError as error:
+        reason = f"{destination.host_name} cannot be reached: {error.strerror or error}."
+        raise EgressRejectedError("502 Bad Gateway", reason) from None
+
+
+async def _connect_checked(destination: EgressTarget, own: list[Network]) -> SocketStream:
+    """Resolve the destination and connect to an allowed address.
+
+    Raises `OSError` or `EgressRejectedError`.
+    """
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(destination.host_name, destination.port, type=socket.SOCK_STREAM)
+    addresses = dict.fromkeys(str(sockaddr[0]) for _, _, _, _, sockaddr in found)
+    allowed = [address for address in addresses if is_external_address(address, own)]
+    if not allowed:
+        raise EgressRejectedError(
+            "403 Forbidden",
+            f"{destination.host_name} is blocked because it is not a public Internet address outside this "
+            "node's networks.",
+        )
+    problem = OSError("the host has no address")
+    for address in allowed[:ADDRESSES_MAX]:
+        try:
+            pair = await asyncio.open_connection(address, destination.port, limit=BUFFER_BYTES // 2)
+        except OSError as error:
+            problem = error
+        else:
+            return SocketStream(*pair)
+    raise problem
+
+
+def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
+    """Return whether `text` is a public unicast IP address outside all networks in `own`."""
+    try:
+        address: Address = ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    if isinstance(address, ipaddress.IPv6Address):
+        # An IPv6 address that embeds an IPv4 address is judged by the embedded address.
+        if any(address in network for network in INTERNAL_IPV6_NETWORKS):
+            return False
+        teredo = address.teredo[1] if address.teredo is not None else None
+        inner = address.ipv4_mapped or address.sixtofour or teredo
+        if inner is not None:
+            return is_external_address(str(inner), own)
+    known = any(address in network for network in own if network.version == address.version)
+    return address.is_global and not address.is_multicast and not known
+
+
+async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
+    """Resolve host names and IP addresses, and return each resulting address as a single-host network."""
+    loop = asyncio.get_running_loop()
+    found: dict[str, None] = {}
+    for name in public_addresses:
+        # A name that does not resolve has no address to block.
+        with contextlib.suppress(OSError, UnicodeError):
+            for *_, sockaddr in await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM):
+                found[str(sockaddr[0]).partition("%")[0]] = None
+    return [ipaddress.ip_network(address) for address in found]
+
+
+def list_local_networks() -> list[Network]:
+    """Return the IP networks of all network interfaces of this machine."""
+    found: list[Network] = []
+    for addresses in psutil.net_if_addrs().values():
+        for one in addresses:
+            if one.family in (socket.AF_INET, socket.AF_INET6):
+                found.append(_get_interface_network(one.address.partition("%")[0], one.netmask))
+    return found
+
+
+def _get_interface_network(address: str, netmask: str | None) -> Network:
+    """Return the network of an interface, or just its address if it has no netmask."""
+    plain = ipaddress.ip_address(address)
+    mask = int(ipaddress.ip_address(netmask)) if netmask else 0
+    bits = mask.bit_count() if mask else plain.max_prefixlen
+    return ipaddress.ip_network(f"{address}/{bits}", strict=False)

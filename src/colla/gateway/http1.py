@@ -1,0 +1,352 @@
+"""The HTTP/1.1 client protocol for talking to a replica over any byte stream.
+
+The module does no I/O except reading that stream. Where the RFC lets a recipient choose, the parser is
+strict, because the replica and the gateway must never disagree on where a response ends.
+
+Invariants:
+- Every length is bounded.
+- A truncated response is never treated as complete.
+- A connection with extra bytes after a response is not reused.
+
+Source: RFC 9110 and RFC 9112.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from enum import Enum, auto
+
+from colla.gateway.interface import ByteStream
+from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_response_head
+
+HEAD_BYTES_MAX = 64 * 1024
+INTERIM_RESPONSES_MAX = 8
+"""The most 1xx responses that are skipped before the final response."""
+READ_BYTES = 128 * 1024
+CHUNK_LINE_BYTES_MAX = 4 * 1024
+TRAILER_BYTES_MAX = 16 * 1024
+
+HOP_BY_HOP = frozenset(
+    (
+        "connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "proxy-connection",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+    )
+)
+"""The hop-by-hop headers (RFC 9110, section 7.6.1), which are never forwarded."""
+
+_DIGITS = re.compile(r"\d{1,18}", re.ASCII)
+_CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?")
+
+Headers = list[tuple[str, str]]
+
+
+class BadResponseError(ConnectionError):
+    """A response is truncated or is not valid HTTP. `received_bytes` is true if any part of it arrived."""
+
+    def __init__(self, message: str, received_bytes: bool = True) -> None:
+        super().__init__(message)
+        self.received_bytes = received_bytes
+
+
+class BodyFraming(Enum):
+    """How the end of an HTTP message body is determined."""
+
+    NONE = auto()
+    LENGTH = auto()
+    CHUNKED = auto()
+    UNTIL_CLOSE = auto()
+
+
+class UpstreamResponseHead:
+    """The parsed status line and headers of a replica's response.
+
+    `headers` holds those to forward, in order.
+    """
+
+    __slots__ = (
+        "content_type",
+        "framing",
+        "headers",
+        "keep_alive_s",
+        "length",
+        "reason",
+        "reusable",
+        "status",
+    )
+
+    def __init__(self, status: int, reason: str, headers: Headers) -> None:
+        self.status = status
+        self.reason = reason
+        self.headers = headers
+        self.content_type = ""
+        self.framing = BodyFraming.UNTIL_CLOSE
+        self.length: int | None = None
+        self.reusable = False
+        """Whether the replica keeps the connection open for another request."""
+        self.keep_alive_s: float | None = None
+        """The idle timeout from the replica's Keep-Alive header, if it sent one."""
+
+
+def split_header_list(value: str) -> list[str]:
+    """Return the items of a comma-separated header value, in lowercase."""
+    return [part.strip().lower() for part in value.split(",")]
+
+
+def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]]) -> bytes:
+    """Encode a request head, including its final blank line. The caller must have validated the arguments."""
+    return encode_head(f"{method} {target} HTTP/1.1", headers, "utf-8")
+
+
+def parse_head(raw: bytes, method: str) -> UpstreamResponseHead:
+    """Parse a response head, given without its final blank line.
+
+    Args:
+        method: The method of the request, which affects whether the response has a body.
+    Raises:
+        BadResponseError: The head is malformed, or its framing is ambiguous.
+    """
+    try:
+        parsed = parse_response_head(raw)
+    except MalformedHeadError as error:
+        raise BadResponseError(f"the replica sent a malformed response: {error}") from None
+    headers: Headers = []
+    values_by_name: dict[str, list[str]] = {}
+    for name, value in parsed.headers:
+        lowered = name.lower()
+        if lowered in _INTERPRETED_HEADERS:
+            values_by_name.setdefault(lowered, []).append(value)
+        if lowered not in HOP_BY_HOP:
+            headers.append((name, value))
+    head = UpstreamResponseHead(parsed.status, parsed.reason, headers)
+    _interpret_headers(head, parsed.version == "HTTP/1.1", method, values_by_name)
+    return head
+
+
+_INTERPRETED_HEADERS = frozenset(
+    ("connection", "keep-alive", "transfer-encoding", "content-length", "content-type", "upgrade")
+)
+
+
+def _interpret_headers(
+    head: UpstreamResponseHead, is_1_1: bool, method: str, values_by_name: dict[str, list[str]]
+) -> None:
+    """Set the framing, reusability and content type of `head`, and drop headers that must not be
+    forwarded.
+    """
+    connection = (
+        split_header_list(",".join(values_by_name["connection"])) if "connection" in values_by_name else []
+    )
+    head.reusable = "close" not in connection and (is_1_1 or "keep-alive" in connection)
+    if connection:
+        named = {name for name in connection if name not in ("close", "keep-alive", "upgrade")}
+        if named:
+            head.headers = [(name, value) for name, value in head.headers if name.lower() not in named]
+    if "keep-alive" in values_by_name:
+        for part in split_header_list(values_by_name["keep-alive"][0]):
+            name, _, seconds = part.partition("=")
+            if name == "timeout" and _DIGITS.fullmatch(seconds):
+                head.keep_alive_s = float(seconds)
+    if "content-type" in values_by_name:
+        head.content_type = values_by_name["content-type"][0].partition(";")[0].strip().lower()
+    if head.status == 101:
+        head.reusable = False
+        head.headers += [("Upgrade", value) for value in values_by_name.get("upgrade", [])]
+        head.headers.append(("Connection", "Upgrade"))
+    _interpret_framing(
+        head, method, values_by_name.get("transfer-encoding", []), values_by_name.get("content-length", [])
+    )
+
+
+def _interpret_framing(
+    head: UpstreamResponseHead, method: str, encodings: list[str], lengths: list[str]
+) -> None:
+    if encodings and lengths:
+        raise BadResponseError("the response has both Content-Length and Transfer-Encoding")
+    length: int | None = None
+    if lengths:
+        different = dict.fromkeys(part for value in lengths for part in split_header_list(value))
+        if len(different) > 1 or not _DIGITS.fullmatch(next(iter(different))):
+            raise BadResponseError("the response has an invalid Content-Length")
+        length = int(next(iter(different)))
+        if len(lengths) > 1 or "," in lengths[0]:
+            head.headers = [pair for pair in head.headers if pair[0].lower() != "content-length"]
+            head.headers.append(("Content-Length", str(length)))
+    if method == "HEAD" or head.status in (204, 304) or head.status < 200:
+        head.framing = BodyFraming.NONE
+    elif encodings:
+        if split_header_list(",".join(encodings)) != ["chunked"]:
+            raise BadResponseError("the response has an unsupported Transfer-Encoding")
+        head.framing = BodyFraming.CHUNKED
+    elif length is not None:
+        head.framing = BodyFraming.LENGTH if length else BodyFraming.NONE
+        head.length = length
+    else:
+        head.framing = BodyFraming.UNTIL_CLOSE
+        head.reusable = False
+
+
+class ResponseReader:
+    """Reads HTTP responses from one connection to a replica."""
+
+    __slots__ = ("_buffer", "_chunks", "_remaining", "complete", "head", "stream")
+
+    def __init__(self, stream: ByteStream) -> None:
+        self.stream = stream
+        self.head: UpstreamResponseHead | None = None
+        self.complete = False
+        """Whether the body of the current response has been read completely."""
+        self._buffer = b""
+        self._remaining = 0
+        self._chunks: ChunkedDecoder | None = None
+
+    @property
+    def reusable(self) -> bool:
+        """Whether the connection can be used for another request."""
+        return self.complete and self.head is not None and self.head.reusable and not self._buffer
+
+    async def read_head(self, method: str) -> UpstreamResponseHead:
+        """Read the head of the next final or 101 response, skipping other 1xx responses.
+
+        Raises:
+            BadResponseError: The head is malformed or truncated.
+            ConnectionError: The stream failed.
+        """
+        self.complete = False
+        for _ in range(INTERIM_RESPONSES_MAX):
+            head = parse_head(await self._read_raw_head(), method)
+            if head.status >= 200 or head.status == 101:
+                self.head = head
+                self._remaining = head.length or 0
+                self._chunks = ChunkedDecoder() if head.framing is BodyFraming.CHUNKED else None
+                self.complete = head.framing is BodyFraming.NONE
+                return head
+        raise BadResponseError("the replica sent too many 1xx responses")
+
+    async def _read_raw_head(self) -> bytes:
+        buffer = self._buffer
+        while (end := buffer.find(HEAD_END)) < 0:
+            if len(buffer) > HEAD_BYTES_MAX:
+                raise BadResponseError("the response head is too long")
+            data = await self.stream.read(READ_BYTES)
+            if not data:
+                raise BadResponseError("the replica closed the connection", received_bytes=bool(buffer))
+            buffer = buffer + data if buffer else data
+        self._buffer = buffer[end + 4 :]
+        return buffer[:end]
+
+    async def read_body(self) -> bytes:
+        """Return the next decoded part of the body. The result can be empty before the end, so check
+        `complete`.
+
+        Raises:
+            BadResponseError: The body is truncated or malformed.
+            ConnectionError: The stream failed.
+        """
+        assert self.head is not None
+        if self.complete:
+            return b""
+        data, self._buffer = self._buffer, b""
+        if not data:
+            data = await self.stream.read(READ_BYTES)
+        if self.head.framing is BodyFraming.UNTIL_CLOSE:
+            self.complete = not data
+            return data
+        if not data:
+            raise BadResponseError("the response was truncated")
+        if self._chunks is not None:
+            piece = self._chunks.feed(data)
+            if self._chunks.done:
+                self.complete, self._buffer = True, self._chunks.get_remainder()
+            return piece
+        if len(data) >= self._remaining:
+            data, self._buffer = data[: self._remaining], data[self._remaining :]
+            self.complete = True
+        self._remaining -= len(data)
+        return data
+
+    def take_buffer(self) -> bytes:
+        """Remove and return the bytes read past the head.
+
+        After a 101 response, they belong to the new protocol.
+        """
+        data, self._buffer = self._buffer, b""
+        return data
+
+
+class ChunkedDecoder:
+    """An incremental decoder for the chunked transfer coding (RFC 9112, section 7.1). It drops trailers."""
+
+    __slots__ = ("_buffer", "_in_trailer", "_remaining", "_trailer_bytes", "done")
+
+    def __init__(self) -> None:
+        self.done = False
+        self._buffer = b""
+        self._remaining = 0
+        """The unread bytes of the current chunk, including its CRLF. It is 0 before a size line."""
+        self._in_trailer = False
+        self._trailer_bytes = 0
+
+    def get_remainder(self) -> bytes:
+        """Return the bytes that followed the end of the body."""
+        return self._buffer
+
+    def feed(self, data: bytes) -> bytes:
+        """Consume `data` and return the body bytes that it decodes to.
+
+        Raises:
+            BadResponseError: The chunked encoding is malformed.
+        """
+        data = self._buffer + data if self._buffer else data
+        pieces: list[bytes] = []
+        at = 0
+        while not self.done and at < len(data):
+            if self._remaining:
+                at = self._consume_chunk(data, at, pieces)
+                if self._remaining:
+                    break
+                continue
+            end = data.find(b"\r\n", at)
+            if end < 0:
+                if len(data) - at > CHUNK_LINE_BYTES_MAX:
+                    raise BadResponseError("a chunk size line is too long")
+                break
+            self._consume_line(data[at:end])
+            at = end + 2
+        self._buffer = data[at:]
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def _consume_chunk(self, data: bytes, at: int, pieces: list[bytes]) -> int:
+        content = self._remaining - 2
+        if content > 0:
+            piece = data[at : at + content]
+            pieces.append(piece)
+            self._remaining -= len(piece)
+            at += len(piece)
+        if self._remaining == 2 and len(data) - at >= 2:
+            if data[at : at + 2] != b"\r\n":
+                raise BadResponseError("a chunk does not match its declared size")
+            self._remaining = 0
+            at += 2
+        return at
+
+    def _consume_line(self, line: bytes) -> None:
+        if self._in_trailer:
+            self._trailer_bytes += len(line)
+            if self._trailer_bytes > TRAILER_BYTES_MAX:
+                raise BadResponseError("the trailer is too long")
+            self.done = not line
+            return
+        match = _CHUNK_SIZE.fullmatch(line)
+        if match is None:
+            raise BadResponseError("a chunk size is malformed")
+        size = int(match[1], 16)
+        self._in_trailer = size == 0
+        self._remaining = size + 2 if size else 0

@@ -1,0 +1,356 @@
+"""The identity proxy in front of a replica, which writes the caller's identity into each request head.
+
+The sender may be a malicious node, and the replica may parse HTTP carelessly, so the proxy also prevents
+request smuggling.
+
+Invariants:
+- No incoming `X-Colla-*` header reaches the replica, in any spelling. Anything that is not an unambiguous
+  HTTP/1 request is rejected. Chunked bodies are re-encoded, and trailers are dropped.
+- A request with a body is the last one on its connection to the replica, which could otherwise mistake an
+  unread body for the next request. The client's stream continues on a new connection.
+- Bytes pass uninspected only after the first response on a connection has upgraded it to WebSocket.
+- There is no pipelining: a request waits until the previous response has ended.
+
+Source: RFC 9112, section 11.2.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from http import HTTPStatus
+
+from colla.gateway.http1 import HEAD_BYTES_MAX, ChunkedDecoder
+from colla.gateway.interface import ByteStream
+from colla.http_head import (
+    HEAD_END,
+    HeaderList,
+    MalformedHeadError,
+    encode_head,
+    encode_text_response,
+    parse_request_head,
+    parse_status,
+    split_head,
+)
+
+DISCONNECTED_IDLE_S = 5.0
+"""How long a stream may idle without a connection to the replica, whose exit it would not notice.
+
+It exceeds `upstream.IDLE_S`.
+"""
+
+_REQUEST_PREFIX = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
+_METHOD = re.compile(r"[A-Z][A-Z_-]{0,31}")
+# CGI, WSGI and PHP treat an underscore or a dot in a header name like a hyphen, so only letters, digits and
+# hyphens are allowed.
+_FORWARDED_NAME = re.compile(
+    r"(?!x-colla-|(?:content-length|transfer-encoding|connection|upgrade)\Z)[a-z0-9-]+"
+)
+_LENGTH = re.compile(r"[0-9]{1,18}")
+_CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
+
+
+class RequestRejectedError(Exception):
+    """A request must not reach the replica. `response` is the encoded HTTP error to send to the client."""
+
+    def __init__(self, status: int, code: str, text: str) -> None:
+        super().__init__(text)
+        status_text = f"{status} {HTTPStatus(status).phrase}"
+        self.response = encode_text_response(status_text, text, ("X-Colla-Error", code))
+
+
+def _not_http_error() -> RequestRejectedError:
+    text = (
+        'The request is not valid HTTP/1.1. If the service uses another protocol, set `protocol = "tcp"` in '
+        "its colla.toml."
+    )
+    return RequestRejectedError(400, "not_http", text)
+
+
+RequestFilter = Callable[[bytes], bytes]
+"""Takes a request head without its final line break and returns the head to forward.
+
+Raises `RequestRejectedError`.
+"""
+
+
+class _SanitizedRequest:
+    """A parsed request whose `head` has no identity or connection headers. Raises `RequestRejectedError`."""
+
+    __slots__ = ("chunks", "has_body", "head", "last", "left_bytes", "method", "upgrade")
+
+    def __init__(self, raw: bytes) -> None:
+        try:
+            method, target, version, headers = parse_request_head(raw)
+        except MalformedHeadError:
+            raise _not_http_error() from None
+        if method == "CONNECT" or not _METHOD.fullmatch(method):
+            raise _not_http_error()
+        forwarded: HeaderList = []
+        removed: dict[str, list[str]] = {}
+        for name, value in headers:
+            if _FORWARDED_NAME.fullmatch(lowered := name.lower()):
+                forwarded.append((name, value))
+            else:
+                removed.setdefault(lowered, []).append(value.lower())
+        self.method, self.last = method, version == "HTTP/1.0"
+        self.left_bytes = 0
+        self.chunks: ChunkedDecoder | None = None
+        forwarded += self._frame(removed.get("content-length", []), removed.get("transfer-encoding", []))
+        self.head = encode_head(f"{method} {target} {version}", forwarded).removesuffix(HEAD_END)
+        self.has_body = not self.is_complete
+        self.last |= any("close" in value for value in removed.get("connection", ()))
+        self.upgrade = removed.get("upgrade") == ["websocket"] and not (self.has_body or self.last)
+
+    def _frame(self, lengths: list[str], encodings: list[str]) -> HeaderList:
+        """Determine how the body is delimited, and return the header that tells the program."""
+        if encodings:
+            if lengths or encodings != ["chunked"] or self.last:
+                raise _not_http_error()
+            self.chunks = ChunkedDecoder()
+            return [("Transfer-Encoding", "chunked")]
+        if lengths:
+            if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
+                raise _not_http_error()
+            self.left_bytes = int(lengths[0])
+            return [("Content-Length", str(self.left_bytes))]
+        return []
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the whole body has been received."""
+        return self.chunks.done if self.chunks is not None else not self.left_bytes
+
+    def split_body(self, data: bytes) -> tuple[bytes, bytes]:
+        """Split `data` into this request's framed body bytes and the rest.
+
+        Raises `ConnectionError` on bad chunks.
+        """
+        if self.chunks is None:
+            piece = data[: self.left_bytes]
+            self.left_bytes -= len(piece)
+            return piece, data[len(piece) :]
+        piece = self.chunks.feed(data)
+        encoded = b"%x\r\n%b\r\n" % (len(piece), piece) if piece else b""
+        return (encoded + b"0\r\n\r\n", self.chunks.get_remainder()) if self.chunks.done else (encoded, b"")
+
+
+class _ResponsePhase(Enum):
+    """What the proxy expects next from the replica."""
+
+    IDLE = auto()
+    HEAD = auto()
+    BODY = auto()
+    UNTIL_CLOSE = auto()
+    """The stream's last response, which lasts until the connection closes."""
+    UPGRADED = auto()
+    """Arbitrary bytes, after an upgrade to WebSocket."""
+
+
+class IdentityProxyStream:
+    """A `ByteStream` to a replica that forwards only valid HTTP requests approved by `request_filter`.
+
+    Args:
+        upstream: The stream to the replica.
+        connect: Opens a new connection to the replica. It is None if `upstream` leads to another identity
+            proxy, which reconnects by itself.
+    """
+
+    def __init__(
+        self,
+        upstream: ByteStream,
+        request_filter: RequestFilter,
+        connect: Callable[[], Awaitable[ByteStream]] | None = None,
+    ) -> None:
+        self._upstream, self._request_filter, self._connect = upstream, request_filter, connect
+        self._request: _SanitizedRequest | None = None
+        self._phase = _ResponsePhase.IDLE
+        self._partial_request = self._partial_response = self._ready = b""
+        self._left_bytes = 0
+        self._chunks: ChunkedDecoder | None = None
+        self._upstream_exhausted = False
+        """Whether the upstream connection must not be used for another request."""
+        self._finished = self._closed = False
+        self._changed = asyncio.Event()
+
+    # -- requests
+
+    async def write(self, data: bytes) -> None:
+        while data and not self._closed:
+            if self._request is not None and not self._request.is_complete:
+                piece, data = self._request.split_body(data)
+                await self._upstream.write(piece)
+            elif self._phase is _ResponsePhase.IDLE:
+                try:
+                    data = await self._start_request(self._partial_request + data)
+                except RequestRejectedError as refusal:
+                    self._ready += refusal.response
+                    await self.abort()
+            elif self._phase is _ResponsePhase.UPGRADED:
+                await self._upstream.write(data)
+                return
+            else:
+                await self._wait_for_change()
+
+    async def _start_request(self, data: bytes) -> bytes:
+        """Forward the request at the start of `data` once its head is complete, and return the remaining
+        bytes.
+        """
+        raw, is_complete, rest = data.lstrip(b"\r\n").partition(HEAD_END)
+        if len(raw) > HEAD_BYTES_MAX:
+            raise RequestRejectedError(
+                431, "head_too_long", f"Send at most {HEAD_BYTES_MAX} bytes of headers."
+            )
+        if not is_complete:
+            if raw and not _REQUEST_PREFIX.match(raw):
+                raise _not_http_error()
+            self._partial_request = raw
+            return b""
+        request = _SanitizedRequest(raw)
+        head = self._request_filter(request.head)
+        if self._connect is not None:
+            if self._upstream_exhausted or (request.upgrade and self._request is not None):
+                old, self._upstream = self._upstream, await self._connect()
+                await old.abort()
+                if self._closed:
+                    await self._upstream.abort()
+            self._upstream_exhausted = request.has_body or request.upgrade
+        if request.upgrade:
+            head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
+        elif request.last or self._upstream_exhausted:
+            head += b"\r\nConnection: close"
+        self._request, self._partial_request = request, b""
+        self._set_phase(_ResponsePhase.UNTIL_CLOSE if request.last else _ResponsePhase.HEAD)
+        piece, rest = request.split_body(rest)
+        await self._upstream.write(head + HEAD_END + piece)
+        return rest
+
+    async def finish(self) -> None:
+        self._finished = True
+        self._changed.set()
+        if not self._closed:
+            await self._upstream.finish()
+
+    async def abort(self) -> None:
+        self._end()
+        await self._upstream.abort()
+
+    # -- responses
+
+    async def read(self, max_bytes: int) -> bytes:
+        while not self._ready and not self._closed:
+            if self._upstream_exhausted and self._phase is _ResponsePhase.IDLE:
+                await self._wait_while_idle()
+                continue
+            upstream = self._upstream
+            try:
+                data = await upstream.read(max_bytes)
+            except ConnectionError:
+                # A connection that we aborted, to reject a request or to replace it, is expected to fail.
+                if upstream is self._upstream and not self._ready:
+                    raise
+                continue
+            if upstream is self._upstream and not self._closed:
+                self._track_response(data)
+                if self._upstream_exhausted and self._phase is _ResponsePhase.IDLE:
+                    # Some programs serve nobody else until we close. Others have already closed their side.
+                    with contextlib.suppress(ConnectionError):
+                        await upstream.finish()
+        data, self._ready = self._ready[:max_bytes], self._ready[max_bytes:]
+        return data
+
+    async def _wait_while_idle(self) -> None:
+        if self._finished:
+            self._end()
+            return
+        try:
+            async with asyncio.timeout(DISCONNECTED_IDLE_S):
+                await self._wait_for_change()
+        except TimeoutError:
+            if self._phase is _ResponsePhase.IDLE:
+                self._end()
+
+    def _track_response(self, data: bytes) -> None:
+        """Queue the replica's bytes for the client and track where the response ends.
+
+        The client validates it.
+        """
+        if not data:
+            self._ready = self._partial_response
+            self._end()
+        while data and self._phase is _ResponsePhase.HEAD:
+            data = self._track_head(self._partial_response + data)
+        if data and self._phase is _ResponsePhase.BODY:
+            data = self._track_body(data)
+        self._ready += data
+        if data and self._phase is _ResponsePhase.IDLE:
+            self._end()
+
+    def _track_head(self, data: bytes) -> bytes:
+        request = self._request
+        assert request is not None
+        end = data.find(HEAD_END)
+        if end < 0 and len(data) <= HEAD_BYTES_MAX and b"\n\n" not in data:
+            self._partial_response = data
+            return b""
+        self._partial_response = b""
+        status = parse_status(data)
+        if end < 0 or status is None:
+            self._set_phase(_ResponsePhase.UNTIL_CLOSE)
+            return data
+        head = data[: end + 4]
+        if status == 101:
+            self._set_phase(_ResponsePhase.UPGRADED if request.upgrade else _ResponsePhase.UNTIL_CLOSE)
+        elif status >= 200:
+            self._set_phase(self._get_next_phase(request, status, head))
+            if self._upstream_exhausted:
+                closing = b"Connection: close\r\n" if self._phase is _ResponsePhase.UNTIL_CLOSE else b""
+                head = _CLOSE.sub(b"", head)[:-2] + closing + b"\r\n"
+        self._ready += head
+        return data[end + 4 :]
+
+    def _get_next_phase(self, request: _SanitizedRequest, status: int, head: bytes) -> _ResponsePhase:
+        """Return the phase that follows this response head."""
+        if not request.is_complete:
+            return _ResponsePhase.UNTIL_CLOSE
+        if request.method == "HEAD" or status in (204, 304):
+            return _ResponsePhase.IDLE
+        for name, value in split_head(head.removesuffix(HEAD_END).lower().decode("latin-1"))[1]:
+            if name == "transfer-encoding":
+                self._chunks = ChunkedDecoder()
+                return _ResponsePhase.BODY
+            if name == "content-length" and (length := _LENGTH.match(value)):
+                self._left_bytes, self._chunks = int(length[0]), None
+                return _ResponsePhase.BODY if self._left_bytes else _ResponsePhase.IDLE
+        return _ResponsePhase.UNTIL_CLOSE
+
+    def _track_body(self, data: bytes) -> bytes:
+        if self._chunks is not None:
+            self._chunks.feed(data)
+            done = self._chunks.done
+            length = len(data) - (len(self._chunks.get_remainder()) if done else 0)
+        else:
+            length = min(len(data), self._left_bytes)
+            self._left_bytes -= length
+            done = not self._left_bytes
+        self._ready += data[:length]
+        if done:
+            self._set_phase(_ResponsePhase.IDLE)
+        return data[length:]
+
+    # -- state shared by both directions
+
+    def _set_phase(self, phase: _ResponsePhase) -> None:
+        self._phase = phase
+        self._changed.set()
+
+    def _end(self) -> None:
+        self._closed = True
+        self._changed.set()
+
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()

@@ -1,0 +1,326 @@
+"""The interfaces through which the gateway uses the node, their value types, and helpers for listening.
+
+The gateway learns where a service runs and who may access it only through `Resolver` and `TunnelOpener`.
+Their results come from soft state, so a location may be stale. Callers must expect it to fail, and report
+that with `Resolver.report_failed`.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Sequence
+from ipaddress import ip_address
+from typing import Annotated, Literal, Protocol
+
+import msgspec
+from msgspec import Meta
+
+from colla.model.errors import CollaError
+from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
+from colla.model.service import ContainerPort
+
+TunnelErrorCode = Literal[
+    "no_such_replica",  # The node does not run this replica (any longer).
+    "endpoint_refused",  # The replica's program does not accept connections.
+    "refused",  # The node denies access to this caller.
+    "malformed",  # One side sent an invalid message.
+    "unreachable",  # There is no link to the node.
+    "timed_out",  # No response arrived in time.
+]
+
+
+class TunnelError(ConnectionError):
+    """A tunnel to a replica could not be opened. None of the caller's data has reached the replica."""
+
+    def __init__(self, code: TunnelErrorCode, message: str = "") -> None:
+        super().__init__(message or code.replace("_", " "))
+        self.code: TunnelErrorCode = code
+
+
+class ByteStream(Protocol):
+    """A reliable bidirectional byte stream whose two directions close independently, as in TCP.
+
+    It allows one reader and one writer at a time. Once it is broken, any operation may raise
+    `ConnectionError`. A canceled `read` may lose bytes, so the stream must not be used afterward.
+    """
+
+    async def read(self, max_bytes: int) -> bytes:
+        """Return the next 1 to `max_bytes` bytes, or `b""` once the peer has finished sending."""
+        ...
+
+    async def write(self, data: bytes) -> None:
+        """Send all of `data`. Return when it is sent or fits in the stream's bounded buffer."""
+        ...
+
+    async def finish(self) -> None:
+        """Close the sending direction after all written data (a half-close). Reading continues to work."""
+        ...
+
+    async def abort(self) -> None:
+        """Close both directions at once. This never raises and may be called repeatedly.
+
+        After both directions have finished, it is harmless: data written before `finish` still arrives.
+        """
+        ...
+
+
+TOKEN_PROOF_BYTES_MAX = 768
+
+
+class AnonymousCaller(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """An unauthenticated caller, who may access only public services."""
+
+
+class MemberCaller(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The caller is the member who owns the node that opens the tunnel."""
+
+
+class TokenCaller(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A caller without a node, who authenticates with `proof` of an access token."""
+
+    proof: Annotated[bytes, Meta(min_length=1, max_length=TOKEN_PROOF_BYTES_MAX)]
+
+
+class ServiceCaller(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The caller is a replica of `service` that runs on the node that opens the tunnel."""
+
+    service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
+
+
+CallerClaim = AnonymousCaller | MemberCaller | TokenCaller | ServiceCaller
+"""The caller on whose behalf a node claims to act.
+
+The serving node checks it against the link's authenticated peer.
+"""
+ANONYMOUS_CALLER = AnonymousCaller()
+MEMBER_CALLER = MemberCaller()
+
+
+class UpstreamLocation(msgspec.Struct, frozen=True):
+    """The last known location of one replica."""
+
+    replica: ReplicaId
+    node: NodeId
+    node_name: str
+    rtt_s: float
+    """The estimated round-trip time to the replica's node in seconds, or 0 if the replica is local."""
+
+
+class ResolvedService(msgspec.Struct, frozen=True):
+    """The routing information of a service, with the locations of its running replicas in no fixed order."""
+
+    service: ServiceId
+    name: str
+    """The display name: the short name, or `name--member` if another service holds the short name."""
+    group: str
+    """The group's name."""
+    locations: tuple[UpstreamLocation, ...]
+    active: bool = True
+    desired_replicas: int = 1
+    """The number of replicas that the owner requested."""
+    public: bool = False
+    notice: str = ""
+    """One sentence on why no replica runs, if the node knows. The gateway's error page shows it."""
+    raw_tcp: bool = False
+    allowed_origins: tuple[str, ...] = ()
+    """The origins that may send cross-site requests, from the service's specification."""
+    sticky: bool = False
+    """Whether the replicas are programs with their own in-memory state, so that clients need sticky
+    sessions.
+    """
+    stateful: bool = False
+    """Whether the service has a volume. If so, requests that write are never retried."""
+    base_url: str | None = None
+    """The URL at which the service's program believes it is served."""
+    ports: tuple[ContainerPort, ...] = ()
+    """The ports of the service's containers."""
+    port: int | None = None
+    """The index in `ports` of the port requested as `PORT.SERVICE`, or None for the main port."""
+
+
+class ListedService(msgspec.Struct, frozen=True):
+    """A summary of one service, for the gateway's list of services."""
+
+    name: str
+    host_name: str
+    """The name that `Resolver.locate` accepts, which is the part of the host before `.localhost`."""
+    running: int
+    desired_replicas: int
+    active: bool
+    public: bool
+    owner: str = ""
+    description: str = ""
+
+
+class Resolver(Protocol):
+    """Service discovery for the gateway: maps names to services and their replica locations."""
+
+    def locate(self, host_name: str) -> ResolvedService | None:
+        """Return the service called `SERVICE`, `SERVICE.GROUP` or `name--member` from the cache, or None."""
+        ...
+
+    def locate_domain(self, domain: str) -> ResolvedService | None:
+        """Return the public service for `domain` (in lowercase, without a port) from the cache, or None."""
+        ...
+
+    async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
+        """Query the group for a service, bypassing the cache.
+
+        Return within `timeout_s`, with None if not found.
+        """
+        ...
+
+    def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
+        """Report that a replica did not respond.
+
+        This hint may be sent often, so the method must not block.
+        """
+        ...
+
+    def list_services(self) -> Sequence[ListedService]:
+        """Return all services of the group. Only the private listener may reveal them."""
+        ...
+
+
+class TunnelOpener(Protocol):
+    """Opens byte streams to replicas, over the encrypted link to their node or directly if they are local."""
+
+    async def open(
+        self,
+        node: NodeId,
+        service: ServiceId,
+        replica: ReplicaId,
+        caller: CallerClaim,
+        port: int | None = None,
+    ) -> ByteStream:
+        """Return a connected stream to a replica. Canceling the call leaves nothing open.
+
+        Args:
+            port: An index into `ResolvedService.ports`, or None for the replica's main port.
+        Raises:
+            TunnelError: The tunnel could not be opened.
+        """
+        ...
+
+
+GATEWAY_PORT = 8642
+"""The gateway's default port."""
+LOOPBACK = "127.0.0.1"
+SERVICE_PORTS = range(20_000, 30_000)
+"""The range of per-service ports.
+
+It is below the usual ephemeral ports, so outgoing connections do not take them.
+"""
+BACKLOG = 512
+PORT_TRIES_MAX = 8
+
+
+def preferred_port(service: ServiceId) -> int:
+    """Return the local port derived from a service's ID. It never changes, so that bookmarks keep working."""
+    return SERVICE_PORTS[int.from_bytes(digest(service)[:8], "big") % len(SERVICE_PORTS)]
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether `address` is `localhost` or a loopback IP address."""
+    if address == "localhost":
+        return True
+    try:
+        return ip_address(address).is_loopback
+    except ValueError:
+        return False
+
+
+def listen(address: str, port: int, purpose: str, option: str = "--port") -> socket.socket:
+    """Return a non-blocking listening TCP socket. Port 0 selects any free port.
+
+    Args:
+        purpose: What the socket is for, such as "the gateway", for error messages.
+        option: The CLI option that selects another port, for error messages.
+    Raises:
+        CollaError: `port_in_use`, `port_not_allowed`, `address_unknown` or `port_invalid`.
+    """
+    if not 0 <= port < 65536:
+        raise CollaError(
+            "port_invalid", f"{port} is not a valid TCP port.", "Choose a port between 1 and 65535."
+        )
+    try:
+        family, kind, protocol, _, target = socket.getaddrinfo(
+            address, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
+        listener = socket.socket(family, kind, protocol)
+    except (OSError, UnicodeError) as error:
+        raise _explain_listen_error(error, address, port, purpose, option) from error
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(target)
+        listener.listen(BACKLOG)
+        listener.setblocking(False)
+    except OSError as error:
+        listener.close()
+        raise _explain_listen_error(error, address, port, purpose, option) from error
+    return listener
+
+
+def listen_as_localhost(address: str, port: int, purpose: str, option: str = "--port") -> list[socket.socket]:
+    """Listen like `listen`. If `address` is 127.0.0.1 and IPv6 is available, also listen on ::1.
+
+    Browsers try ::1 first for `localhost`. Another local user who listened there would receive the requests,
+    and could run scripts with the origin of our pages.
+    """
+    tries_left = 1 if port else PORT_TRIES_MAX
+    while True:
+        first = listen(address, port, purpose, option)
+        if address != LOOPBACK:
+            return [first]
+        try:
+            return [first, listen("::1", first.getsockname()[1], purpose, option)]
+        except CollaError as error:
+            if error.code == "address_unknown":
+                return [first]
+            first.close()
+            tries_left -= 1
+            if not tries_left:
+                raise
+
+
+def bind_udp(address: str, port: int, purpose: str) -> socket.socket:
+    """Return a UDP socket bound to `address` and `port`. Raises the same `CollaError` codes as `listen`."""
+    udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        udp_socket.bind((address, port))
+    except OSError as error:
+        udp_socket.close()
+        raise _explain_listen_error(error, address, port, purpose, "the last argument") from None
+    return udp_socket
+
+
+def listen_preferring(address: str, port: int, purpose: str) -> list[socket.socket]:
+    """Listen like `listen_as_localhost`, but fall back to any free port if `port` is in use."""
+    try:
+        return listen_as_localhost(address, port, purpose)
+    except CollaError as error:
+        if error.code != "port_in_use":
+            raise
+    return listen_as_localhost(address, 0, purpose)
+
+
+def _explain_listen_error(error: Exception, address: str, port: int, purpose: str, option: str) -> CollaError:
+    number = error.errno if isinstance(error, OSError) else None
+    if number == errno.EADDRINUSE:
+        return CollaError(
+            "port_in_use",
+            f"Cannot open port {port} on {address} for {purpose}: another program is already using it.",
+            f"Stop that program, or choose another port with {option} (0 selects any free port).",
+        )
+    if number in (errno.EACCES, errno.EPERM):
+        return CollaError(
+            "port_not_allowed",
+            f"Cannot open port {port} on {address} for {purpose}: permission denied.",
+            f"Choose a port above 1023 with {option}.",
+        )
+    return CollaError(
+        "address_unknown",
+        f"Cannot listen on {address} for {purpose}: {error}.",
+        "Choose an address of this machine, such as 127.0.0.1 or 0.0.0.0.",
+    )

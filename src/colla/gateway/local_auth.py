@@ -1,0 +1,207 @@
+"""Local authentication: decides whether a loopback connection comes from the member who runs this node.
+
+Every user of this machine can connect to a loopback port, and so can every web page open in a browser. On
+Linux, the kernel reports which user owns the other end of a connection (sock_diag(7), or else
+`/proc/net/tcp`). A browser that runs as another user, or on another operating system, uses a session cookie
+instead.
+
+Invariants:
+- A session requires a login code, which is valid once and for `LOGIN_CODE_TTL_S`. Only the member's own node
+  issues codes.
+- A session is valid only for the host name and the user for which it was created. Browsers send cookies to
+  every port of a host, where other users may listen.
+- A connection whose owner is unknown is not treated as the member's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import secrets
+import socket
+import struct
+import time
+from collections import OrderedDict
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+from aiohttp import web
+
+SESSION_COOKIE = "colla-session"
+TOKEN_COOKIE_PREFIX = "colla-pass-"
+"""The name prefix of cookies that hold an access token."""
+LOGIN_CODE_TTL_S = 300.0
+LOGIN_CODES_MAX = 64
+CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+_LISTENING = b"0A"
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
+_DIAG_REQUEST = struct.Struct("=IHH8x BB2xi 4s16s16s4xq")
+"""`nlmsghdr` and `inet_diag_req_v2`: length, type, flags; family, protocol, states; ports, addresses,
+cookie.
+"""
+_DIAG_RESPONSE = struct.Struct("=4xH10x 4x 4s44x 12xII")
+"""Selected fields of `nlmsghdr` and `inet_diag_msg`: type; ports; UID, inode."""
+
+
+def can_identify_peers() -> bool:
+    """Return whether this operating system reports which user owns a local TCP connection."""
+    return CONNECTION_TABLES[0].exists()
+
+
+def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | None:
+    """Return the UID that owns one end of a local TCP connection, or None if it cannot be determined.
+
+    Args:
+        end: The address and port of the socket whose owner is wanted.
+        other: The address and port of its peer.
+    """
+    try:
+        return _query_sock_diag(end, other)
+    # sock_diag exists only on Linux, and not in every kernel.
+    except (OSError, AttributeError, struct.error):
+        return _search_proc_tables(end, other)
+
+
+def _query_sock_diag(end: tuple[str, int], other: tuple[str, int]) -> int | None:
+    """Look up one connection with sock_diag. Reading the whole table instead would stall a busy listener."""
+    here, there = _pack_address(end[0]), _pack_address(other[0])
+    family, ports = (
+        socket.AF_INET if len(here) == 4 else socket.AF_INET6,
+        struct.pack("!HH", end[1], other[1]),
+    )
+    head = (_DIAG_REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(_DIAG_REQUEST.pack(*head, family, socket.IPPROTO_TCP, -1, ports, here, there, -1))
+        kind, found, user, inode = _DIAG_RESPONSE.unpack_from(kernel.recv(1024, socket.MSG_DONTWAIT))
+    if kind != SOCK_DIAG_BY_FAMILY:
+        raise OSError("the kernel returned no sock_diag result")
+    # For a connection that is gone, the kernel may report the listening socket. A closed socket has no inode.
+    return user if found == ports and inode else None
+
+
+def _pack_address(name: str) -> bytes:
+    address = ip_address(name.partition("%")[0])
+    return ((address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address).packed
+
+
+def _search_proc_tables(end: tuple[str, int], other: tuple[str, int]) -> int | None:
+    for table, found in zip(CONNECTION_TABLES, _format_proc_endpoints(end, other), strict=True):
+        for row in _read_matching_rows(table, found):
+            # sl, local, remote, connection, queues, timer, retransmissions, user, timeout, inode
+            if row[1:3] == found.split() and row[9] != b"0":
+                # A closed socket has no inode and is listed as root's.
+                return int(row[7])
+    return None
+
+
+def find_listener_uid(port: int) -> int | None:
+    """Return the UID of the process that listens on a local TCP port, or None if it cannot be determined."""
+    for table in CONNECTION_TABLES:
+        for row in _read_matching_rows(table, b":%04X " % port):
+            if row[3] == _LISTENING and row[1].endswith(b":%04X" % port):
+                return int(row[7])
+    return None
+
+
+def find_udp_port_uids(port: int) -> set[int]:
+    """Return the UIDs of the users who have bound the local UDP port `port`."""
+    tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
+    rows = (row for table in tables for row in _read_matching_rows(table, b":%04X " % port))
+    return {int(row[7]) for row in rows if row[1].endswith(b":%04X" % port)}
+
+
+def _read_matching_rows(table: Path, needle: bytes) -> list[list[bytes]]:
+    try:
+        content = table.read_bytes()
+    except OSError:
+        return []
+    if needle not in content:
+        return []
+    return [line.split() for line in content.splitlines()[1:] if needle in line]
+
+
+def _format_proc_endpoints(end: tuple[str, int], other: tuple[str, int]) -> tuple[bytes, bytes]:
+    """Format both ends as `/proc/net/tcp` and `/proc/net/tcp6` do, with words in host byte order."""
+    found = []
+    for family in (4, 6):
+        ends = []
+        for name, port in (end, other):
+            packed = _pack_address(name)
+            if family == 6 and len(packed) == 4:
+                packed = bytes(10) + b"\xff\xff" + packed
+            words = struct.unpack(f"={len(packed) // 4}I", packed)
+            ends.append("".join(f"{word:08X}" for word in words) + f":{port:04X}")
+        found.append(" ".join(ends).encode())
+    return found[0], found[1]
+
+
+class LocalAuthenticator:
+    """Authenticates the node's member on a loopback listener. Sessions last until the node stops."""
+
+    def __init__(self) -> None:
+        self._secret = secrets.token_bytes(32)
+        self._codes: OrderedDict[str, float] = OrderedDict()
+        self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
+
+    def is_member(self, request: web.BaseRequest, host: str) -> bool:
+        """Return whether the request comes from the member's user account or has a valid session for
+        `host`.
+        """
+        user = self._get_peer_uid(request)
+        if self.runs_as_member(request):
+            return True
+        cookie = request.cookies.get(SESSION_COOKIE, "")
+        return bool(cookie) and hmac.compare_digest(
+            cookie.encode(), self._compute_session(host, user).encode()
+        )
+
+    def runs_as_member(self, request: web.BaseRequest) -> bool:
+        """Return whether the sender runs as the same operating system user as the node, and so needs no
+        session.
+        """
+        user = self._get_peer_uid(request)
+        return user is not None and user == os.geteuid()
+
+    def create_login_code(self) -> str:
+        """Return a new single-use code with which a browser can log in."""
+        code = secrets.token_urlsafe(24)
+        self._codes[code] = time.monotonic() + LOGIN_CODE_TTL_S
+        if len(self._codes) > LOGIN_CODES_MAX:
+            self._codes.popitem(last=False)
+        return code
+
+    def redeem_login_code(self, code: str) -> bool:
+        """Invalidate a login code, and return whether it was valid until now."""
+        return self._codes.pop(code, 0.0) > time.monotonic()
+
+    def set_session_cookie(self, request: web.BaseRequest, host: str, response: web.Response) -> None:
+        """Add a session cookie for `host` to `response`."""
+        session = self._compute_session(host, self._get_peer_uid(request))
+        # With SameSite=Strict, the cookie would be missing after a link from another page and after our own
+        # redirects.
+        response.set_cookie(SESSION_COOKIE, session, httponly=True, samesite="Lax")
+
+    def _compute_session(self, host: str, user: int | None) -> str:
+        return hmac.new(self._secret, f"{user} {host}".encode(), hashlib.sha256).hexdigest()
+
+    def _get_peer_uid(self, request: web.BaseRequest) -> int | None:
+        """Return the UID of the request's sender, looked up once per connection."""
+        transport = request.transport
+        if transport is None:
+            return None
+        if transport not in self._users:
+            self._users[transport] = find_peer_uid(transport.get_extra_info("socket"))
+        return self._users[transport]
+
+
+def find_peer_uid(connection: socket.socket | None) -> int | None:
+    """Return the UID of the local process at the other end of `connection`, or None if it is unknown."""
+    if connection is None:
+        return None
+    try:
+        peer, own = connection.getpeername()[:2], connection.getsockname()[:2]
+    except OSError:
+        return None
+    return find_connection_uid(peer, own)

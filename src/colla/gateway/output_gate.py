@@ -1,0 +1,118 @@
+"""The output gate, which delays a stateful replica's output until its earlier writes are replicated.
+
+The gate works on bytes, so it covers HTTP, WebSocket, raw TCP and the replica's calls to other services
+alike.
+
+Invariants:
+- Replication is awaited after a chunk is read, and chunks leave in order. The end of the stream is delayed
+  too, because it may signal success.
+- After one wait for replication fails, no more output leaves.
+- Up to `PENDING_CHUNKS_MAX` chunks wait concurrently, so a download during other clients' writes does not
+  cost a round trip per chunk.
+
+Source: output commit (Remus, NSDI 2008).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from colla.gateway.interface import ByteStream
+from colla.gateway.tunnels import CHUNK_BYTES
+from colla.model.errors import CollaError
+
+PENDING_CHUNKS_MAX = 16
+
+
+class OutputGateStream:
+    """A `ByteStream` to a replica that delays the replica's output until its earlier writes are replicated.
+
+    Args:
+        program: The underlying stream to the replica.
+        wait_replicated: Returns when all writes so far are replicated, or raises `CollaError`.
+        get_closed_reason: Returns why the replica must not receive input, or "" if it may.
+    """
+
+    def __init__(
+        self,
+        program: ByteStream,
+        wait_replicated: Callable[[], Awaitable[None]],
+        get_closed_reason: Callable[[], str],
+    ) -> None:
+        self._program, self._wait_replicated, self._get_closed_reason = (
+            program,
+            wait_replicated,
+            get_closed_reason,
+        )
+        self._capacity = asyncio.Semaphore(PENDING_CHUNKS_MAX)
+        self._waiting: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue()
+        """One task per chunk, in order, which finishes when the chunk may leave. None marks the end."""
+        self._reading: asyncio.Task[None] | None = None
+        self._next: asyncio.Task[bytes] | None = None
+        self._released = b""
+        self._ended = self._aborted = False
+
+    async def read(self, max_bytes: int) -> bytes:
+        if not self._released and not self._ended:
+            try:
+                self._released = await self._next_released()
+            except ConnectionError:
+                await self.abort()
+                raise
+            self._ended = not self._released
+        data, self._released = self._released[:max_bytes], self._released[max_bytes:]
+        return data
+
+    async def _next_released(self) -> bytes:
+        self._check_open()
+        self._reading = self._reading or asyncio.create_task(self._read_ahead())
+        chunk = await self._waiting.get()
+        self._check_open()
+        # Wait for the end of the stream only on demand. It is rarely read, and each wait may force a
+        # consistency point.
+        self._next = chunk or asyncio.create_task(self._release(b""))
+        await asyncio.wait([self._next])
+        self._check_open()
+        self._capacity.release()
+        return self._next.result()
+
+    def _check_open(self) -> None:
+        if self._aborted:
+            raise ConnectionResetError("the connection is closed")
+
+    async def _read_ahead(self) -> None:
+        try:
+            while await self._capacity.acquire() and (chunk := await self._program.read(CHUNK_BYTES)):
+                self._waiting.put_nowait(asyncio.create_task(self._release(chunk)))
+        except OSError as error:
+            self._waiting.put_nowait(asyncio.create_task(_raise_reset(error)))
+        self._waiting.put_nowait(None)
+
+    async def _release(self, chunk: bytes) -> bytes:
+        try:
+            await self._wait_replicated()
+        except CollaError as error:
+            raise ConnectionResetError(error.message) from error
+        return chunk
+
+    async def write(self, data: bytes) -> None:
+        if reason := self._get_closed_reason():
+            raise ConnectionResetError(reason)
+        await self._program.write(data)
+
+    async def finish(self) -> None:
+        await self._program.finish()
+
+    async def abort(self) -> None:
+        self._aborted = True
+        left = [self._waiting.get_nowait() for _ in range(self._waiting.qsize())]
+        for task in filter(None, (self._reading, self._next, *left)):
+            if not task.cancel() and not task.cancelled():
+                task.exception()  # Mark the exception as retrieved, because no reader is left to receive it.
+        self._waiting.put_nowait(None)
+        await self._program.abort()
+
+
+async def _raise_reset(error: OSError) -> bytes:
+    raise ConnectionResetError(str(error)) from error

@@ -1,0 +1,431 @@
+"""Port forwarding from a local port to a running replica of a service, like `kubectl port-forward`.
+
+A forward carries HTTP, or any TCP protocol if the service uses raw TCP. It can also target another container
+port, including a UDP port. Each UDP sender gets its own tunnel. The module owns the listening sockets and
+their connections.
+
+Invariants:
+- A new connection goes to the nearest running replica, or to the next one if that fails. For a program, it
+  goes to the replica that served the same caller last.
+- Once bytes flow, a connection stays with its replica and ends with it.
+- A forward has at most `CONNECTIONS_MAX` connections.
+- On loopback, connections from other local users are rejected. So are cross-site browser requests, as on the
+  gateway's private listener.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from random import Random
+from socket import socket
+
+from colla.gateway.http1 import HEAD_BYTES_MAX
+from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
+from colla.gateway.interface import (
+    LOOPBACK,
+    MEMBER_CALLER,
+    ByteStream,
+    CallerClaim,
+    ResolvedService,
+    Resolver,
+    TunnelError,
+    TunnelOpener,
+    UpstreamLocation,
+    bind_udp,
+    is_loopback,
+    listen_as_localhost,
+    listen_preferring,
+    preferred_port,
+)
+from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_port_uids
+from colla.gateway.server import (
+    CROSS_SITE_REQUEST,
+    FrontPageHost,
+    ServiceHost,
+    classify_host,
+    is_cross_site_request,
+    render_error_text,
+    strip_gateway_cookies,
+)
+from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
+from colla.gateway.upstream import ReplicaBalancer
+from colla.http_head import HEAD_END, split_head
+from colla.model.errors import CollaError
+from colla.model.service import ContainerPort
+
+log = logging.getLogger(__name__)
+
+CONNECTIONS_MAX = 256
+"""The most open connections per forward. Further ones are closed at once."""
+FORWARDS_MAX = 256
+CONNECT_TIMEOUT_S = 10.0
+"""How long a new connection keeps trying to reach a replica."""
+HEDGE_DELAY_S = 1.0
+"""How long to wait for one replica before trying another in parallel."""
+STICKY_HEDGE_DELAY_S = 2.0
+"""The same delay for a program. It is longer because other replicas lack the caller's session state."""
+RETRY_INTERVAL_S = 0.25
+DATAGRAMS_MAX = 64
+"""The most datagrams queued for one sender's tunnel. Further ones are dropped."""
+UDP_IDLE_TIMEOUT_S = 120.0
+"""A UDP sender that is idle for this long is forgotten, as a NAT would do (RFC 4787)."""
+
+# A web page chooses its HTTP method, and could make it so long that the first chunk contains nothing else.
+_MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024,} ?\Z|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
+_COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
+
+
+class PortForward:
+    """A local TCP port (`port`) that is forwarded to a service."""
+
+    def __init__(
+        self, forwards: PortForwardManager, host_name: str, address: str, port: int, to: ContainerPort | None
+    ) -> None:
+        self.to, self.udp = to, to is not None and to.protocol == "udp"
+        self.host_name, self.address, self.port = host_name, address, port
+        self._forwards = forwards
+        self._connections = ConnectionLimiter(self._serve, CONNECTIONS_MAX, f"a connection to {host_name}")
+        self._listening: list[asyncio.Server] = []
+
+    @property
+    def connections(self) -> int:
+        """The number of open connections."""
+        return len(self._connections)
+
+    async def listen(self, listener: socket) -> None:
+        """Start accepting connections on `listener`."""
+        self._listening.append(
+            await asyncio.start_server(self._connections.accept, sock=listener, limit=BUFFER_BYTES // 2)
+        )
+
+    async def close(self) -> None:
+        """Stop listening and close all connections."""
+        for listening in self._listening:
+            listening.close()
+        self._forwards.unregister(self)
+        await self._connections.close()
+
+    async def _serve(self, client: SocketStream) -> None:
+        if is_loopback(self.address) and can_identify_peers():
+            user = find_peer_uid(client.writer.get_extra_info("socket"))
+            if user != os.geteuid():
+                raise TunnelError("refused", f"local user {user} is not the user who runs this node")
+        stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to)
+        located = self._forwards.resolver.locate(self.host_name)
+        if self.to.protocol == "tcp" if self.to else located is not None and located.raw_tcp:
+            await pump(_BrowserRejectingStream(client.reader, client.writer), stream)
+        else:
+            await pump(client, IdentityProxyStream(stream, self._check_request))
+
+    def _check_request(self, head: bytes) -> bytes:
+        text = head.decode("latin-1")
+        headers = _parse_local_headers(text)
+        located = self._forwards.resolver.locate(self.host_name)
+        origins = located.allowed_origins if located is not None else ()
+        if is_cross_site_request(text.partition(" ")[0], headers, headers["Host"], origins):
+            raise RequestRejectedError(
+                CROSS_SITE_REQUEST.status,
+                CROSS_SITE_REQUEST.code,
+                render_error_text(CROSS_SITE_REQUEST).strip(),
+            )
+        # Browsers send the gateway's session cookie to every port of its host name, so remove it.
+        return _COOKIES.sub(lambda cookies: strip_gateway_cookies(cookies[0]), text).encode("latin-1")
+
+
+class _UdpSession:
+    """The datagrams of one UDP sender as a `ByteStream`. Each datagram has a two-byte length prefix."""
+
+    def __init__(self, reply: Callable[[bytes], object]) -> None:
+        self.waiting: asyncio.Queue[bytes] = asyncio.Queue(DATAGRAMS_MAX)
+        self._reply = reply
+        self._outgoing = self._received = b""
+
+    async def read(self, max_bytes: int) -> bytes:
+        if not self._outgoing:
+            async with asyncio.timeout(UDP_IDLE_TIMEOUT_S):
+                data = await self.waiting.get()
+            self._outgoing = len(data).to_bytes(2) + data
+        chunk, self._outgoing = self._outgoing[:max_bytes], self._outgoing[max_bytes:]
+        return chunk
+
+    async def write(self, data: bytes) -> None:
+        self._received += data
+        while len(self._received) >= (end := 2 + int.from_bytes(self._received[:2])):
+            with suppress(BlockingIOError):  # Drop the datagram, which UDP allows.
+                self._reply(self._received[2:end])
+            self._received = self._received[end:]
+
+    async def finish(self) -> None:
+        raise ConnectionResetError("the replica closed the connection")
+
+    async def abort(self) -> None:
+        """Do nothing. UDP has no reset, and the sender's next datagram opens a new tunnel."""
+
+
+class UdpPortForward(PortForward):
+    """A local UDP port that is forwarded to a service."""
+
+    async def listen(self, listener: socket) -> None:
+        """Start receiving datagrams on `listener`."""
+        self._socket = listener
+        self._senders: dict[tuple[str, int], tuple[_UdpSession, asyncio.Task[None]]] = {}
+        listener.setblocking(False)
+        asyncio.get_running_loop().add_reader(listener, self._receive)
+
+    def _receive(self) -> None:
+        with suppress(BlockingIOError, asyncio.QueueFull):
+            data, source = self._socket.recvfrom(0xFFFF)
+            if source not in self._senders:
+                check_uid = is_loopback(self.address) and can_identify_peers()
+                if len(self._senders) >= CONNECTIONS_MAX or (
+                    check_uid and find_udp_port_uids(source[1]) != {os.geteuid()}
+                ):
+                    return
+                sender = _UdpSession(lambda reply: self._socket.sendto(reply, source))
+                self._senders[source] = sender, asyncio.create_task(self._relay(source, sender))
+            self._senders[source][0].waiting.put_nowait(data)
+
+    async def _relay(self, source: tuple[str, int], sender: _UdpSession) -> None:
+        try:
+            await pump(sender, await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to))
+        except OSError as error:
+            log.debug("UDP forwarding to %s ended: %r", self.host_name, error)
+        finally:
+            del self._senders[source]
+
+    async def close(self) -> None:
+        """Close the socket and the tunnels of all senders."""
+        await super().close()
+        asyncio.get_running_loop().remove_reader(self._socket)
+        tasks = [task for _, task in self._senders.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._socket.close()
+
+
+def find_port(located: ResolvedService, selector: str) -> ContainerPort:
+    """Return the service's port that `selector` names, either as `[CONTAINER:]PORT[/udp]` or as a container
+    name.
+
+    Raises:
+        CollaError: `port_unknown` if no port matches, or more than one does.
+    """
+
+    def names(port: ContainerPort) -> list[str]:
+        ends = ("/udp", "") if port.protocol == "udp" else ("", "/tcp")
+        numbers = [f"{number}{end}" for number in (port.published, port.number) if number for end in ends]
+        return [*(f"{port.container}:{number}" for number in numbers), *numbers, port.container]
+
+    found = [port for port in located.ports if selector in names(port)]
+    found = [port for port in found if port.protocol != "udp"] or found
+    if len({(port.container, port.number) for port in found}) == 1:
+        return found[0]
+    choices = ", ".join(names(port)[0] for port in found or located.ports)
+    hint = (
+        f"Choose one of these ports: {choices}."
+        if choices
+        else "Add the port under `ports` in the service's Compose file, and deploy again."
+    )
+    raise CollaError(
+        "port_unknown", f"{located.name} has {'more than one' if found else 'no'} port {selector}.", hint
+    )
+
+
+def _parse_local_headers(head: str) -> dict[str, str]:
+    """Return the headers in a request head, after checking its Host to prevent DNS rebinding.
+
+    Raises:
+        RequestRejectedError: The Host header does not name this machine.
+    """
+    headers = {"Host": "localhost"} | {name.title(): value for name, value in split_head(head)[1]}
+    if not isinstance(classify_host([headers["Host"]]), FrontPageHost | ServiceHost):
+        raise RequestRejectedError(
+            421, "host_foreign", "This port only accepts requests for the host 127.0.0.1 or localhost."
+        )
+    return headers
+
+
+class _BrowserRejectingStream(SocketStream):
+    """A client connection to a raw TCP service that rejects browsers.
+
+    Only the first bytes are inspected. All browser requests are therefore rejected, because any web page
+    could reuse the connection later.
+    """
+
+    _checked = False
+
+    async def read(self, max_bytes: int) -> bytes:
+        data = await super().read(max_bytes)
+        if self._checked:
+            return data
+        self._checked = True
+        while _MAY_BE_HTTP.match(data) and HEAD_END not in data:
+            if len(data) >= min(max_bytes, HEAD_BYTES_MAX):
+                raise TunnelError("malformed", "the data starts like an HTTP request whose head is too long")
+            if not (more := await super().read(max_bytes - len(data))):
+                break
+            data += more
+        if _MAY_BE_HTTP.match(data):
+            try:
+                headers = _parse_local_headers(data.partition(HEAD_END)[0].decode("latin-1"))
+                if "Origin" in headers or "Sec-Fetch-Site" in headers:
+                    raise RequestRejectedError(
+                        403,
+                        "not_for_browsers",
+                        "This port does not accept browsers. Use `colla open` to open the service "
+                        "in a browser.",
+                    )
+            except RequestRejectedError as refusal:
+                await self.write(refusal.response)
+                raise TunnelError("refused", str(refusal)) from None
+        return data
+
+
+class PortForwardManager:
+    """Owns a node's port forwards and connects their clients to replicas."""
+
+    def __init__(self, resolver: Resolver, tunnels: TunnelOpener, rng: Random) -> None:
+        self.resolver = resolver
+        self._tunnels = tunnels
+        self._balancer = ReplicaBalancer(rng)
+        self._open: list[PortForward] = []
+
+    @property
+    def all(self) -> tuple[PortForward, ...]:
+        """The open forwards, oldest first."""
+        return tuple(self._open)
+
+    async def open(
+        self, host_name: str, port: int | None = None, address: str = LOOPBACK, to: str = ""
+    ) -> PortForward:
+        """Open a local port that forwards to the service `host_name`.
+
+        Args:
+            port: The local port. None selects the service's preferred port, or another if that is in use. 0
+                selects any free port.
+            to: The container port, as `find_port` accepts it. Defaults to the service's main port.
+        Raises:
+            CollaError: `service_unknown`, `port_unknown`, `port_in_use` or `too_many_forwards`.
+        """
+        if len(self._open) >= FORWARDS_MAX:
+            raise CollaError(
+                "too_many_forwards",
+                f"The limit of {FORWARDS_MAX} open port forwards has been reached.",
+                "Close one of them first.",
+            )
+        located = self.resolver.locate(host_name) or await self.resolver.locate_fresh(
+            host_name, CONNECT_TIMEOUT_S
+        )
+        if located is None:
+            raise CollaError(
+                "service_unknown",
+                f"There is no service called {host_name}.",
+                "Run `colla ls` to list the services.",
+            )
+        what = f"the port forward to {host_name}"
+        target_port, kind = find_port(located, to) if to else None, PortForward
+        if target_port is not None and target_port.protocol == "udp":
+            listeners, kind = [bind_udp(address, port or 0, what)], UdpPortForward
+        elif port is None:
+            listeners = listen_preferring(address, preferred_port(located.service), what)
+        else:
+            listeners = listen_as_localhost(address, port, what)
+        forward = kind(self, host_name, address, listeners[0].getsockname()[1], target_port)
+        for listener in listeners:
+            await forward.listen(listener)
+        self._open.append(forward)
+        return forward
+
+    def unregister(self, forward: PortForward) -> None:
+        """Remove a forward that is closing from the list of open forwards."""
+        if forward in self._open:
+            self._open.remove(forward)
+
+    async def close(self) -> None:
+        """Close all forwards."""
+        await asyncio.gather(*(forward.close() for forward in list(self._open)))
+
+    async def connect(
+        self, host_name: str, caller: CallerClaim, to: ContainerPort | None = None
+    ) -> ByteStream:
+        """Return a stream to a running replica of the service, preferring the nearest one.
+
+        Raises:
+            TunnelError: Access was denied, or no replica was reached within `CONNECT_TIMEOUT_S`.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CONNECT_TIMEOUT_S
+        located = self.resolver.locate(host_name)
+        last = TunnelError("unreachable", "no replica is running")
+        while loop.time() < deadline:
+            if located is not None and located.locations:
+                try:
+                    return await self._connect_first(located, caller, deadline, to)
+                except TunnelError as error:
+                    if error.code == "refused":
+                        raise TunnelError(
+                            "refused",
+                            f"{host_name} denied access to this caller; check its `used_by` setting",
+                        ) from None
+                    last = error
+            before = loop.time()
+            located = await self.resolver.locate_fresh(host_name, deadline - before)
+            await asyncio.sleep(max(0.0, min(before + RETRY_INTERVAL_S, deadline) - loop.time()))
+        raise last
+
+    async def _connect_first(
+        self, located: ResolvedService, caller: CallerClaim, deadline: float, to: ContainerPort | None
+    ) -> ByteStream:
+        """Return the first stream that opens. The next replica is tried as soon as one fails or is slow."""
+        loop = asyncio.get_running_loop()
+        if to is not None and to not in located.ports:
+            raise TunnelError("endpoint_refused", "the service's current version no longer has that port")
+        port = None if to is None else located.ports.index(to)
+        waiting = self._balancer.rank_for_session(located, caller, loop.time())
+        next_after_s = STICKY_HEDGE_DELAY_S if located.sticky else HEDGE_DELAY_S
+        attempts: dict[asyncio.Task[ByteStream], UpstreamLocation] = {}
+        last = TunnelError("timed_out")
+        try:
+            while waiting or attempts:
+                if waiting:
+                    location = waiting.pop(0)
+                    if located.sticky:
+                        self._balancer.pin_session(located.service, caller, location.replica)
+                    opening = self._tunnels.open(
+                        location.node, located.service, location.replica, caller, port
+                    )
+                    attempts[asyncio.ensure_future(opening)] = location
+                left_s = deadline - loop.time()
+                timeout_s = min(next_after_s, left_s) if waiting else left_s
+                done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                for finished in [one for one in list(attempts) if one in done]:
+                    location = attempts.pop(finished)
+                    try:
+                        return finished.result()
+                    except TunnelError as error:
+                        last = error
+                        if error.code != "refused":
+                            self._balancer.record_failure(location.replica, loop.time())
+                            self.resolver.report_failed(located.service, location.replica)
+                if not done and loop.time() >= deadline:
+                    break
+            raise last
+        finally:
+            await _cancel_attempts(list(attempts))
+
+
+async def _cancel_attempts(openings: list[asyncio.Task[ByteStream]]) -> None:
+    """Cancel the attempts that lost, and abort any stream that they have already opened."""
+    for opening in openings:
+        opening.cancel()
+    if openings:
+        await asyncio.wait(openings)
+    for opening in openings:
+        if not opening.cancelled() and opening.exception() is None:
+            await opening.result().abort()

@@ -1,0 +1,362 @@
+"""Tunnels, which turn a stream between two nodes into a connection to one replica, and stream utilities.
+
+The opening side sends a two-byte big-endian length and a `TunnelHeader` in MessagePack. The serving side
+replies with one byte: 0 for connected, or an error code. The stream then carries HTTP to the replica's
+identity proxy, or arbitrary bytes to a raw TCP service. This works over any `ByteStream`, such as a stream of
+an encrypted link or an in-memory pair.
+
+Invariants:
+- Lengths are checked before memory is allocated. At most `BUFFER_BYTES` are buffered per direction, because
+  each chunk is written before the next is read.
+- The opening side sends no data before the reply, so a tunnel that failed to open has had no effect.
+- A half-close is propagated without ending the other direction. A failure on one side aborts the other, and a
+  finished tunnel leaves neither side open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from typing import assert_never
+
+import msgspec
+
+from colla.gateway.interface import ANONYMOUS_CALLER, ByteStream, CallerClaim, TunnelError, TunnelErrorCode
+from colla.model.errors import DECODE_ERRORS
+from colla.model.ids import ReplicaId, ServiceId
+
+log = logging.getLogger(__name__)
+
+BUFFER_BYTES = 256 * 1024
+"""The most bytes that one socket buffers ahead of its reader."""
+CHUNK_BYTES = 128 * 1024
+"""The most bytes that `pump` copies at a time."""
+
+
+class UnixEndpoint(msgspec.Struct, frozen=True, tag="unix"):
+    """The address of a replica that listens on a Unix socket."""
+
+    path: str
+
+
+class TcpEndpoint(msgspec.Struct, frozen=True, tag="tcp"):
+    """The address of a replica that listens on a TCP port of its node."""
+
+    address: str
+    port: int
+
+
+Endpoint = UnixEndpoint | TcpEndpoint
+
+
+class SocketStream:
+    """A `ByteStream` over one connected socket (TCP or Unix)."""
+
+    __slots__ = ("_finished", "reader", "writer")
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+        self._finished = False
+
+    async def read(self, max_bytes: int) -> bytes:
+        data = await self.reader.read(max_bytes)
+        if not data and self._finished:
+            self.writer.close()
+        return data
+
+    async def write(self, data: bytes) -> None:
+        if self.writer.transport.is_closing():
+            raise ConnectionResetError("the connection is closed")
+        self.writer.write(data)
+        await self.writer.drain()
+
+    async def finish(self) -> None:
+        if self._finished:
+            return
+        self._finished = True
+        if self.reader.at_eof():
+            self.writer.close()
+        elif not self.writer.transport.is_closing():
+            try:
+                self.writer.write_eof()
+            except OSError as error:
+                raise ConnectionResetError("the connection is closed") from error
+
+    async def abort(self) -> None:
+        # After both directions have finished, buffered data must still reach the peer.
+        if self._finished and self.reader.at_eof():
+            self.writer.close()
+        else:
+            self.writer.transport.abort()
+
+
+async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
+    """Connect to the endpoint of a replica on this machine.
+
+    Raises:
+        ConnectionError: Nothing listens at the endpoint.
+        TimeoutError: The connection was not established within `timeout_s`.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            match endpoint:
+                case UnixEndpoint(path):
+                    pair = await asyncio.open_unix_connection(path, limit=BUFFER_BYTES // 2)
+                case TcpEndpoint(address, port):
+                    pair = await asyncio.open_connection(address, port, limit=BUFFER_BYTES // 2)
+                case _:
+                    assert_never(endpoint)
+    except TimeoutError:
+        raise
+    except OSError as error:
+        # Other errors, such as FileNotFoundError for a missing socket file, mean the same to our callers.
+        raise ConnectionRefusedError(f"nothing listens at the replica's endpoint: {error}") from error
+    return SocketStream(*pair)
+
+
+class ConnectionLimiter:
+    """Tracks the connections that `asyncio.start_server` accepts, limits their number, and closes them
+    together.
+    """
+
+    def __init__(
+        self, serve: Callable[[SocketStream], Awaitable[None]], connections_max: int, description: str
+    ) -> None:
+        """Create a limiter with no connections.
+
+        Args:
+            serve: Handles one connection, until it returns or raises `ConnectionError`.
+            description: Names the connections in log messages.
+        """
+        self._serve = serve
+        self._connections_max = connections_max
+        self._description = description
+        self._running: dict[asyncio.Task[None], None] = {}
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve a new connection, or close it at once if the limit is reached."""
+        # asyncio keeps no reference to a connection's task. We keep one, so that `close` can cancel it.
+        running = asyncio.current_task()
+        assert running is not None
+        self._running[running] = None
+        client = SocketStream(reader, writer)
+        try:
+            if len(self._running) <= self._connections_max:
+                await self._serve(client)
+        except TunnelError as error:
+            log.info("%s could not be established: %s", self._description, error)
+        except ConnectionError as error:
+            log.debug("%s failed: %s", self._description, error)
+        except asyncio.CancelledError:
+            # `close` canceled the task, and nothing needs its result.
+            pass
+        finally:
+            await client.abort()
+            del self._running[running]
+
+    async def close(self) -> None:
+        """Cancel all connections and wait for them to end."""
+        running = list(self._running)
+        for connection in running:
+            connection.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], None] | None = None) -> None:
+    """Copy bytes between two streams in both directions until both directions have ended.
+
+    On failure or cancellation, both streams are aborted.
+
+    Args:
+        on_bytes: Called with the size of each copied chunk.
+    Raises:
+        ConnectionError: One of the streams failed.
+    """
+
+    async def copy_stream(source: ByteStream, sink: ByteStream) -> None:
+        while data := await source.read(CHUNK_BYTES):
+            await sink.write(data)
+            if on_bytes is not None:
+                on_bytes(len(data))
+        await sink.finish()
+
+    both = [asyncio.create_task(copy_stream(one, other)), asyncio.create_task(copy_stream(other, one))]
+    try:
+        await asyncio.gather(*both)
+    finally:
+        for direction in both:
+            direction.cancel()
+        await asyncio.gather(one.abort(), other.abort(), return_exceptions=True)
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.gather(*both, return_exceptions=True)
+
+
+HEADER_BYTES_MAX = 1024
+OPEN_TIMEOUT_S = 5.0
+"""The longest that the opening side waits for the reply, regardless of its caller's timeout."""
+HEADER_TIMEOUT_S = 5.0
+CONNECT_TIMEOUT_S = 2.0
+"""How long the serving side tries to connect to the replica's endpoint."""
+
+CONNECTED = b"\x00"
+_CODE_OF_BYTE: dict[bytes, TunnelErrorCode] = {
+    b"\x01": "no_such_replica",
+    b"\x02": "endpoint_refused",
+    b"\x03": "refused",
+    b"\x04": "malformed",
+    b"\x05": "timed_out",
+}
+_BYTE_OF_CODE = {code: byte for byte, code in _CODE_OF_BYTE.items()}
+
+EndpointLookup = Callable[[ServiceId, ReplicaId], Endpoint]
+"""Returns the endpoint of a local replica. Raises `TunnelError` (`no_such_replica` or `refused`)."""
+
+
+class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first message on a tunnel, which names the target replica and the caller.
+
+    `caller` is only a claim. The link authenticates the node that opened the tunnel and nothing more.
+    """
+
+    service: ServiceId
+    replica: ReplicaId
+    caller: CallerClaim = ANONYMOUS_CALLER
+    port: int | None = None
+    """An index into the `ports` of the service's specification, or None for the main port."""
+
+
+_decode = msgspec.msgpack.Decoder(TunnelHeader).decode
+
+
+def encode_header(header: TunnelHeader) -> bytes:
+    """Encode a tunnel header as MessagePack with a two-byte length prefix."""
+    body = msgspec.msgpack.encode(header)
+    return len(body).to_bytes(2, "big") + body
+
+
+async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float = OPEN_TIMEOUT_S) -> None:
+    """Perform the tunnel handshake on a new stream, which then leads to the replica. On failure, abort it.
+
+    Raises:
+        TunnelError: With the serving side's code, `timed_out`, or `unreachable` if the stream failed.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            await stream.write(encode_header(header))
+            reply = await stream.read(1)
+    except TimeoutError:
+        await stream.abort()
+        raise TunnelError("timed_out", "the replica's node did not respond") from None
+    except ConnectionError as error:
+        await stream.abort()
+        raise TunnelError("unreachable", str(error)) from error
+    except asyncio.CancelledError:
+        await stream.abort()
+        raise
+    if reply == CONNECTED:
+        return
+    await stream.abort()
+    if not reply:
+        raise TunnelError("unreachable", "the replica's node closed the tunnel")
+    raise TunnelError(_CODE_OF_BYTE.get(reply, "malformed"))
+
+
+async def read_header(stream: ByteStream) -> TunnelHeader:
+    """Read the tunnel header from a new stream.
+
+    Raises:
+        TunnelError: `malformed` if the header is invalid or truncated.
+    """
+    length = int.from_bytes(await _read_exactly(stream, 2), "big")
+    if not 0 < length <= HEADER_BYTES_MAX:
+        raise TunnelError("malformed", f"the tunnel header has an invalid length of {length} bytes")
+    try:
+        return _decode(await _read_exactly(stream, length))
+    except DECODE_ERRORS as error:
+        raise TunnelError("malformed", str(error)) from error
+
+
+async def connect_replica(find_endpoint: EndpointLookup, header: TunnelHeader) -> SocketStream:
+    """Connect to the local replica that `header` names.
+
+    Raises:
+        TunnelError: The replica is unknown or does not accept the connection.
+    """
+    try:
+        return await connect(find_endpoint(header.service, header.replica), CONNECT_TIMEOUT_S)
+    except TunnelError:
+        raise
+    except TimeoutError:
+        raise TunnelError("timed_out") from None
+    except ConnectionError as error:
+        raise TunnelError("endpoint_refused", str(error)) from error
+
+
+async def serve_tunnel(
+    stream: ByteStream,
+    receive: Callable[[TunnelHeader], Awaitable[ByteStream]],
+    on_bytes: Callable[[int], None] | None = None,
+) -> None:
+    """Serve one incoming tunnel: read its header, connect to the replica, reply, and relay bytes until it
+    ends.
+
+    Errors are reported to the peer and are not raised.
+
+    Args:
+        receive: Authorizes the peer and returns the stream to the replica, or raises `TunnelError`.
+        on_bytes: Called with the size of each chunk relayed in either direction.
+    """
+    try:
+        async with asyncio.timeout(HEADER_TIMEOUT_S):
+            header = await read_header(stream)
+        replica = await receive(header)
+    except TunnelError as error:
+        await _refuse(stream, error.code)
+    except (TimeoutError, ConnectionError, asyncio.CancelledError) as error:
+        await stream.abort()
+        if isinstance(error, asyncio.CancelledError):
+            raise
+    else:
+        await _relay(stream, replica, on_bytes)
+
+
+async def _relay(stream: ByteStream, replica: ByteStream, on_bytes: Callable[[int], None] | None) -> None:
+    try:
+        await stream.write(CONNECTED)
+        await pump(stream, replica, on_bytes)
+    except ConnectionError:
+        # Aborting both streams tells the surviving side that the tunnel failed.
+        await asyncio.gather(stream.abort(), replica.abort())
+    except asyncio.CancelledError:
+        await asyncio.gather(stream.abort(), replica.abort())
+        raise
+
+
+async def _refuse(stream: ByteStream, code: TunnelErrorCode) -> None:
+    try:
+        await stream.write(_BYTE_OF_CODE.get(code, _BYTE_OF_CODE["malformed"]))
+        await stream.finish()
+        # The opening side aborts after it reads the reply. Aborting here first could discard that reply.
+        async with asyncio.timeout(HEADER_TIMEOUT_S):
+            while await stream.read(HEADER_BYTES_MAX):
+                pass
+    except (ConnectionError, TimeoutError):
+        pass
+    finally:
+        await stream.abort()
+
+
+async def _read_exactly(stream: ByteStream, count: int) -> bytes:
+    data = b""
+    while len(data) < count:
+        chunk = await stream.read(count - len(data))
+        if not chunk:
+            raise TunnelError("malformed", "the tunnel header is truncated")
+        data += chunk
+    return data

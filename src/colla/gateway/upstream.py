@@ -1,0 +1,1217 @@
+"""The upstream client, which sends a request to a service's replicas with retries and hedging.
+
+The module has four parts: load balancing with passive health checks, a connection pool, a single attempt, and
+the retry loop for one request. All of its state is a bounded cache, and losing it costs at most one hedging
+delay.
+
+Invariants:
+- A request that is not replayable goes to a second replica only if the first one received no byte of it.
+- A replayable request has at most `IN_FLIGHT_MAX` concurrent attempts and `ATTEMPTS_MAX` in total. The first
+  response that is complete, or that must be streamed, wins. All other attempts are aborted.
+- After `UpstreamTimeouts.total_s`, no further replica is tried unless one has accepted the request. A slow
+  replica then gets `UpstreamTimeouts.response_s` while its node is still online, and new replicas may
+  overtake it.
+- Hedging applies only to static sites. Replicas that run programs hold state in memory, so they get sticky
+  sessions (`_StickyRequest`). A client stays with its replica while that replica is listed and accepts
+  connections, and no request is at two replicas at once. If there is no replica, the request waits
+  `UpstreamTimeouts.failover_s` for a replacement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Sequence
+from enum import Enum, auto
+from random import Random
+from typing import Any, Literal
+
+import msgspec
+
+from colla.gateway.http1 import (
+    BadResponseError,
+    BodyFraming,
+    ResponseReader,
+    UpstreamResponseHead,
+    encode_request,
+)
+from colla.gateway.interface import (
+    ANONYMOUS_CALLER,
+    ByteStream,
+    CallerClaim,
+    ResolvedService,
+    Resolver,
+    TunnelError,
+    TunnelOpener,
+    UpstreamLocation,
+)
+from colla.gateway.url_rewrite import UrlRewriter
+from colla.model.ids import ReplicaId, ServiceId, digest
+
+FAILED_REPLICAS_MAX = 1024
+ALIVE_REPLICAS_MAX = 1024
+SERVICES_MAX = 512
+STICKY_SESSIONS_MAX = 8192
+PENALTY_FIRST_S = 1.0
+PENALTY_MAX_S = 20.0
+PROBE_WINDOW_S = 0.5
+"""While one request probes a penalized replica, other requests keep avoiding it for this long."""
+NEAR_RATIO = 1.25
+NEAR_SLACK_S = 0.002
+"""Replicas whose round-trip time is within this ratio or margin of the lowest count as equally near."""
+
+HEDGE_MIN_S = 0.3
+HEDGE_MAX_S = 1.0
+"""The longest hedging delay. It leaves a second replica time to respond within the 2 s request timeout."""
+HEDGE_P95_FACTOR = 3.0
+HEDGES_PER_RESPONSE = 0.2
+HEDGE_BUDGET_MAX = 128
+"""The size of the hedging budget, which responses refill.
+
+When everything is slow, the budget soon runs out, so hedging cannot multiply the load that caused the
+slowness.
+"""
+LATENCY_SAMPLES_MAX = 128
+SAMPLES_PER_UPDATE = 16
+
+
+class _ReplicaPenalty:
+    __slots__ = ("count", "until")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.until = 0.0
+
+
+class _ServiceLatency:
+    """A service's recent response times, and the hedging delay derived from them."""
+
+    __slots__ = ("durations", "hedge_s", "since_update")
+
+    def __init__(self) -> None:
+        self.durations: deque[float] = deque(maxlen=LATENCY_SAMPLES_MAX)
+        self.since_update = 0
+        self.hedge_s = HEDGE_MIN_S
+
+
+class ReplicaBalancer:
+    """A load balancer that ranks replicas by round-trip time, load and recent failures.
+
+    A replica that failed is ranked last but never excluded. When its penalty expires, one request probes it
+    while the others still avoid it, as in a half-open circuit breaker. In all methods, `now` is monotonic
+    time in seconds.
+    """
+
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self._penalties: OrderedDict[ReplicaId, _ReplicaPenalty] = OrderedDict()
+        self._active_requests: dict[ReplicaId, int] = {}
+        self._last_alive_at: OrderedDict[ReplicaId, float] = OrderedDict()
+        self._latencies: OrderedDict[ServiceId, _ServiceLatency] = OrderedDict()
+        self._hedge_budget = float(HEDGE_BUDGET_MAX)
+        self._sticky_replicas: OrderedDict[tuple[ServiceId, Hashable], ReplicaId] = OrderedDict()
+
+    def rank_for_session(
+        self, located: ResolvedService, session: Hashable, now: float
+    ) -> list[UpstreamLocation]:
+        """Return the service's replicas as `rank` orders them, but with the session's pinned replica
+        first.
+        """
+        own = self._sticky_replicas.get((located.service, session))
+        return sorted(self.rank(located.locations, now), key=lambda one: one.replica != own)
+
+    def pin_session(self, service: ServiceId, session: Hashable, replica: ReplicaId) -> None:
+        """Pin a client session to `replica`, so that its later requests go there first."""
+        self._sticky_replicas[service, session] = replica
+        self._sticky_replicas.move_to_end((service, session))
+        if len(self._sticky_replicas) > STICKY_SESSIONS_MAX:
+            self._sticky_replicas.popitem(last=False)
+
+    def rank(self, locations: Sequence[UpstreamLocation], now: float) -> list[UpstreamLocation]:
+        """Return the replicas in the order to try them: healthy before failed, then nearest, then
+        least busy.
+        """
+        if len(locations) < 2:
+            return list(locations)
+        failed = self._penalties
+        good = [one for one in locations if one.replica not in failed or failed[one.replica].until <= now]
+        if not good:
+            return sorted(locations, key=lambda one: failed[one.replica].until)
+        limit = max(
+            min(one.rtt_s for one in good) * NEAR_RATIO, min(one.rtt_s for one in good) + NEAR_SLACK_S
+        )
+        busy, random = self._active_requests, self._rng.random
+        good.sort(
+            key=lambda one: (
+                0.0 if one.rtt_s <= limit else one.rtt_s,
+                busy.get(one.replica, 0),
+                random(),
+            )
+        )
+        if len(good) < len(locations):
+            bad = [one for one in locations if one not in good]
+            good += sorted(bad, key=lambda one: failed[one.replica].until)
+        return good
+
+    def record_request(self, replica: ReplicaId, now: float) -> None:
+        """Count a request as active on `replica`. Pair every call with a call of `record_release`."""
+        self._active_requests[replica] = self._active_requests.get(replica, 0) + 1
+        failure = self._penalties.get(replica)
+        if failure is not None and failure.until <= now:
+            failure.until = now + PROBE_WINDOW_S
+
+    def record_release(self, replica: ReplicaId) -> None:
+        """Record that one active request on `replica` has ended."""
+        left = self._active_requests.get(replica, 0) - 1
+        if left > 0:
+            self._active_requests[replica] = left
+        else:
+            self._active_requests.pop(replica, None)
+
+    def record_failure(self, replica: ReplicaId, now: float) -> None:
+        """Penalize a replica that did not respond, with exponential backoff.
+
+        Overlapping failures count once.
+        """
+        failure = self._penalties.get(replica)
+        if failure is None:
+            failure = self._penalties[replica] = _ReplicaPenalty()
+            if len(self._penalties) > FAILED_REPLICAS_MAX:
+                self._penalties.popitem(last=False)
+        elif failure.count and failure.until - now > PROBE_WINDOW_S:
+            return
+        failure.count += 1
+        failure.until = now + min(PENALTY_FIRST_S * 2 ** min(failure.count - 1, 16), PENALTY_MAX_S)
+        self._penalties.move_to_end(replica)
+
+    def record_response(self, service: ServiceId, replica: ReplicaId, duration_s: float, now: float) -> None:
+        """Record a complete response that took `duration_s`, and update the hedging delay and budget."""
+        self.record_alive(replica, now)
+        self._hedge_budget = min(self._hedge_budget + HEDGES_PER_RESPONSE, HEDGE_BUDGET_MAX)
+        latency = self._latencies.get(service)
+        if latency is None:
+            latency = self._latencies[service] = _ServiceLatency()
+            if len(self._latencies) > SERVICES_MAX:
+                self._latencies.popitem(last=False)
+        latency.durations.append(duration_s)
+        latency.since_update += 1
+        if latency.since_update >= SAMPLES_PER_UPDATE:
+            latency.since_update = 0
+            p95 = sorted(latency.durations)[int(len(latency.durations) * 0.95)]
+            latency.hedge_s = min(max(HEDGE_MIN_S, HEDGE_P95_FACTOR * p95), HEDGE_MAX_S)
+
+    def record_alive(self, replica: ReplicaId, now: float) -> None:
+        """Record that `replica` responded, which clears its penalty."""
+        self._penalties.pop(replica, None)
+        self._last_alive_at[replica] = now
+        self._last_alive_at.move_to_end(replica)
+        if len(self._last_alive_at) > ALIVE_REPLICAS_MAX:
+            self._last_alive_at.popitem(last=False)
+
+    def was_alive_since(self, replica: ReplicaId, moment: float) -> bool:
+        """Return whether `replica` responded to any request after `moment` (monotonic seconds)."""
+        return self._last_alive_at.get(replica, float("-inf")) > moment
+
+    def can_hedge(self) -> bool:
+        """Return whether the hedging budget allows one more hedged attempt."""
+        return self._hedge_budget >= 1.0
+
+    def record_hedge(self) -> None:
+        """Charge one hedged attempt to the hedging budget."""
+        self._hedge_budget -= 1.0
+
+    def get_hedge_delay_s(self, service: ServiceId) -> float:
+        """Return the seconds to wait for a replica of `service` before sending a hedged request to
+        another.
+        """
+        latency = self._latencies.get(service)
+        return latency.hedge_s if latency is not None else HEDGE_MIN_S
+
+
+IDLE_PER_REPLICA_MAX = 32
+IDLE_MAX = 256
+IDLE_S = 4.0
+"""The longest idle time. It is below the 5 s after which uvicorn and Node.js close idle connections."""
+IDLE_MARGIN_S = 1.0
+"""An idle connection is closed this long before the replica's own `Keep-Alive: timeout` expires."""
+
+
+class UpstreamConnection(ResponseReader):
+    """An open HTTP connection to one replica, bound to one caller identity."""
+
+    __slots__ = ("caller", "idle_until", "port", "replica", "responses_served")
+
+    def __init__(self, stream: ByteStream, replica: ReplicaId, caller: CallerClaim, port: int | None) -> None:
+        super().__init__(stream)
+        self.port = port
+        self.caller = caller
+        self.replica = replica
+        self.responses_served = 0
+        """The number of responses completed on this connection."""
+        self.idle_until = 0.0
+
+
+class UpstreamConnectionPool:
+    """A pool of idle keep-alive connections to replicas.
+
+    It holds at most `IDLE_PER_REPLICA_MAX` connections per replica and `IDLE_MAX` in total. A connection has
+    one user at a time, and is never reused after idling for longer than `IDLE_S`.
+    """
+
+    def __init__(self, tunnels: TunnelOpener) -> None:
+        self._tunnels = tunnels
+        self._idle: OrderedDict[ReplicaId, list[UpstreamConnection]] = OrderedDict()
+        self._idle_count = 0
+        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._closed = False
+
+    def acquire(
+        self, replica: ReplicaId, caller: CallerClaim, port: int | None = None
+    ) -> UpstreamConnection | None:
+        """Remove and return the most recently used idle connection for this replica, caller and port,
+        if any.
+        """
+        idle = self._idle.get(replica, [])
+        for connection in reversed(idle):
+            if connection.caller == caller and connection.port == port:
+                break
+        else:
+            return None
+        idle.remove(connection)
+        self._idle_count -= 1
+        if not idle:
+            del self._idle[replica]
+        if connection.idle_until <= asyncio.get_running_loop().time():
+            self.discard(connection)
+            return None
+        return connection
+
+    async def open(
+        self, location: UpstreamLocation, service: ServiceId, caller: CallerClaim, port: int | None = None
+    ) -> UpstreamConnection:
+        """Open a new connection to a replica.
+
+        Raises:
+            TunnelError: The replica could not be reached.
+        """
+        stream = await self._tunnels.open(location.node, service, location.replica, caller, port)
+        return UpstreamConnection(stream, location.replica, caller, port)
+
+    def release(self, connection: UpstreamConnection) -> None:
+        """Return a connection to the pool if it can be reused, and abort it otherwise."""
+        head = connection.head
+        if not connection.reusable or head is None or self._closed:
+            self.discard(connection)
+            return
+        idle_s = IDLE_S if head.keep_alive_s is None else min(IDLE_S, head.keep_alive_s - IDLE_MARGIN_S)
+        idle = self._idle.get(connection.replica)
+        if idle_s <= 0 or (idle is not None and len(idle) >= IDLE_PER_REPLICA_MAX):
+            self.discard(connection)
+            return
+        if idle is None:
+            idle = self._idle[connection.replica] = []
+        else:
+            self._idle.move_to_end(connection.replica)
+        loop = asyncio.get_running_loop()
+        connection.responses_served += 1
+        connection.idle_until = loop.time() + idle_s
+        idle.append(connection)
+        self._idle_count += 1
+        if self._idle_count > IDLE_MAX:
+            self._drop_oldest()
+        if self._sweep_timer is None:
+            self._sweep_timer = loop.call_later(IDLE_S / 2, self._sweep)
+
+    def discard_idle(self, replica: ReplicaId) -> None:
+        """Abort all idle connections to a replica, for example because it failed."""
+        for connection in self._idle.pop(replica, []):
+            self._idle_count -= 1
+            self.discard(connection)
+
+    def discard(self, connection: UpstreamConnection) -> None:
+        """Abort a connection in the background."""
+        self.run_in_background(connection.stream.abort())
+
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a short coroutine as a task, which `close` waits for."""
+        running = asyncio.get_running_loop().create_task(work)
+        self._background_tasks.add(running)
+        running.add_done_callback(self._background_tasks.discard)
+
+    async def close(self) -> None:
+        """Abort all idle connections. Connections in use are aborted when they are released."""
+        self._closed = True
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        for replica in list(self._idle):
+            self.discard_idle(replica)
+        while self._background_tasks:
+            await asyncio.wait(self._background_tasks)
+
+    @property
+    def idle_count(self) -> int:
+        """The number of idle connections in the pool."""
+        return self._idle_count
+
+    def _drop_oldest(self) -> None:
+        replica, idle = next(iter(self._idle.items()))
+        self.discard(idle.pop(0))
+        self._idle_count -= 1
+        if not idle:
+            del self._idle[replica]
+
+    def _sweep(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        for replica, idle in list(self._idle.items()):
+            while idle and idle[0].idle_until <= now:
+                self.discard(idle.pop(0))
+                self._idle_count -= 1
+            if not idle:
+                del self._idle[replica]
+        self._sweep_timer = loop.call_later(IDLE_S / 2, self._sweep) if self._idle else None
+
+
+RESPONSE_BUFFER_BYTES_MAX = 256 * 1024
+"""Responses up to this size are buffered, so that the request can be retried if the replica fails midway."""
+STALL_S = 0.3
+"""A response of unknown length that pauses for this long is treated as a stream and is no longer buffered."""
+INLINE_BYTES_MAX = 16 * 1024
+"""Larger request bodies are sent concurrently with reading the response, which may arrive early."""
+STREAMING_CONTENT_TYPES = frozenset(
+    ("text/event-stream", "application/x-ndjson", "multipart/x-mixed-replace")
+)
+"""The content types that are streamed without buffering."""
+
+BodyUploader = Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[None]]
+"""Streams a framed request body to the given write function.
+
+Runs at most once. Raises `UploadFailedError`.
+"""
+
+
+class UploadFailedError(ConnectionError):
+    """The client stopped before it had sent the whole request body."""
+
+
+class UpstreamRequest:
+    """An HTTP request, ready to send to replicas.
+
+    A small body is in `body`, and `upload` streams a large one.
+    """
+
+    __slots__ = (
+        "body",
+        "caller",
+        "head",
+        "method",
+        "name",
+        "port",
+        "replayable",
+        "rewriter",
+        "upgrade",
+        "upload",
+    )
+
+    def __init__(
+        self,
+        method: str,
+        target: str,
+        headers: list[tuple[str, str]],
+        *,
+        name: str = "",
+        body: bytes = b"",
+        upload: BodyUploader | None = None,
+        replayable: bool = True,
+        upgrade: bool = False,
+        caller: CallerClaim = ANONYMOUS_CALLER,
+        rewriter: UrlRewriter | None = None,
+    ) -> None:
+        self.caller = caller
+        self.method = method
+        self.port: int | None = None
+        self.rewriter = rewriter
+        self.head = encode_request(
+            method, target, rewriter.rewrite_request_headers(headers) if rewriter else headers
+        )
+        self.name = name
+        """The host name used to look up the service's replicas again."""
+        self.body = body
+        self.upload = upload
+        self.replayable = replayable
+        """Whether the request may be sent to several replicas: it is idempotent and fully buffered."""
+        self.upgrade = upgrade
+
+
+class AttemptPhase(Enum):
+    """The progress of an attempt to send a request to one replica."""
+
+    OPENING = auto()
+    SENT = auto()
+    RECEIVING = auto()
+    COMPLETE = auto()
+    STREAMING = auto()
+    FAILED = auto()
+
+
+class UpstreamAttempt:
+    """One attempt to send a request to one replica and to buffer its response.
+
+    The attempt owns its connection until it releases or aborts it. It calls `notify` whenever its owner may
+    need to act.
+
+    Invariants:
+    - `sent` becomes true before the first byte is written, so `not sent` proves that the replica received
+      nothing.
+    - The phase is `COMPLETE` only if the response's framing confirms its end.
+    - In the phase `STREAMING`, exactly one reader consumes `stream_body`.
+    """
+
+    __slots__ = (
+        "_balancer",
+        "_chunks",
+        "_connection",
+        "_fresh",
+        "_loop",
+        "_notify",
+        "_pool",
+        "_released",
+        "_request",
+        "_request_complete",
+        "_sending",
+        "_size",
+        "_stall_timer",
+        "failure",
+        "head",
+        "location",
+        "phase",
+        "progressed_at",
+        "reused",
+        "sent",
+        "service",
+        "started_at",
+        "task",
+    )
+
+    def __init__(
+        self,
+        request: UpstreamRequest,
+        service: ServiceId,
+        location: UpstreamLocation,
+        pool: UpstreamConnectionPool,
+        balancer: ReplicaBalancer,
+        notify: Callable[[], None],
+        fresh: bool,
+    ) -> None:
+        """Start the attempt in a background task. With `fresh`, it never reuses a pooled connection."""
+        self._request, self._pool, self._balancer, self._notify, self._fresh = (
+            request,
+            pool,
+            balancer,
+            notify,
+            fresh,
+        )
+        self._loop = asyncio.get_running_loop()
+        self._connection: UpstreamConnection | None = None
+        self._sending: asyncio.Task[None] | None = None
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._chunks: list[bytes] = []
+        self._size = 0
+        self._request_complete = self._released = False
+        self.service, self.location = service, location
+        self.phase = AttemptPhase.OPENING
+        self.head: UpstreamResponseHead | None = None
+        self.failure: Exception | None = None
+        self.sent = False
+        self.reused = False
+        """Whether the attempt used a pooled connection."""
+        self.started_at = self.progressed_at = self._loop.time()
+        balancer.record_request(location.replica, self.started_at)
+        self.task = self._loop.create_task(self._run())
+
+    @property
+    def in_flight(self) -> bool:
+        """Whether the attempt is still connecting, waiting for the response or buffering it."""
+        return self.phase in (AttemptPhase.OPENING, AttemptPhase.SENT, AttemptPhase.RECEIVING)
+
+    @property
+    def body(self) -> bytes:
+        """The buffered response body, in the phase `COMPLETE`."""
+        return self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
+
+    def commit(self) -> None:
+        """Stop buffering and switch to streaming.
+
+        After this, the request cannot be retried on another replica.
+        """
+        if self.phase is AttemptPhase.RECEIVING:
+            self.phase = AttemptPhase.STREAMING
+            self._notify()
+
+    async def stream_body(self) -> AsyncIterator[bytes]:
+        """Yield the response body from its first byte, in the phase `STREAMING`.
+
+        Raises:
+            ConnectionError: The response ended early.
+        """
+        connection = self._connection
+        while self._chunks:
+            yield self._chunks.pop(0)
+        # The background task may still be in a read that began before the switch to streaming.
+        await asyncio.shield(self.task)
+        if self.failure is not None:
+            raise ConnectionResetError(str(self.failure)) from self.failure
+        assert connection is not None
+        while self._chunks:
+            yield self._chunks.pop(0)
+        while not connection.complete:
+            try:
+                chunk = await connection.read_body()
+            except OSError as error:
+                self.failure = error
+                raise ConnectionResetError(str(error)) from error
+            if chunk:
+                yield chunk
+        self.close()
+
+    def take_stream(self) -> tuple[ByteStream, bytes]:
+        """Hand the stream to the caller after a 101 response, together with the bytes already read
+        from it.
+        """
+        assert self._connection is not None
+        connection, self._connection = self._connection, None
+        return connection.stream, connection.take_buffer()
+
+    def close(self) -> None:
+        """End the attempt. Its connection returns to the pool if it is reusable, and is aborted otherwise."""
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        sending, connection = self._sending, self._connection
+        self._sending = self._connection = None
+        if sending is not None:
+            sending.cancel()
+        if connection is not None:
+            if self.task.done() and (sending is None or self._request_complete):
+                self._pool.release(connection)
+            else:
+                self._pool.discard(connection)
+        self.task.cancel()
+        if not self._released:
+            self._released = True
+            self._balancer.record_release(self.location.replica)
+
+    # -- the background task
+
+    async def _run(self) -> None:
+        try:
+            await self._exchange()
+        except Exception as error:
+            # The owner re-raises any error that is not an I/O failure.
+            self.failure = self.failure or error
+            if self.phase is not AttemptPhase.STREAMING:
+                self.phase = AttemptPhase.FAILED
+        finally:
+            self._notify()
+
+    async def _exchange(self) -> None:
+        connection = (
+            None
+            if self._fresh
+            else self._pool.acquire(self.location.replica, self._request.caller, self._request.port)
+        )
+        head: UpstreamResponseHead | None = None
+        if connection is not None:
+            self._connection, self.reused = connection, True
+            try:
+                head = await self._send_and_read_head(connection)
+            except (OSError, BadResponseError) as error:
+                if isinstance(error, BadResponseError) and error.received_bytes:
+                    raise
+                # The replica closed the idle connection or has failed. A new connection shows which.
+                self._pool.discard(connection)
+                self._connection, self.reused, self.phase = None, False, AttemptPhase.OPENING
+        if head is None:
+            connection = await self._pool.open(
+                self.location, self.service, self._request.caller, self._request.port
+            )
+            self._connection = connection
+            head = await self._send_and_read_head(connection)
+        assert connection is not None
+        self.head = head
+        self.phase = AttemptPhase.RECEIVING
+        self.progressed_at = self._loop.time()
+        await self._buffer_response(connection, head)
+
+    async def _send_and_read_head(self, connection: UpstreamConnection) -> UpstreamResponseHead:
+        request = self._request
+        self.phase = AttemptPhase.SENT
+        self.sent = True
+        if request.upload is None and len(request.body) <= INLINE_BYTES_MAX:
+            await connection.stream.write(request.head + request.body if request.body else request.head)
+        else:
+            self._sending = self._loop.create_task(self._send(connection))
+        head = await connection.read_head(request.method)
+        if head.status == 101 and not request.upgrade:
+            raise BadResponseError("the replica switched protocols without an upgrade request")
+        return head
+
+    async def _send(self, connection: UpstreamConnection) -> None:
+        async def write(data: bytes) -> None:
+            await connection.stream.write(data)
+            self.progressed_at = self._loop.time()
+
+        try:
+            await write(self._request.head)
+            if self._request.upload is not None:
+                await self._request.upload(write)
+            else:
+                await write(self._request.body)
+            self._request_complete = True
+        except UploadFailedError as error:
+            self.failure = error
+            await connection.stream.abort()
+        except OSError:
+            # A replica that rejects a body responds and closes. Its response decides the outcome, not this
+            # error.
+            pass
+
+    async def _buffer_response(self, connection: UpstreamConnection, head: UpstreamResponseHead) -> None:
+        """Buffer the response until it is complete or must be streamed."""
+        if self._must_stream(head):
+            self.commit()
+            return
+        if head.framing in (BodyFraming.CHUNKED, BodyFraming.UNTIL_CLOSE):
+            self._stall_timer = self._loop.call_later(STALL_S, self._check_stall)
+        while not connection.complete:
+            chunk = await connection.read_body()
+            self.progressed_at = self._loop.time()
+            if chunk:
+                self._chunks.append(chunk)
+                self._size += len(chunk)
+            if self.phase is AttemptPhase.STREAMING:
+                return
+            if self._size > RESPONSE_BUFFER_BYTES_MAX:
+                self.commit()
+                return
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        self.phase = AttemptPhase.COMPLETE
+
+    def _must_stream(self, head: UpstreamResponseHead) -> bool:
+        if head.framing is BodyFraming.NONE:
+            return head.status == 101
+        if head.length is not None:
+            return head.length > RESPONSE_BUFFER_BYTES_MAX
+        return (
+            head.content_type in STREAMING_CONTENT_TYPES
+            or head.content_type.startswith(("audio/", "video/"))
+            or any(name.lower() == "x-accel-buffering" and value == "no" for name, value in head.headers)
+        )
+
+    def _check_stall(self) -> None:
+        if self.phase is not AttemptPhase.RECEIVING:
+            return
+        since = self._loop.time() - self.progressed_at
+        if since >= STALL_S:
+            self.commit()
+        else:
+            self._stall_timer = self._loop.call_later(STALL_S - since, self._check_stall)
+
+
+SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
+IN_FLIGHT_MAX = 4
+ATTEMPTS_MAX = 10
+PAUSE_FIRST_S = 0.1
+"""The first pause before failed replicas are retried. It doubles each time."""
+RECHECK_S = 0.3
+"""How often a request that awaits a slow response checks that its replica is still listed."""
+REPLACEMENT_POLL_S = 0.05
+"""How often a request without a replica checks whether the node has learned of one."""
+POLLS_PER_S_MAX = 300
+REFRESH_INTERVAL_S = 0.5
+"""How long such a request waits before it queries the group again, or retries a replica that refused it."""
+STICKY_SENDS_MAX = 3
+"""The most times that a request is sent to programs that then fail. The request itself may crash them."""
+
+UpstreamErrorKind = Literal["no_replica", "all_failed", "timed_out", "interrupted"]
+
+
+class UpstreamTimeouts(msgspec.Struct, frozen=True):
+    """The timeouts for sending a request to a service, in seconds."""
+
+    total_s: float = 2.0
+    """The time within which a replica of a static site must accept the request, including all retries."""
+    response_s: float = 30.0
+    """The time within which a replica that accepted the request must respond, counted from its last
+    progress.
+    """
+    failover_s: float = 5.0
+    """The time within which a replica of a program must accept the request.
+
+    Another node may have to start one.
+    """
+
+
+class UpstreamError(Exception):
+    """No replica responded to a request.
+
+    Attributes:
+        kind: The category of the failure.
+        reasons: Why each attempt failed, for the log and for the error page that members see.
+    """
+
+    def __init__(self, kind: UpstreamErrorKind, located: ResolvedService, reasons: list[str]) -> None:
+        super().__init__(f"{located.name}: {kind}: {'; '.join(reasons)}")
+        self.kind: UpstreamErrorKind = kind
+        self.located = located
+        self.reasons = reasons
+
+
+class StickySession(msgspec.Struct, frozen=True):
+    """The identity of a client for session affinity.
+
+    Attributes:
+        key: Distinguishes the client from others at this gateway.
+        replica_tag: The tag of the replica that last served the client, from its cookie. May be empty.
+    """
+
+    key: Hashable = None
+    replica_tag: str = ""
+
+
+SHARED_SESSION = StickySession()
+
+
+def make_replica_tag(replica: ReplicaId) -> str:
+    """Return an opaque cookie value by which any gateway can route a client back to `replica`."""
+    return digest(b"visited" + replica)[:8].hex()
+
+
+class UpstreamClient:
+    """Sends HTTP requests to replicas, with load balancing, retries and hedging.
+
+    A gateway has one instance.
+    """
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        tunnels: TunnelOpener,
+        balancer: ReplicaBalancer,
+        timeouts: UpstreamTimeouts | None = None,
+    ) -> None:
+        self.resolver = resolver
+        self.pool = UpstreamConnectionPool(tunnels)
+        self.balancer = balancer
+        self.timeouts = timeouts or UpstreamTimeouts()
+        self._polling_count = 0
+
+    async def wait_poll_interval(self) -> None:
+        """Sleep until a request that has no replica should check for one again.
+
+        The interval grows with the number of waiting requests, so that polling cannot starve the node.
+        """
+        self._polling_count += 1
+        try:
+            await asyncio.sleep(
+                min(REFRESH_INTERVAL_S, max(REPLACEMENT_POLL_S, self._polling_count / POLLS_PER_S_MAX))
+            )
+        finally:
+            self._polling_count -= 1
+
+    async def send(
+        self, request: UpstreamRequest, located: ResolvedService, session: StickySession = SHARED_SESSION
+    ) -> UpstreamAttempt:
+        """Send a request to the service's replicas and return the attempt that got a response.
+
+        Returns:
+            An attempt in the phase `COMPLETE` or `STREAMING`. The caller must call its `close`.
+        Raises:
+            UpstreamError: No replica responded.
+        """
+        request.port = located.port
+        if located.stateful and request.method not in SAFE_METHODS:
+            # This includes PUT. Replayed after a failover, it could overwrite another client's later write.
+            request.replayable = False
+        delivery = (
+            _StickyRequest(self, request, located, session)
+            if located.sticky
+            else _HedgedRequest(self, request, located)
+        )
+        try:
+            return await delivery.run()
+        finally:
+            delivery.cancel_losers()
+
+    async def close(self) -> None:
+        """Abort all idle connections."""
+        await self.pool.close()
+
+
+class _HedgedRequest:
+    """The retry and hedging loop for one request."""
+
+    def __init__(self, client: UpstreamClient, request: UpstreamRequest, located: ResolvedService) -> None:
+        self._client, self._request, self._located = client, request, located
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self._deadline = self._started_at + client.timeouts.total_s
+        self._hedge_s = client.balancer.get_hedge_delay_s(located.service)
+        self._attempts: list[UpstreamAttempt] = []
+        self._failed: set[UpstreamAttempt] = set()
+        self._winner: UpstreamAttempt | None = None
+        self._candidates = deque(client.balancer.rank(located.locations, self._started_at))
+        self._attempt_counts: dict[ReplicaId, int] = {}
+        self._refresh: asyncio.Task[None] | None = None
+        self._queried_group = False
+        self._pause_s = PAUSE_FIRST_S
+        self._wakeup: asyncio.Future[None] | None = None
+
+    # -- the loop
+
+    async def run(self) -> UpstreamAttempt:
+        self._launch()
+        while True:
+            in_flight = self._collect_attempts()
+            if self._winner is not None:
+                return self._winner
+            now = self._loop.time()
+            if now >= self._deadline:
+                self._after_deadline(in_flight, now)
+                if self._winner is not None:
+                    continue
+            elif not in_flight:
+                if self._launch():
+                    continue
+                self._start_refresh(now)
+            await self._wait(self._next_wakeup(in_flight, now))
+            self._hedge()
+
+    def _collect_attempts(self) -> list[UpstreamAttempt]:
+        """Pick the winner, handle new failures, and return the attempts that are still in flight."""
+        if self._refresh is not None and self._refresh.done():
+            self._refresh.result()
+            self._refresh = None
+        in_flight = []
+        for attempt in self._attempts:
+            if attempt.in_flight:
+                in_flight.append(attempt)
+            elif attempt.phase is AttemptPhase.FAILED:
+                if attempt not in self._failed:
+                    self._handle_failure(attempt)
+            elif self._winner is None:
+                self._winner = attempt
+        return in_flight
+
+    def _handle_failure(self, attempt: UpstreamAttempt) -> None:
+        self._failed.add(attempt)
+        attempt.close()
+        failure = attempt.failure
+        if failure is not None and not isinstance(failure, OSError):
+            raise failure
+        if isinstance(failure, UploadFailedError):
+            raise failure
+        self._penalize(attempt)
+        if attempt.sent and not self._request.replayable:
+            raise self._make_error("interrupted")
+
+    def _after_deadline(self, in_flight: list[UpstreamAttempt], now: float) -> None:
+        """Handle the timeout: stream a response that has begun, wait for a replica that has the request, or
+        fail.
+        """
+        client = self._client
+        for attempt in in_flight:
+            if attempt.phase is AttemptPhase.RECEIVING:
+                attempt.commit()
+                self._winner = attempt
+                return
+        located = client.resolver.locate(self._request.name) or self._located
+        present = {location.replica for location in located.locations}
+        still_waiting = [
+            attempt
+            for attempt in in_flight
+            if attempt.phase is AttemptPhase.SENT
+            and attempt.location.replica in present
+            and now - attempt.progressed_at < client.timeouts.response_s
+        ]
+        if not still_waiting:
+            for attempt in in_flight:
+                self._penalize_if_silent(attempt)
+            raise self._make_error("timed_out" if in_flight else "all_failed")
+        if self._request.replayable:
+            new = [one for one in located.locations if one.replica not in self._attempt_counts]
+            self._candidates = deque(client.balancer.rank(new, now))
+
+    def _next_wakeup(self, in_flight: list[UpstreamAttempt], now: float) -> float:
+        """Return the event loop time at which to act even if no attempt makes progress."""
+        if now >= self._deadline:
+            return now + RECHECK_S
+        hedge_at = max((one.progressed_at for one in in_flight), default=now) + self._hedge_s
+        return min(self._deadline, hedge_at if hedge_at > now else now + RECHECK_S)
+
+    def _hedge(self) -> None:
+        """Start another attempt if all attempts in flight have been silent for the hedging delay."""
+        now = self._loop.time()
+        in_flight = [one for one in self._attempts if one.in_flight]
+        if not in_flight or now < max(one.progressed_at for one in in_flight) + self._hedge_s:
+            return
+        if any(not one.in_flight and one.phase is not AttemptPhase.FAILED for one in self._attempts):
+            return
+        if not self._request.replayable:
+            # Only one replica may receive this request, so cancel an attempt that is still connecting before
+            # trying the next.
+            for attempt in in_flight:
+                if not attempt.sent and self._candidates:
+                    self._failed.add(attempt)
+                    attempt.close()
+                    self._penalize_if_silent(attempt)
+                    self._attempts.remove(attempt)
+            return
+        balancer = self._client.balancer
+        if len(in_flight) >= IN_FLIGHT_MAX:
+            return
+        known = {location.replica for location in self._located.locations}
+        lost = not any(attempt.location.replica in known for attempt in in_flight)
+        if not lost and not balancer.can_hedge():
+            # Querying the group puts no load on replicas, and may show that the ones in flight are gone.
+            self._start_refresh(now)
+        elif self._launch() or self._retry_on_new_connection(in_flight):
+            if not lost:
+                balancer.record_hedge()
+        else:
+            self._start_refresh(now)
+
+    # -- attempts
+
+    def _launch(self) -> bool:
+        """Start an attempt with the next candidate. Return False if there is none."""
+        if not self._candidates or sum(self._attempt_counts.values()) >= ATTEMPTS_MAX:
+            return False
+        self._start(self._candidates.popleft(), fresh=not self._request.replayable or self._request.upgrade)
+        return True
+
+    def _retry_on_new_connection(self, in_flight: list[UpstreamAttempt]) -> bool:
+        """Retry a silent replica on a new connection if its attempt used a pooled one.
+
+        Return whether it did.
+        """
+        for attempt in in_flight:
+            if attempt.reused and self._attempt_counts.get(attempt.location.replica) == 1:
+                self._start(attempt.location, fresh=True)
+                return True
+        return False
+
+    def _start(self, location: UpstreamLocation, fresh: bool) -> None:
+        self._attempt_counts[location.replica] = self._attempt_counts.get(location.replica, 0) + 1
+        client = self._client
+        attempt = UpstreamAttempt(
+            self._request, self._located.service, location, client.pool, client.balancer, self._wake, fresh
+        )
+        self._attempts.append(attempt)
+
+    def cancel_losers(self) -> None:
+        """Abort all attempts except the winner, and penalize replicas that stayed silent while it responded
+        quickly.
+
+        If the winner was slow too, the local node may be the cause, so no replica is penalized.
+        """
+        if self._refresh is not None:
+            self._refresh.cancel()
+        winner = self._winner
+        quick = winner is not None and self._loop.time() - winner.started_at < self._hedge_s
+        for attempt in self._attempts:
+            if attempt is winner or attempt in self._failed:
+                continue
+            earlier = winner is not None and attempt.started_at + self._hedge_s <= winner.started_at
+            if attempt.head is None and earlier and quick:
+                self._penalize_if_silent(attempt)
+            attempt.close()
+        if winner is not None:
+            self._record_success(winner)
+
+    def _record_success(self, winner: UpstreamAttempt) -> None:
+        balancer, replica, now = self._client.balancer, winner.location.replica, self._loop.time()
+        if winner.phase is AttemptPhase.COMPLETE:
+            balancer.record_response(self._located.service, replica, now - winner.started_at, now)
+        else:
+            balancer.record_alive(replica, now)
+
+    def _penalize_if_silent(self, attempt: UpstreamAttempt) -> None:
+        """Penalize a replica that sent nothing, unless it has responded to other requests in the meantime."""
+        if not self._client.balancer.was_alive_since(attempt.location.replica, attempt.started_at):
+            self._penalize(attempt)
+
+    def _penalize(self, attempt: UpstreamAttempt) -> None:
+        if self._request.port is not None:
+            return  # The replica's main port may still be healthy.
+        client, replica = self._client, attempt.location.replica
+        client.balancer.record_failure(replica, self._loop.time())
+        client.pool.discard_idle(replica)
+        client.resolver.report_failed(self._located.service, replica)
+
+    # -- refreshing the replica locations
+
+    def _start_refresh(self, now: float) -> None:
+        if (
+            self._refresh is None
+            and now < self._deadline
+            and sum(self._attempt_counts.values()) < ATTEMPTS_MAX
+        ):
+            self._refresh = self._loop.create_task(self._refresh_candidates())
+            self._refresh.add_done_callback(lambda _: self._wake())
+
+    async def _refresh_candidates(self) -> None:
+        """Look up the service again and refill the candidates. The first lookup queries the group."""
+        resolver, name = self._client.resolver, self._request.name
+        if self._queried_group:
+            await asyncio.sleep(self._pause_s)
+            self._pause_s *= 2
+            located = resolver.locate(name)
+        else:
+            self._queried_group = True
+            located = await resolver.locate_fresh(name, self._deadline - self._loop.time())
+        if located is not None and located.service == self._located.service:
+            self._located = located
+            busy = {one.location.replica for one in self._attempts if one.in_flight}
+            untried = [one for one in located.locations if one.replica not in self._attempt_counts]
+            again = untried or [one for one in located.locations if one.replica not in busy]
+            self._candidates = deque(self._client.balancer.rank(again, self._loop.time()))
+
+    # -- waiting
+
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    async def _wait(self, until: float) -> None:
+        """Wait until `_wake` is called, or until the event loop time `until`."""
+        self._wakeup = self._loop.create_future()
+        timer = self._loop.call_at(until, self._wake)
+        try:
+            await self._wakeup
+        finally:
+            timer.cancel()
+            self._wakeup = None
+
+    def _make_error(self, kind: UpstreamErrorKind) -> UpstreamError:
+        if not self._attempt_counts and not self._located.locations:
+            kind = "no_replica"
+        elif self._located.stateful:
+            if not self._request.replayable and any(one.sent for one in self._attempts):
+                kind = "interrupted"
+            elif not any(one.phase is AttemptPhase.SENT for one in self._attempts):
+                # The only replica is down or is not primary. The service's notice says which.
+                kind = "no_replica"
+        return UpstreamError(kind, self._located, list(dict.fromkeys(map(_describe_failure, self._attempts))))
+
+
+class _StickyRequest(_HedgedRequest):
+    """The retry loop for a request to a program: one replica at a time, preferring the session's replica."""
+
+    def __init__(
+        self,
+        client: UpstreamClient,
+        request: UpstreamRequest,
+        located: ResolvedService,
+        session: StickySession,
+    ) -> None:
+        super().__init__(client, request, located)
+        # A service with one desired replica has two only briefly, and all clients should then use the same
+        # one.
+        self._session = session if located.desired_replicas > 1 else SHARED_SESSION
+        self._deadline = self._started_at + client.timeouts.failover_s
+        self._queried_group_at = float("-inf")
+        self._refused_at: dict[ReplicaId, float] = {}
+        """When each replica last refused a connection."""
+
+    async def run(self) -> UpstreamAttempt:
+        while True:
+            if (location := self._choose()) is not None:
+                self._start(location, fresh=not self._request.replayable or self._request.upgrade)
+                attempt = self._attempts[-1]
+                if await self._await_response(attempt):
+                    self._winner = attempt
+                    return attempt
+                self._handle_failure(attempt)
+                if attempt.failure is None or isinstance(attempt.failure, TunnelError):
+                    self._refused_at[location.replica] = self._loop.time()
+            if (
+                self._loop.time() >= self._deadline
+                or sum(one.sent for one in self._attempts) >= STICKY_SENDS_MAX
+            ):
+                raise self._make_error("all_failed")
+            await self._client.wait_poll_interval()
+            self._refresh_locations()
+
+    def _choose(self) -> UpstreamLocation | None:
+        balancer, session, now = self._client.balancer, self._session, self._loop.time()
+        found = balancer.rank_for_session(self._located, session.key, now)
+        if session.replica_tag:
+            found.sort(key=lambda one: make_replica_tag(one.replica) != session.replica_tag)
+        chosen = min(found, key=lambda one: self._refused_at.get(one.replica, float("-inf")), default=None)
+        if chosen is None or now < self._refused_at.get(chosen.replica, float("-inf")) + REFRESH_INTERVAL_S:
+            return None
+        if not session.replica_tag or make_replica_tag(chosen.replica) != session.replica_tag:
+            # Pin the session before the response arrives, because a browser sends many requests at once.
+            balancer.pin_session(self._located.service, session.key, chosen.replica)
+        return chosen
+
+    async def _await_response(self, attempt: UpstreamAttempt) -> bool:
+        """Wait for the attempt's response. Return False if the attempt failed or its replica is considered
+        down.
+
+        Raises:
+            UpstreamError: The replica accepted the request but did not respond in time.
+        """
+        timeouts, located_at = self._client.timeouts, attempt.started_at
+        while True:
+            await self._wait(self._loop.time() + RECHECK_S / 3)
+            now = self._loop.time()
+            if now >= self._deadline:
+                attempt.commit()
+            if not attempt.in_flight:
+                return attempt.phase is not AttemptPhase.FAILED
+            if now - attempt.started_at < self._hedge_s:
+                continue
+            self._refresh_locations()
+            replicas = [one.replica for one in self._located.locations]
+            is_listed = attempt.location.replica in replicas
+            located_at = now if is_listed else located_at
+            if attempt.phase is AttemptPhase.OPENING:
+                connect_timed_out = len(replicas) > 1 and now - attempt.started_at >= timeouts.total_s
+                if not is_listed or connect_timed_out or now >= self._deadline:
+                    return False
+            elif replicas and not is_listed and self._request.replayable:
+                self._deadline = max(self._deadline, now + timeouts.total_s)
+                return False
+            elif now - attempt.progressed_at >= timeouts.response_s or (
+                now - max(located_at, attempt.progressed_at) >= timeouts.failover_s
+            ):
+                raise self._make_error("timed_out")
+
+    def _refresh_locations(self) -> None:
+        """Reload the cached replica locations, and query the group periodically in case the master failed
+        too.
+        """
+        resolver, now = self._client.resolver, self._loop.time()
+        located = resolver.locate(self._request.name)
+        if located is not None and located.service == self._located.service:
+            self._located = located
+        if self._refresh is not None and self._refresh.done():
+            self._refresh.result()
+            self._refresh = None
+        if self._refresh is None and self._queried_group_at + REFRESH_INTERVAL_S <= now < self._deadline:
+            self._queried_group_at, self._queried_group = now, False
+            self._refresh = self._loop.create_task(self._refresh_candidates())
+
+
+def _describe_failure(attempt: UpstreamAttempt) -> str:
+    where = attempt.location.node_name
+    match attempt.failure:
+        case None:
+            return f"{where}: timed out"
+        case TunnelError() | BadResponseError() as error:
+            return f"{where}: {error}"
+        case error:
+            return f"{where}: the connection failed ({type(error).__name__})"

@@ -1,0 +1,141 @@
+"""Rewrites URLs between a program's configured base URL and the origin that the client used (decision 0056).
+
+The module does no I/O.
+
+Invariants:
+- Only these two origins are replaced by each other, and only on a full match. A cross-site request never
+  looks same-origin to the program.
+- The only bodies that change are HTML pages that a browser is about to display, and only their links change.
+  Form values, downloads and request bodies stay as they are.
+"""
+
+from __future__ import annotations
+
+import re
+
+from colla.gateway.http1 import Headers, UpstreamResponseHead
+
+PENDING_BYTES_MAX = 256 * 1024
+"""The most bytes of a streamed page that are buffered while waiting for the end of a tag."""
+_REQUEST_URL_HEADERS = frozenset(("origin", "referer", "destination"))
+_RESPONSE_URL_HEADERS = frozenset(
+    (
+        "location",
+        "content-location",
+        "refresh",
+        "link",
+        "access-control-allow-origin",
+        "content-security-policy",
+    )
+)
+_BODY_DEPENDENT_HEADERS = frozenset(("content-length", "content-md5", "content-digest", "accept-ranges"))
+_ORIGIN_END = r"(?![\w.:@-])"
+_LINK_START = r"""(?:(?<=["'])(?<!\\.)(?<!value=.)|(?<=url\()|(?<=\d[wx], ))"""
+"""Matches where a link starts: in a quoted string that is not nested or a form value, in CSS `url(`, or in a
+`srcset`.
+"""
+
+
+class UrlRewriter:
+    """Rewrites the URLs in one request and its response, like nginx's `proxy_redirect` and `sub_filter`.
+
+    Args:
+        base_url: The origin (scheme, host and optional port) at which the program believes it is served.
+        client_origin: The origin that the client requested.
+    """
+
+    def __init__(self, base_url: str, client_origin: str) -> None:
+        self._base_url, self._client_origin = base_url, client_origin
+        self._is_page_view = False
+        self._pending = b""
+
+    def rewrite_request_headers(self, headers: Headers) -> Headers:
+        """Return the request headers as if the client had requested the base URL."""
+        scheme, _, host = self._base_url.partition("://")
+        overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
+        browses = any(name.lower() == "accept" and "text/html" in value for name, value in headers)
+        self._is_page_view = browses and self._client_origin != self._base_url
+        if self._is_page_view:
+            overrides["accept-encoding"] = "identity"
+        return [
+            (
+                name,
+                self._to_base_url(value)
+                if name.lower() in _REQUEST_URL_HEADERS
+                else overrides.get(name.lower(), value),
+            )
+            for name, value in headers
+        ]
+
+    def _to_base_url(self, address: str) -> str:
+        if found := re.match(_origin_pattern(self._client_origin), address, re.IGNORECASE):
+            return self._base_url + address[found.end() :]
+        # On the client's machine, the base URL may belong to an unrelated site.
+        return "null" if re.match(_origin_pattern(self._base_url), address, re.IGNORECASE) else address
+
+    def rewrites_body(self, head: UpstreamResponseHead) -> bool:
+        """Return whether this response's body must be passed through `rewrite_body`."""
+        opaque_body_headers = ("content-encoding", "content-disposition", "content-range")
+        return (
+            self._is_page_view
+            and head.content_type == "text/html"
+            and not any(name.lower() in opaque_body_headers for name, _ in head.headers)
+        )
+
+    def rewrite_response_headers(self, head: UpstreamResponseHead) -> Headers:
+        """Return the response headers as if the program were served at the client's origin."""
+        stale_headers = _BODY_DEPENDENT_HEADERS if self.rewrites_body(head) else ()
+        headers = []
+        for name, value in head.headers:
+            if name.lower() in _RESPONSE_URL_HEADERS:
+                # Skip URLs inside a query string, because the program later compares them with its base URL.
+                whole = r"(?:(?<![^\s<])|(?<=[; ]url=))" + _origin_pattern(self._base_url)
+                value = re.sub(whole, self._client_origin, value, flags=re.IGNORECASE)
+            elif name.lower() == "set-cookie":
+                value = self._rewrite_cookie(value)
+            if name.lower() not in stale_headers:
+                headers.append((name, value))
+        return headers
+
+    def _rewrite_cookie(self, value: str) -> str:
+        """Remove the cookie attributes that would make a browser at the client's origin reject the cookie."""
+        pair, *attributes = value.split(";")
+        refused = r"domain=.*"
+        plain = self._client_origin.startswith("http:") and not re.search(
+            r"\.localhost(:\d+)?$", self._client_origin
+        )
+        if plain and self._base_url.startswith("https:"):
+            refused += "|secure|samesite=none"
+        return ";".join(
+            [pair, *(one for one in attributes if not re.fullmatch(refused, one.strip().lower()))]
+        )
+
+    def rewrite_body(self, chunk: bytes, *, last: bool) -> bytes:
+        """Rewrite the links in the next chunk of an HTML page.
+
+        An incomplete tag is buffered until the next call.
+        """
+        data = self._pending + chunk
+        end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(b">") + 1
+        data, self._pending = data[:end], data[end:]
+        for slash in ("/", "\\/"):
+            base_url, client_origin = (
+                self._base_url.replace("/", slash),
+                self._client_origin.replace("/", slash),
+            )
+            if base_url.encode() in data:
+                link = _LINK_START + re.escape(base_url) + _ORIGIN_END
+                data = re.sub(link.encode(), client_origin.replace("\\", "\\\\").encode(), data)
+        return data
+
+
+def _origin_pattern(origin: str) -> str:
+    """Return a regex that matches `origin` with either scheme, since programs often do not know the
+    client's.
+    """
+    return "https?://" + re.escape(origin.partition("://")[2]) + _ORIGIN_END
+
+
+def mentions_base_url(base_url: str, page: bytes) -> bool:
+    """Return whether the HTML `page` contains `base_url` as an absolute URL."""
+    return re.search(_origin_pattern(base_url).encode(), page.replace(b"\\/", b"/")) is not None

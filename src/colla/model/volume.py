@@ -1,0 +1,154 @@
+"""The metadata of volumes: ballots, positions, branches, the output gate and status.
+
+It holds no volume data.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from colla.model.ids import NodeId, ServiceId
+
+COUNT_MAX = 2**62
+REASON_CHARS_MAX = 600
+BRANCHES_REPORTED_MAX = 32
+"""The most branches, newest first, that a volume replica reports to other nodes."""
+NEARLY_FULL = 0.8
+"""The fraction of a volume's size limit at which users are warned."""
+
+Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
+ReasonText = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
+Consistency = Literal["consistent", "available"]
+
+
+def nearly_full_warning(share: float) -> str:
+    """Return the warning for a volume that uses the fraction `share` of its size limit."""
+    return (
+        f"it keeps {share * 100:.0f} % of what it may: delete something, or raise `bytes_max` in [keeps] "
+        "and deploy again"
+    )
+
+
+class VolumeBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A Paxos ballot that gives `node` the right to write a volume. The higher of two ballots wins.
+
+    `epoch` grows with each forced failover, and `term` with each election. `nonce` is random, so that even a
+    node restored from an old disk never reuses a ballot.
+    """
+
+    epoch: Count = 0
+    term: Count = 0
+    node: Annotated[NodeId, Meta(max_length=32)] = NodeId(b"")
+    nonce: Count = 0
+
+
+NO_VOLUME_BALLOT = VolumeBallot()
+
+
+class VolumePosition(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """Identifies one state of a volume. Equal positions imply equal contents.
+
+    A primary numbers its log segments, each of which ends at a consistency point, continuing from the number
+    that it took over. Number 0, under any ballot, means that nothing has been written, so the directories
+    start with the service's own files.
+    """
+
+    ballot: VolumeBallot = NO_VOLUME_BALLOT
+    number: Count = 0
+
+
+NO_POSITION = VolumePosition()
+
+
+class VolumeBranch(msgspec.Struct, frozen=True):
+    """A diverged volume state that lost to another and was saved on one node's disk.
+
+    That node chooses `name`. `answers` counts the responses that acknowledged writes which the surviving
+    state lacks. Times are Unix time in milliseconds. If `until_ms` is 0, the branch is kept until a user
+    deletes it.
+    """
+
+    name: Annotated[str, Meta(max_length=64)]
+    position: VolumePosition
+    made_ms: Count
+    why: ReasonText
+    answers: Count = 0
+    size_bytes: Count = 0
+    until_ms: Count = 0
+
+
+class VolumeContents(msgspec.Struct, frozen=True):
+    """A summary of what one node stores of a volume.
+
+    `position` is the last segment that is logged and synced, whether or not it is confirmed, and `written_ms`
+    is when it arrived (Unix time). `size_bytes` is the size of that state. `disk_bytes` is the total disk
+    use, including the log and branches.
+    """
+
+    position: VolumePosition = NO_POSITION
+    size_bytes: Count = 0
+    disk_bytes: Count = 0
+    written_ms: Count = 0
+    branches: Annotated[tuple[VolumeBranch, ...], Meta(max_length=BRANCHES_REPORTED_MAX)] = ()
+
+
+class GateState(msgspec.Struct, frozen=True):
+    """The state of the output gate, which decides whether a program may receive requests and send responses.
+
+    Output that depends on segment n of `ballot` may be sent when `closed_reason` returns "" and n <=
+    `confirmed`. Output that waits at a closed gate may keep waiting, even for a later ballot, unless `lost`
+    is true; it must then be discarded. `alone` means that the volume is in `available` mode and no standby is
+    caught up, so the local log alone confirms writes.
+    """
+
+    ballot: VolumeBallot = NO_VOLUME_BALLOT
+    confirmed: int = -1
+    until_s: float = 0.0
+    """When the primary lease expires, in seconds of the boot clock."""
+    closed: str = "this computer does not hold the pen"
+    lost: bool = False
+    alone: bool = False
+
+    def closed_reason(self, boot_s: float) -> str:
+        """Return why the gate is closed at the boot clock time `boot_s`, as text for users, or "" if it is
+        open.
+        """
+        if not self.closed and boot_s >= self.until_s:
+            return "the other computers that keep its data do not answer"
+        return self.closed
+
+
+class VolumeReplicaStatus(msgspec.Struct, frozen=True):
+    """The status of one node that stores or votes on a volume.
+
+    The role `copy` is a non-voter, a `witness` stores no data, and a `former` volume replica is no longer
+    updated. `contents` is None if the node did not respond. `behind_s` is its replication lag in seconds.
+    """
+
+    node: NodeId
+    role: Literal["voter", "copy", "witness", "former"]
+    contents: VolumeContents | None
+    behind_segments: int = 0
+    behind_s: float = 0.0
+    trouble: str = ""
+
+
+class VolumeStatus(msgspec.Struct, frozen=True):
+    """The status of a volume, as reported by the online nodes. The first of `replicas` is the tie-breaker.
+
+    `primary` is empty if no online node is primary. `trouble` explains why the volume is not writable, and
+    `advice` holds other warnings for users, such as that the data are on only one disk. `deleted_ms` is when
+    the data of a removed service will be deleted (Unix time in milliseconds).
+    """
+
+    service: ServiceId
+    consistency: Consistency
+    primary: NodeId
+    confirmed: VolumePosition
+    replicas: tuple[VolumeReplicaStatus, ...]
+    trouble: str = ""
+    advice: tuple[str, ...] = ()
+    deleted_ms: int = 0

@@ -1,0 +1,33 @@
+"""API routes that support the dashboard: login links and QR codes."""
+
+from __future__ import annotations
+
+from colla.api import types
+from colla.gateway.local_auth import can_identify_peers
+from colla.model.errors import CollaError
+from colla.node.api.routes import ApiCall, RouteTable
+
+QR_TEXT_BYTES_MAX = 2000
+"""Longer text produces a QR code that phones cannot read from a screen."""
+
+routes = RouteTable()
+
+
+@routes.post("dashboard/login-link")
+async def _create_login_link(call: ApiCall[None]) -> types.LoginLinkResponse:
+    """Create a one-time dashboard login link for a browser that runs as another OS user."""
+    return types.LoginLinkResponse("", call.node.gateway.create_login_link(), not can_identify_peers())
+
+
+@routes.post("qr", "too_long")
+async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeResponse:
+    """Render text as a QR code in the form of an SVG path."""
+    # Imported here because the import is slow and nothing else needs it.
+    import segno
+
+    text = call.body.text
+    if not 1 <= len(text.encode()) <= QR_TEXT_BYTES_MAX:
+        raise CollaError("too_long", f"The text of a QR code must be 1 to {QR_TEXT_BYTES_MAX} bytes long.")
+    rows = [bytes(row) for row in segno.make(text, micro=False, error="l").matrix_iter(border=4)]
+    path = "".join(f"M{x} {y}h1v1h-1z" for y, row in enumerate(rows) for x, dark in enumerate(row) if dark)
+    return types.QrCodeResponse(len(rows), path)

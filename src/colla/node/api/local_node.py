@@ -1,0 +1,281 @@
+"""API routes for the local node: status, contribution, environments, events and shutdown."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import AsyncIterator, Sequence
+
+import msgspec
+import psutil
+
+from colla.api import types
+from colla.core.presence.messages import Reconnect
+from colla.environments.protocol import THREATS
+from colla.model.text import escape_controls
+from colla.node.api.nat_traversal import (
+    RELAY_COMMAND,
+    build_connect_back_info,
+    check_external_relay,
+    check_reachability,
+    list_member_relays,
+)
+from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.diagnostics import diagnose_core
+from colla.version import build_version
+
+BUILD_VERSION = build_version()
+"""Computed at start-up, so that an upgrade on disk does not change what the running node reports."""
+
+routes = RouteTable()
+
+
+@routes.get("node")
+async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
+    """Get the status of the local node."""
+    node = call.node
+    core, settings = node.core, node.settings.current
+    me = core.identity
+    info = core.membership.node(me.node)
+    member = core.membership.member(info.member) if info is not None else None
+    stored_objects = node.objects.list_objects()
+    return types.LocalNodeInfo(
+        node=me.node.hex(),
+        name=info.name if info is not None else settings.node_name,
+        group=me.group.hex(),
+        group_name=core.membership.group_name or settings.group_name,
+        election=core.membership.election.value,
+        member=info.member.hex() if info is not None else "",
+        member_name=member.name if member is not None else settings.member_name,
+        joined=core.joined,
+        join_error=(node.joiner.error_message if info is None else "") or core.admission.exclusion_reason(),
+        join_retrying=node.joiner.retrying,
+        version=BUILD_VERSION,
+        pid=os.getpid(),
+        port=node.links.port,
+        gateway=node.gateway.address,
+        addresses=node.links.my_addresses(),
+        contribution=core.contribution,
+        environments=core.environments,
+        replicas=node.replicas.count(),
+        objects=len(stored_objects),
+        object_bytes=node.objects.total_bytes(),
+        resident_bytes=psutil.Process().memory_info().rss,
+        uptime_s=time.time() - node.started_s,
+        resources=_measure_resources(node),
+        connect_back=build_connect_back_info(node),
+    )
+
+
+def _measure_resources(node: NodeComponents) -> types.NodeResources:
+    return types.NodeResources(
+        cpus=psutil.cpu_count() or 1,
+        memory_bytes=psutil.virtual_memory().total,
+        disk_free_bytes=psutil.disk_usage(str(node.directory)).free,
+    )
+
+
+@routes.get("doctor")
+async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
+    """Run the node's health and connectivity checks."""
+    await call.node.port_mapper.wait_for_mapping()
+    return tuple(_collect_doctor_checks(call.node))
+
+
+@routes.get("node/events")
+async def _stream_node_events(call: ApiCall[types.NodeEventsQuery]) -> AsyncIterator[types.NodeEventInfo]:
+    """Stream this node's events after a given time, and with `follow` also new events."""
+    body = call.body
+    events = (
+        call.node.node_events.follow() if body.follow else _as_stream(call.node.node_events.list_recent())
+    )
+    async for report in events:
+        if report.at_s > body.after_s:
+            yield report
+
+
+async def _as_stream(reports: Sequence[types.NodeEventInfo]) -> AsyncIterator[types.NodeEventInfo]:
+    for report in reports:
+        yield report
+
+
+@routes.post("contribute", "bad_contribution")
+async def _contribute(call: ApiCall[types.ContributeRequest]) -> types.ContributeResponse:
+    """Change the resources that this node contributes. The change takes effect immediately."""
+    done = await call.node.contribute(call.body.contribution)
+    return types.ContributeResponse(done.contribution, done.replicas_left)
+
+
+@routes.post("connect")
+async def _connect_to_address(call: ApiCall[types.ConnectRequest]) -> types.EmptyResponse:
+    """Try to connect to a node of the group at the given address."""
+    await call.submit(Reconnect(call.body.address))
+    return types.EmptyResponse()
+
+
+@routes.post("leave", "last_administrator")
+async def _leave_group(call: ApiCall[types.LeaveRequest]) -> types.EmptyResponse:
+    """Remove this node from the group permanently and stop it."""
+    await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force)
+    call.node.archive_on_exit = call.body.archive_directory
+    return types.EmptyResponse()
+
+
+@routes.post("shutdown")
+async def _shut_down(call: ApiCall[types.ShutdownRequest]) -> types.EmptyResponse:
+    """Stop the node. `colla up` starts it again."""
+    call.node.keep_replicas = call.body.keep_replicas
+    call.node.stop_requested.set()
+    return types.EmptyResponse()
+
+
+@routes.get("environments")
+async def _list_environments(call: ApiCall[None]) -> tuple[types.EnvironmentSummary, ...]:
+    """List the execution environments that this node contributes or has registered."""
+    programs = {program.kind: program.command for program in call.node.settings.current.custom_environments}
+    kinds = sorted({*programs, *call.core.contribution.environments})
+    return tuple(_describe_environment(call.node, kind, programs.get(kind, ())) for kind in kinds)
+
+
+@routes.post("environments", "bad_program", "kind_taken", "too_many_environments")
+async def _add_environment(call: ApiCall[types.AddEnvironmentRequest]) -> types.EnvironmentSummary:
+    """Register the custom execution environment that a command starts, and contribute it."""
+    command = tuple(call.body.command)
+    return _describe_environment(call.node, await call.node.custom_environments.add(command), command)
+
+
+@routes.delete("environments/{kind}", "not_found")
+async def _remove_environment(call: ApiCall[None]) -> types.EmptyResponse:
+    """Remove a custom execution environment and stop its replicas on this node."""
+    await call.node.custom_environments.remove(call.path["kind"])
+    return types.EmptyResponse()
+
+
+# -- reports
+# --------------------------------------------------------------------------------------------------
+
+
+def _describe_environment(
+    node: NodeComponents, kind: str, command: tuple[str, ...]
+) -> types.EnvironmentSummary:
+    report = types.EnvironmentSummary(
+        kind=kind,
+        command=command,
+        contributed=kind in node.core.contribution.environments,
+        attached=False,
+        error=node.replicas.get_environment_error(kind),
+        replicas=node.replicas.count(kind),
+        version="",
+        isolation="",
+        limits_enforced=(),
+        capabilities=(),
+        needs_consent="",
+    )
+    info = node.replicas.get_environment_info(kind)
+    if info is None:
+        return report
+    return msgspec.structs.replace(
+        report,
+        attached=True,
+        error="",
+        version=info.version,
+        isolation=info.isolation,
+        limits_enforced=info.limits_enforced,
+        capabilities=info.capabilities,
+        needs_consent=info.needs_consent,
+        not_contained=tuple(
+            THREATS.get(threat, escape_controls(threat)) for threat in info.not_contained or ()
+        ),
+        secrets_on_disk=escape_controls(info.secrets_on_disk),
+        refuses_untrusted=info.lacks_resource_limits and not node.core.contribution.unsandboxed,
+    )
+
+
+def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
+    """Return the results of all health and connectivity checks of this node."""
+    core = node.core
+    checks = (
+        _check_connections(node)
+        + _check_reachability(node)
+        + diagnose_core(core)
+        + node.corruption.doctor_checks(core, node.objects)
+    )
+    for kind in core.contribution.environments:
+        if kind in node.replicas.attached_kinds():
+            checks.append(types.DoctorCheck("ok", f"environment {kind}", "The environment is running."))
+        else:
+            checks.append(
+                types.DoctorCheck(
+                    "problem",
+                    f"environment {kind}",
+                    "The environment failed to start.",
+                    "Run `colla node logs` to see why.",
+                )
+            )
+    if (last_error := node.runner.recent_error) is not None and not core.own.disk_full:
+        checks.append(types.DoctorCheck("problem", "agents", last_error.message, last_error.hint))
+    drops = node.links.counters().drops
+    if drops:
+        summary = ", ".join(f"{why} {count}" for why, count in sorted(drops.items()))
+        checks.append(
+            types.DoctorCheck(
+                "ok",
+                "dropped",
+                f"Connections and messages refused or dropped since the node started: {summary}.",
+            )
+        )
+    return checks
+
+
+def _check_connections(node: NodeComponents) -> list[types.DoctorCheck]:
+    """Check which nodes are online and how this node is connected to them."""
+    core, links = node.core, node.links
+    others = [info for info in core.membership.nodes() if info.id != core.identity.node]
+    online = [info for info in others if core.presence.is_present(info.id)]
+    checks = []
+    text = f"{len(online)} of {len(others)} other nodes are online."
+    if online or not others:
+        checks.append(types.DoctorCheck("ok", "group", text))
+    else:
+        hint = (
+            "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
+        )
+        checks.append(types.DoctorCheck("warning", "group", text, hint))
+    relayed = [info.name for info in online if (path := links.path(info.id)) is not None and not path.direct]
+    if relayed:
+        text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
+        checks.append(types.DoctorCheck("ok", "links", text))
+    unreached = dict.fromkeys(links.unreachable_peers())
+    unreachable = sorted(info.name for info in online if info.id in unreached)
+    if unreachable:
+        text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
+        checks.append(types.DoctorCheck("warning", "links", text, _relay_hint(node)))
+    if not relayed and not unreachable:
+        checks.append(types.DoctorCheck("ok", "links", "All open connections are direct."))
+    return checks
+
+
+def _check_reachability(node: NodeComponents) -> list[types.DoctorCheck]:
+    """Check whether other nodes can connect to this node."""
+    checks = [check_reachability(node), *check_external_relay(node)]
+    for url in node.relaying.rejected_urls:
+        text = (
+            f"The relay {url} is not used because its address is not public or belongs to one of this "
+            "node's networks."
+        )
+        checks.append(
+            types.DoctorCheck(
+                "warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}."
+            )
+        )
+    if node.relaying.problem:
+        checks.append(
+            types.DoctorCheck("problem", "relay", node.relaying.problem, "The node retries automatically.")
+        )
+    return checks
+
+
+def _relay_hint(node: NodeComponents) -> str:
+    if list_member_relays(node):
+        return "They cannot reach the group's relays either, or have only just started to use them."
+    return f"A node with a public address can relay the traffic. Run {RELAY_COMMAND} on that node."

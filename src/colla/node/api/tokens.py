@@ -1,0 +1,95 @@
+"""API routes that create, list and revoke access tokens, and the tokens' audit log entries."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from dataclasses import replace
+
+from colla.api import types
+from colla.core.members.access_tokens import (
+    AccessToken,
+    CreateAccessToken,
+    RevokeAccessToken,
+    derive_token_key,
+    make_password,
+)
+from colla.core.node import Core
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.model.record import Record
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.runner import now
+
+ID_CHARS_MIN = 6
+
+routes = RouteTable()
+
+
+@routes.get("tokens")
+async def _list_tokens(call: ApiCall[None]) -> tuple[types.AccessTokenInfo, ...]:
+    """List all access tokens of the group, oldest first."""
+    return tuple(_describe_token(call.core, one) for one in call.core.access_tokens.list_all(now()))
+
+
+@routes.post("tokens", "bad_token", "not_found", "not_a_member", *WRITE_ERRORS)
+async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenCreateResponse:
+    """Create an access token that lets a phone or a visitor use services on behalf of this member."""
+    services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
+    password = make_password(secrets.token_bytes(16))
+    key = derive_token_key(call.core.identity.group, password)
+    await call.submit(CreateAccessToken(key, call.body.name, services, call.body.ttl_s))
+    lan_gateway = call.node.gateway.lan_gateway
+    link, addresses = await lan_gateway.build_access_links(password) if lan_gateway is not None else ("", {})
+    return types.TokenCreateResponse(
+        _describe_token(call.core, _find_token(call.core, key.public.hex())), password, link, addresses
+    )
+
+
+@routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
+async def _revoke_token(call: ApiCall[None]) -> types.TokenRevokeResponse:
+    """Revoke an access token by id prefix, or one of the caller's own tokens by name."""
+    found = _find_token(call.core, call.path["id"])
+    return types.TokenRevokeResponse(found.grant.name, await call.submit(RevokeAccessToken(found.id)))
+
+
+def _find_token(core: Core, text: str) -> AccessToken:
+    tokens, me = core.access_tokens.list_all(now()), core.membership.owner_of(core.identity.node)
+    # Match the caller's own token names first, because other members can influence their token ids.
+    found = [one for one in tokens if (one.grant.name, one.member, one.state) == (text, me, "valid")]
+    found = found or [one for one in tokens if len(text) >= ID_CHARS_MIN and one.id.hex().startswith(text)]
+    hint = "Specify the token by id. `colla token ls` lists the ids, and `--json` shows them in full."
+    if not found:
+        raise CollaError(
+            "not_found", f"You have no valid access token named {text!r}, and no token has that id.", hint
+        )
+    if len({one.id for one in found}) > 1:
+        raise CollaError("bad_token", f"{text!r} matches several access tokens.", hint)
+    return found[0]
+
+
+def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
+    known = [(service, core.catalog.service(service)) for service in one.grant.services]
+    names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
+    issuer = core.member_name(one.member)
+    return types.AccessTokenInfo(one.id.hex(), one.grant.name, issuer, names, one.grant.expires_s, one.state)
+
+
+def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
+    """Yield `(record, event kind, description)` for each creation or revocation of an access token."""
+    for one in core.access_tokens.list_all(now()):
+        token_info = _describe_token(core, one)
+        description = f"the access token {short_id(one.id)} ({token_info.name})"
+        yield (
+            one.record,
+            "token_created",
+            f"{token_info.member} created {description} for "
+            f"{', '.join(token_info.services) or 'all services'}",
+        )
+        if one.revocation is not None:
+            writer = core.membership.author_of(one.revocation)
+            yield (
+                one.revocation,
+                "token_revoked",
+                f"{core.member_name((writer or one).member)} revoked {description}",
+            )

@@ -1,0 +1,624 @@
+"""API routes for volumes: status, snapshots, restore, export and forced failover (decision 0051).
+
+Every route works on any authorized node. An operation that needs a volume replica or the primary is sent to
+that node as an RPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from colla.api import types
+from colla.core.services.catalog import with_program
+from colla.core.services.requests import (
+    CreateService,
+    ModifyService,
+    RemoveService,
+    ServiceWritten,
+    SetActive,
+    SetSecrets,
+)
+from colla.core.services.secrets import decrypt_value, unwrap_content_key
+from colla.core.volumes import quorum
+from colla.core.volumes.messages import VoterSet
+from colla.core.volumes.requests import DescribeVolume, ForceFailover
+from colla.model import legacy_names
+from colla.model.encryption import DecryptionKey
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.service import SecretText, Service, VolumeSpec
+from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus
+from colla.node.api.objects import parse_absolute_path
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
+from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse, authorize_request
+from colla.node.volumes.snapshots.service import purge_at_s
+from colla.node.volumes.snapshots.tree_stream import TreeStream
+
+PRIMARY_WAIT_S: Final = 60.0
+PRIMARY_POLL_S: Final = 0.2
+CAPTURE_WAIT_S: Final = 2.0
+NEGLIGIBLE_LAG_S: Final = 2.0
+"""A volume replica that lags by more than this would lose more than the last few writes."""
+NAME_STEM_MAX: Final = 55
+"""Leaves space in a clone's name for the suffix `-old` and a number."""
+
+routes = RouteTable()
+_READ_ERRORS = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
+_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", *WRITE_ERRORS)
+
+
+class VolumeSource(NamedTuple):
+    """A snapshot, a branch or the live contents (empty `name`) of a volume, and the node that serves it."""
+
+    node: NodeId
+    name: str
+    snapshot: VolumeSnapshot | None = None
+
+
+def _require_volume(service: Service) -> VolumeSpec:
+    if service.specification.volume is None:
+        raise CollaError(
+            "no_volume", f"{service.name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one."
+        )
+    return service.specification.volume
+
+
+def _resolve_owned_service(call: ApiCall[Any]) -> Service:
+    service = call.resolve_service()
+    _require_volume(service)
+    authorize_request(call.core, service, call.core.identity.node)
+    return service
+
+
+async def _fetch_volume_status(call: ApiCall[Any], service: Service) -> VolumeStatus:
+    status: VolumeStatus = await call.submit(DescribeVolume(service.id))
+    return status
+
+
+def _replicas_with_data(status: VolumeStatus) -> dict[NodeId, VolumeContents]:
+    """Return the online volume replicas that hold data: the primary first, then the most recent."""
+    found = [
+        (one.node, one.contents) for one in status.replicas if one.contents and one.contents.position.number
+    ]
+    return dict(sorted(found, key=lambda one: (one[0] == status.primary, one[1].position), reverse=True))
+
+
+def _find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
+    for node in (status.primary, *_replicas_with_data(status)):
+        if node:
+            return node
+    hint = f"`colla volume inspect {service.name}` shows which nodes have it."
+    raise CollaError("unreachable", f"No online node has the volume of {service.name}.", hint)
+
+
+def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], VolumeBranch]]:
+    """Map each branch name to the nodes that hold the branch and its details, newest first."""
+    reported = [
+        (volume_replica.node, one)
+        for volume_replica in status.replicas
+        if volume_replica.contents
+        for one in volume_replica.contents.branches
+    ]
+    found: dict[str, tuple[list[NodeId], VolumeBranch]] = {}
+    for node, branch in sorted(reported, key=lambda one: -one[1].made_ms):
+        found.setdefault(branch.name, ([], branch))[0].append(node)
+    return found
+
+
+async def _find_source(call: ApiCall[Any], service: Service, state: str) -> VolumeSource:
+    for snapshot in call.node.snapshot_service.list_snapshots(service.id):
+        if snapshot.name == state:
+            return VolumeSource(call.core.identity.node, state, snapshot)
+    status = await _fetch_volume_status(call, service)
+    if not state:
+        return VolumeSource(_find_most_recent_node(service, status), "")
+    if branch := _collect_branches(status).get(state):
+        return VolumeSource(branch[0][0], state)
+    hint = (
+        f"Run `colla snapshot ls {service.name}` to list them. A branch is listed only while its "
+        "node is online."
+    )
+    raise CollaError("not_found", f"{service.name} has no snapshot or branch named {state!r}.", hint)
+
+
+async def _read_secrets(
+    call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot | None
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Read the secrets stored with `snapshot`, or the current secrets if it is None.
+
+    Returns:
+        The values that the owner can decrypt on this node, and the names of the other secrets.
+    """
+    core, identity = call.core, call.core.identity
+    encrypted = (
+        (await call.node.snapshot_service.load_index(snapshot)).secrets if snapshot else service.secrets
+    )
+    current, key, values = dict(core.keyring.decrypt_all(service.id)), DecryptionKey(identity.secret.seed), {}
+    for secret in encrypted if core.context.require_member() == service.owner else ():
+        old = decrypt_value(
+            secret, unwrap_content_key(identity.group, service.id, secret, identity.node, key)
+        )
+        if value := current.get(secret.name) if secret in service.secrets else old:
+            values[secret.name] = value.text
+    return values, tuple(one.name for one in encrypted if one.name not in values)
+
+
+async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str, str]) -> None:
+    if values:
+        await call.submit(
+            SetSecrets(service.id, tuple((name, SecretText(values[name])) for name in sorted(values)))
+        )
+
+
+# -- status
+# ---------------------------------------------------------------------------------------------------
+
+
+@routes.get("services/{name}/volume", "not_found", "no_volume")
+async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
+    """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
+    core, service = call.core, call.resolve_service()
+    volume, volume_status = _require_volume(service), await _fetch_volume_status(call, service)
+    newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
+    number = max(newest.position.number, volume_status.confirmed.number)
+    snapshots, capture = call.node.snapshot_service.list_snapshots(service.id), SnapshotResponse()
+    if volume_status.primary:
+        # Only the owner may query the capture mode. The rest of the status is useful without it.
+        with contextlib.suppress(CollaError, TimeoutError):
+            async with asyncio.timeout(CAPTURE_WAIT_S):
+                capture = await call.node.snapshot_service.call(
+                    volume_status.primary, SnapshotRequest(service.id, "capture")
+                )
+    before, rollback_snapshot = (
+        core.catalog.previous_specification(service.id),
+        _find_rollback_snapshot(call, service),
+    )
+    return types.VolumeStatusResponse(
+        service=core.display_name(service),
+        consistency=volume_status.consistency,
+        paths=volume.paths,
+        primary=core.node_name(volume_status.primary) if volume_status.primary else "",
+        size_bytes=newest.size_bytes,
+        max_size_bytes=volume.max_size_bytes,
+        replicas=tuple(
+            _describe_volume_replica(call, volume_status, volume_replica)
+            for volume_replica in volume_status.replicas
+        ),
+        snapshots=tuple(_describe_snapshot(snapshot, number) for snapshot in snapshots),
+        snapshots_bytes=stored_bytes(snapshots),
+        branches=tuple(
+            types.BranchInfo(
+                name,
+                tuple(map(core.node_name, nodes)),
+                one.made_ms / 1000,
+                one.why,
+                one.answers,
+                one.size_bytes,
+                one.until_ms / 1000,
+            )
+            for name, (nodes, one) in _collect_branches(volume_status).items()
+        ),
+        capture_mode=legacy_names.CAPTURE_MODES[capture.name],
+        capture_reason=capture.text,
+        error=volume_status.trouble,
+        advice=(*volume_status.advice, *filter(None, [capture.problem])),
+        rollback_version=before.version if before else 0,
+        rollback_snapshot=rollback_snapshot.name if rollback_snapshot else "",
+        purge_at_s=purge_at_s(service),
+    )
+
+
+def _describe_volume_replica(
+    call: ApiCall[Any], status: VolumeStatus, volume_replica: VolumeReplicaStatus
+) -> types.VolumeReplicaInfo:
+    contents = volume_replica.contents or VolumeContents()
+    return types.VolumeReplicaInfo(
+        node=call.core.node_name(volume_replica.node),
+        role=legacy_names.VOLUME_ROLES[volume_replica.role],
+        online=volume_replica.contents is not None,
+        has_data=contents.position.number > 0,
+        newest=volume_replica.node == next(iter(_replicas_with_data(status)), None),
+        critical=volume_replica.contents is not None and bool(_failover_blocker(status, volume_replica.node)),
+        lag_writes=volume_replica.behind_segments,
+        lag_s=volume_replica.behind_s,
+        written_at_s=contents.written_ms / 1000,
+        disk_bytes=contents.disk_bytes,
+        error=volume_replica.trouble,
+    )
+
+
+def _failover_candidates(status: VolumeStatus, failed_node: NodeId) -> list[VolumeReplicaStatus]:
+    """Return the volume replicas that could become primary if `failed_node` failed, preferring voters."""
+    survivors = [
+        volume_replica
+        for volume_replica in status.replicas
+        if volume_replica.node != failed_node and volume_replica.node in _replicas_with_data(status)
+    ]
+    return [volume_replica for volume_replica in survivors if volume_replica.role == "voter"] or [
+        volume_replica for volume_replica in survivors if volume_replica.role == "copy"
+    ]
+
+
+def _failover_blocker(status: VolumeStatus, failed_node: NodeId) -> str:
+    """Return what would block a failover if `failed_node` failed: "data", "quorum", or "" for nothing."""
+    if not _failover_candidates(status, failed_node):
+        return "data"
+    voters = tuple(
+        volume_replica.node for volume_replica in status.replicas if volume_replica.role == "voter"
+    )
+    witness = next(
+        (volume_replica.node for volume_replica in status.replicas if volume_replica.role == "witness"), None
+    )
+    survivors = [
+        volume_replica.node
+        for volume_replica in status.replicas
+        if volume_replica.contents and volume_replica.node != failed_node
+    ]
+    has_quorum = status.consistency == "available" or quorum.has_quorum(
+        VoterSet(voters=voters, witness=witness, consistency=status.consistency), survivors
+    )
+    return "" if has_quorum else "quorum"
+
+
+async def forecast_volume_failover(
+    call: ApiCall[Any],
+    service: Service,
+    failed_node: NodeId,
+    master_forecast: types.FailureForecastInfo | None,
+) -> types.FailureForecastInfo | None:
+    """Predict what happens to a stateful service if `failed_node` fails now.
+
+    Args:
+        master_forecast: The master's forecast, or None if the service does not run on that node.
+    Returns:
+        The forecast extended by quorum and data loss, or None if the service is not affected.
+    """
+    status, name = await _fetch_volume_status(call, service), call.core.node_name
+    if master_forecast is None:
+        if not status.primary or all(
+            volume_replica.node != failed_node or volume_replica.role == "former"
+            for volume_replica in status.replicas
+        ):
+            return None
+        blocker = _failover_blocker(status, failed_node)
+        staying = () if blocker else (name(status.primary),)
+        return types.FailureForecastInfo(
+            call.core.display_name(service), staying, blocked_by=blocker, data_loss="" if blocker else "none"
+        )
+    if blocker := _failover_blocker(status, failed_node) or master_forecast.blocked_by:
+        return types.FailureForecastInfo(master_forecast.service, blocked_by=blocker)
+    candidates = _failover_candidates(status, failed_node)
+    data_loss = (
+        "replication_lag"
+        if min(volume_replica.behind_s for volume_replica in candidates) > NEGLIGIBLE_LAG_S
+        else "last_writes"
+    )
+    takers = tuple(
+        name(volume_replica.node)
+        for volume_replica in candidates
+        if name(volume_replica.node) in master_forecast.candidate_nodes
+    )
+    return replace(
+        master_forecast,
+        candidate_nodes=takers or master_forecast.candidate_nodes,
+        data_loss="none" if status.consistency == "consistent" else data_loss,
+    )
+
+
+def _describe_snapshot(snapshot: VolumeSnapshot, number: int) -> types.SnapshotInfo:
+    note = snapshot.metadata
+    since = max(0, number - note.position.number)
+    return types.SnapshotInfo(
+        snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since
+    )
+
+
+@routes.get("trash")
+async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
+    """List the removed services whose volumes are still in the trash. Activating one restores it."""
+    core = call.core
+    trashed = sorted((one for one in core.catalog.services() if one.trashed_ms), key=core.display_name)
+    return tuple(
+        types.TrashEntryInfo(core.display_name(one), core.member_name(one.owner), purge_at_s(one))
+        for one in trashed
+    )
+
+
+# -- restore and rollback
+# -------------------------------------------------------------------------------------
+
+
+async def snapshot_before_change(
+    call: ApiCall[Any], service: Service, trigger: SnapshotTrigger
+) -> tuple[str, str]:
+    """Try to take a snapshot of the service's volume before an update, restore or import.
+
+    A failure yields a warning instead of an error, so that a broken service can still be repaired.
+
+    Returns:
+        `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty.
+    """
+    try:
+        status = await _fetch_volume_status(call, service)
+        if all(volume_replica.contents for volume_replica in status.replicas) and not (
+            _replicas_with_data(status) or status.confirmed.number
+        ):
+            return "", ""
+        rpc = SnapshotRequest(service.id, "cut", trigger=trigger, version=service.specification.version)
+        return (await call.node.snapshot_service.call(_find_most_recent_node(service, status), rpc)).name, ""
+    except CollaError as error:
+        return "", f"Could not take a snapshot of the volume before the change. {error}"
+
+
+@routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS)
+async def _create_snapshot(call: ApiCall[None]) -> types.SnapshotCreatedResponse:
+    """Create a snapshot of the volume of a service."""
+    service = _resolve_owned_service(call)
+    node = _find_most_recent_node(service, await _fetch_volume_status(call, service))
+    request = SnapshotRequest(service.id, "cut", trigger="manual", version=service.specification.version)
+    response = await call.node.snapshot_service.call(node, request)
+    return types.SnapshotCreatedResponse(call.core.display_name(service), response.name)
+
+
+async def _wait_for_primary(call: ApiCall[Any], service: Service) -> NodeId:
+    deadline_s = time.monotonic() + PRIMARY_WAIT_S
+    while not (status := await _fetch_volume_status(call, service)).primary or status.trouble:
+        if time.monotonic() > deadline_s:
+            text = (
+                f"The volume of {service.name} is not writable: "
+                f"{status.trouble or 'no primary has been elected'}."
+            )
+            raise CollaError(
+                "no_primary",
+                text,
+                f"Run `colla volume inspect {service.name}` or `colla why {service.name}` for details.",
+            )
+        await asyncio.sleep(PRIMARY_POLL_S)
+    return status.primary
+
+
+async def _replace_contents(call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream) -> str:
+    """Replace the volume's contents and return the name of the branch that preserves the old ones.
+
+    The service then restarts with the specification version that this node knows.
+    """
+    snapshot_service, primary = call.node.snapshot_service, await _wait_for_primary(call, service)
+    version = (call.core.catalog.service(service.id) or service).specification.version
+    rpc = SnapshotRequest(service.id, "replace", version=version)
+    if not isinstance(source, VolumeSource):
+        reply = await snapshot_service.call(primary, rpc, source)
+    elif source.snapshot or source.node == primary:
+        reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.name))
+    else:
+        reply = await snapshot_service.call(
+            primary, rpc, snapshot_service.read(source.node, service.id, source.name)
+        )
+    return reply.name
+
+
+@routes.post("services/{name}/volume/restore", *_RESTORE_ERRORS)
+async def _restore_snapshot(call: ApiCall[types.VolumeRestoreRequest]) -> types.VolumeRestoreResponse:
+    """Restore a volume from a snapshot or branch. The current contents are preserved."""
+    service = _resolve_owned_service(call)
+    found = await _find_source(call, service, call.body.snapshot)
+    secrets: dict[str, str] = {}
+    if found.snapshot and found.snapshot.metadata.trigger == "import":
+        secrets, missing = await _read_secrets(call, service, found.snapshot)
+        _check_readable(missing)
+    return await _restore_from(call, service, found, secrets)
+
+
+@routes.post("services/{name}/volume/import", "bad_archive", "too_large", *_RESTORE_ERRORS)
+async def _import_archive(call: ApiCall[types.VolumeImportRequest]) -> types.VolumeRestoreResponse:
+    """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
+    from colla.node.volumes.snapshots.tar import VolumeArchive
+
+    service = _resolve_owned_service(call)
+    volume, owners = _require_volume(service), service.specification.environment != "process"
+    archive = await asyncio.to_thread(
+        VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners
+    )
+    with contextlib.closing(archive):
+        if archive.size_bytes > volume.max_size_bytes:
+            text = (
+                f"The archive holds {archive.size_bytes} bytes, but the volume of {service.name} is limited "
+                f"to {volume.max_size_bytes} bytes."
+            )
+            raise CollaError(
+                "too_large", text, "Increase `size` under [volume] in its colla.toml and deploy again."
+            )
+        return await _restore_from(call, service, archive.read_tree(), archive.secrets)
+
+
+def _check_readable(missing: tuple[str, ...]) -> None:
+    if missing:
+        text = f"This node cannot decrypt these secrets, which belong with the data: {', '.join(missing)}."
+        raise CollaError(
+            "not_allowed", text, "Run the command on the owner's node where the secrets were set."
+        )
+
+
+async def _restore_from(
+    call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
+) -> types.VolumeRestoreResponse:
+    await _wait_for_primary(call, service)
+    current, missing = await _read_secrets(call, service, None)
+    changed = {name: value for name, value in new_secrets.items() if current.get(name) != value}
+    _check_readable(tuple(name for name in missing if name in changed))
+    snapshot, warning = await snapshot_before_change(call, service, "import" if changed else "restore")
+    if changed and warning:
+        raise CollaError(
+            "not_ready", f"Nothing was changed, because the restore could not have been undone. {warning}"
+        )
+    await _set_secrets(call, service, changed)
+    try:
+        undo_branch = await _replace_contents(call, service, source)
+    except CollaError:
+        await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
+        raise
+    return types.VolumeRestoreResponse(
+        call.core.display_name(service), snapshot if changed else undo_branch, tuple(sorted(changed)), warning
+    )
+
+
+def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
+    before = call.core.catalog.previous_specification(service.id)
+    updates = (
+        snapshot
+        for snapshot in call.node.snapshot_service.list_snapshots(service.id)
+        if snapshot.metadata.trigger == "update"
+    )
+    return next(
+        (snapshot for snapshot in updates if before and snapshot.metadata.version == before.version), None
+    )
+
+
+@routes.post("services/{name}/rollback", "no_version", "no_snapshot", "not_owner", *_RESTORE_ERRORS)
+async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackResponse:
+    """Roll a service back to the version before its last update, optionally with its volume."""
+    core, service = (
+        call.core,
+        _resolve_owned_service(call) if call.body.restore_volume else call.resolve_service(),
+    )
+    core.catalog.require_changeable(service.id, core.context.require_member())
+    name, before = core.display_name(service), core.catalog.previous_specification(service.id)
+    if before is None:
+        raise CollaError(
+            "no_version",
+            f"{name} has no previous version to roll back to.",
+            "Deploy the version that you want.",
+        )
+    snapshot = _find_rollback_snapshot(call, service) if call.body.restore_volume else None
+    if call.body.restore_volume:
+        if snapshot is None:
+            hint = (
+                f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
+            )
+            raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
+        await call.node.snapshot_service.load_index(snapshot)
+        await _wait_for_primary(call, service)
+    _, warning = (
+        await snapshot_before_change(call, service, "update") if service.specification.volume else ("", "")
+    )
+    # Roll back the program first. The newer version must never see the older data, which it would migrate
+    # again.
+    await call.submit(ModifyService(service.id, with_program(call.resolve_service().specification, before)))
+    if snapshot is None:
+        return types.RollbackResponse(name, before.version, warning=warning)
+    try:
+        undo_branch = await _replace_contents(
+            call, service, VolumeSource(core.identity.node, snapshot.name, snapshot)
+        )
+    except CollaError as error:
+        hint = f"To retry, run `colla snapshot restore {name} --at {snapshot.name}`."
+        raise CollaError(
+            error.code, f"The version was rolled back, but the volume was not restored. {error}", hint
+        ) from None
+    return types.RollbackResponse(name, before.version, undo_branch, warning)
+
+
+# -- export, clone, removal and failover
+# ----------------------------------------------------------------------
+
+
+@routes.post(
+    "services/{name}/volume/export", "target_exists", "directory_missing", "disk_full", *_READ_ERRORS
+)
+async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.VolumeExportResponse:
+    """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
+    from colla.node.volumes.snapshots.tar import write_archive
+
+    service, target = _resolve_owned_service(call), parse_absolute_path(call.body.path)
+    found = await _find_source(call, service, call.body.snapshot)
+    secrets, missing = await _read_secrets(call, service, found.snapshot)
+    files, size_bytes = await write_archive(
+        target,
+        call.node.snapshot_service.read(found.node, service.id, found.name),
+        secrets,
+        _require_volume(service).paths,
+    )
+    return types.VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+
+
+@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS)
+async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.ServiceChangeResponse:
+    """Run a snapshot or branch as a separate, private service without outbound access."""
+    core, snapshot_service, service = call.core, call.node.snapshot_service, _resolve_owned_service(call)
+    found = await _find_source(call, service, call.body.snapshot)
+    secrets, missing = await _read_secrets(call, service, found.snapshot)
+    _check_readable(missing)
+    names = (
+        f"{service.name[:NAME_STEM_MAX].rstrip('-')}-old{n if n > 1 else ''}" for n in itertools.count(1)
+    )
+    name = call.body.name or next(one for one in names if core.catalog.by_name(one) is None)
+    specification, before, volume = (
+        service.specification,
+        core.catalog.previous_specification(service.id),
+        _require_volume(service),
+    )
+    if found.snapshot and before and found.snapshot.metadata.version <= before.version:
+        specification = with_program(specification, before)
+    clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes)
+    # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
+    specification = replace(
+        specification, name=name, volume=clone_volume, public=False, domains=(), uses=(), used_by=()
+    )
+    written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
+    clone = Service(written.service, specification, False, 1)
+    try:
+        await _set_secrets(call, clone, (await _read_secrets(call, service, None))[0] | secrets)
+        await _replace_contents(call, clone, snapshot_service.read(found.node, service.id, found.name))
+        await call.submit(SetActive(clone.id, True))
+    except CollaError:
+        await call.submit(RemoveService(clone.id))
+        raise
+    return types.ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
+
+
+@routes.delete("services/{name}/snapshots/{id}", *_READ_ERRORS, *WRITE_ERRORS)
+async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
+    """Delete a snapshot or branch permanently."""
+    service = _resolve_owned_service(call)
+    found = await _find_source(call, service, call.path["id"])
+    if found.snapshot:
+        await call.node.files.remove(found.snapshot.binding.path, replace=True)
+    elif branch := _collect_branches(await _fetch_volume_status(call, service)).get(found.name):
+        for node in branch[0]:
+            await call.node.snapshot_service.call(node, SnapshotRequest(service.id, "drop", found.name))
+    return types.EmptyResponse()
+
+
+@routes.post(
+    "services/{name}/volume/failover",
+    "not_found",
+    "no_volume",
+    "not_owner",
+    "failover_not_needed",
+    *WRITE_ERRORS,
+)
+async def _force_failover(call: ApiCall[types.VolumeFailoverRequest]) -> types.ServiceChangeResponse:
+    """Force a failover to the given node, without waiting for the offline volume replicas."""
+    core, service, node = call.core, call.resolve_service(), call.resolve_node(call.body.node)
+    _require_volume(service)
+    core.catalog.require_changeable(service.id, core.context.require_member())
+    status, name = await _fetch_volume_status(call, service), core.display_name(service)
+    if status.primary and not status.trouble:
+        text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."
+        raise CollaError(
+            "failover_not_needed", text, "To move the service, run `colla node drain` on that node."
+        )
+    if node not in core.context.executors_for(service.id):
+        text = f"{core.node_name(node)} is offline or is not allowed to run {name}."
+        raise CollaError(
+            "not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume."
+        )
+    written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
+    return types.ServiceChangeResponse(service.id.hex(), name, written.copies)

@@ -1,0 +1,660 @@
+"""The node daemon, which wires the core, storage, network, environments, gateway and API together.
+
+This module owns the startup order: storage, links, core, environments, gateway, API. Shutdown runs in reverse
+order. It also holds the operations that span several components, such as changing the contribution, and the
+periodic tasks. `colla up` runs `run_node`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import time
+from pathlib import Path
+from random import SystemRandom
+
+import msgspec
+
+import colla
+from colla.api.paths import PID_NAME, archive_group_directory
+from colla.core.contract.codec import UnknownMessageError
+from colla.core.contract.config import CoreConfig
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import (
+    AddressesChanged,
+    DialSlow,
+    LinkClosed,
+    LinkOpened,
+    MessageReceived,
+    ObjectCorrupted,
+    PeerFound,
+    StopRequested,
+)
+from colla.core.contract.views import NodeIdentity
+from colla.core.members.requests import LeaveGroup
+from colla.core.node import ContributionApplied, Core, SetContribution
+from colla.core.volumes.requests import HandOverVolumes
+from colla.dashboard.server import DashboardServer
+from colla.environments.runtime import raise_open_file_limit
+from colla.gateway.port_forward import PortForwardManager
+from colla.model.contribution import Contribution, check_contribution
+from colla.model.errors import CollaError
+from colla.model.ids import GroupId, NodeId, ServiceId
+from colla.node import shutdown
+from colla.node.api import ROUTES
+from colla.node.api.routes import LocalApiServer
+from colla.node.background import BackgroundTasks
+from colla.node.custom_environments import CustomEnvironments
+from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
+from colla.node.durable_files import has_free_space, ignore_disk_full
+from colla.node.group_directory import GroupJoiner, reconcile_founding_records
+from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
+from colla.node.lan_gateway import NodeAccessTokens
+from colla.node.links import LinkStream
+from colla.node.links.addresses import host_names
+from colla.node.links.discovery import LanDiscovery
+from colla.node.links.iroh_links import IrohLinks
+from colla.node.links.port_mapping import PortMapper
+from colla.node.links.relays import RelayManager
+from colla.node.logs import NodeEventLog
+from colla.node.memory import limit_arenas, trim_periodically
+from colla.node.object_service import ObjectService
+from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
+from colla.node.object_store.store import ChunkScrubber
+from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
+from colla.node.record_store import RecordStore
+from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
+from colla.node.replicas import ReplicaManager
+from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, boot_s, now
+from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResolver, NodeTunnels
+from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_key
+from colla.node.shutdown import ShutdownTimer
+from colla.node.sleep_inhibitor import hand_over_on_sleep
+from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
+from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
+from colla.node.volumes.snapshots.service import SnapshotService
+from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
+
+log = logging.getLogger(__name__)
+
+DATABASE = "group.db"
+VOLUMES_DIRECTORY = "seats"
+OWN_OBJECTS_BYTES = 32 * 1024**3
+"""Disk space for the member's own objects, in addition to the space contributed to the group."""
+ADDRESS_CHECK_S = 5.0
+DISCOVERY_CHECK_S = 30.0
+BOOTSTRAP_RETRY_S = 10.0
+DISK_CHECK_S = 2.0
+NAMES_POLL_S = 0.5
+NAMES_WAIT_S = 60.0
+"""The time after which a started node can be expected to know all members."""
+KEY_SHARING_INTERVAL_S = 30.0
+ENVIRONMENTS_WAIT_S = 5.0
+LEAVE_WAIT_S = 30.0
+DEPART_WAIT_S = 10.0
+
+
+class NodeDaemon:
+    """A running node of one group, with all of its components. Create it with `NodeDaemon.open`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.settings = SettingsStore(directory)
+        group = GroupId(bytes.fromhex(self.settings.current.group))
+        self.identity = NodeIdentity(group, read_node_key(directory, self.settings.current))
+        self.node_events = NodeEventLog()
+        self.corruption = CorruptionMonitor(self.node_events.publish)
+        self.runner = CoreRunner()
+        self.core_client = CoreClient(self.runner)
+        self.started_s = time.time()
+        self.stop_requested = asyncio.Event()
+        self.keep_replicas = False
+        self.archive_on_exit = False
+        self._opened = False
+        self._addresses = AddressesChanged(())
+        self._addresses_dirty = asyncio.Event()
+        self._tasks = BackgroundTasks()
+        self._stack = contextlib.AsyncExitStack()
+
+    @classmethod
+    async def open(cls, directory: Path) -> NodeDaemon:
+        """Load the group directory, open the storage and bind the node's UDP port.
+
+        Raises:
+            CollaError: If the settings, keys or database cannot be read, or the port cannot be bound.
+        """
+        node = cls(directory)
+        async with contextlib.AsyncExitStack() as stack:
+            await node._open_disk(stack)
+            await node._open_core(stack)
+            node._create_servers(stack)
+            node._opened = True
+            node._stack = stack.pop_all()
+        return node
+
+    async def _open_disk(self, stack: contextlib.AsyncExitStack) -> None:
+        self.store = await asyncio.to_thread(
+            RecordStore.open, self.directory / DATABASE, self.node_events.publish
+        )
+        stack.push_async_callback(self.store.close)
+        quota_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
+        self.objects = await ObjectStore.open(self.directory / "objects", quota_bytes, self._on_corrupt_chunk)
+        stack.push_async_callback(self.objects.close)
+        self.scrubber = ChunkScrubber(self.objects, self.directory / "objects")
+
+    async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
+        settings, post = self.settings, self.runner.post
+        self.links = await IrohLinks.bind(self.identity.secret, settings.current.port, b"colla/1", self)
+        stack.push_async_callback(self.links.close)
+        self.links.set_public_address(settings.current.contribution.address)
+        self.port_mapper = PortMapper(
+            self.links.port, "UDP", self.identity.secret.seed, self.links.set_port_mapping
+        )
+        stack.push_async_callback(self.port_mapper.close)
+        if settings.current.port_mapping:
+            self.port_mapper.start()
+        if settings.current.port != self.links.port:
+            settings.update(port=self.links.port)
+        self.volumes = self._make_volume_manager()
+        stack.push_async_callback(self.volumes.close)
+        run_directory = self.directory / shutdown.RUN_DIRECTORY
+        self.replicas = ReplicaManager(
+            run_directory,
+            self.objects,
+            post,
+            lambda: self.core.contribution.unsandboxed,
+            lambda kind: next(
+                (each.command for each in settings.current.custom_environments if each.kind == kind), ()
+            ),
+            lambda token: build_workload_access(run_directory, token),
+            self.identity.secret.seed,
+            volumes=self.volumes,
+            contributed_cpus=lambda member: self.core.executor.cpus_for(member),
+        )
+        self.core = self._make_core()
+        self.fetches = ObjectFetcher(
+            self.identity.node, self.objects, lambda node: self.links.open_stream(node, OBJECT_STREAM)
+        )
+        self.performer = NodeEffectPerformer(
+            post,
+            self.core.codec,
+            self.links,
+            self.store,
+            self.objects,
+            self.fetches,
+            self.replicas,
+            self.core_client,
+            self.node_events,
+            lambda node: self.core.node_name(node),
+            self.volumes.perform,
+        )
+        stack.push_async_callback(self.performer.close)
+
+    def _make_volume_manager(self) -> VolumeManager:
+        def notify(notice: LocalEvent) -> None:
+            if known := self.core.catalog.service(notice.service):
+                notice = msgspec.structs.replace(notice, text=f"{known.specification.name}: {notice.text}")
+            self.node_events.publish(notice)
+
+        def bytes_max(service: ServiceId) -> int:
+            known = self.core.catalog.service(service)
+            return known.specification.volume.max_size_bytes if known and known.specification.volume else 0
+
+        dependencies = VolumeContext(
+            self.identity.node,
+            self.runner.post,
+            lambda node: self.links.open_stream(node, VOLUME_STREAM),
+            notify,
+            boot_s,
+            bytes_max,
+            lambda: (
+                self.core.contribution.disk_bytes - sum(self.core.holdings.contributed_objects().values())
+            ),
+            UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s),
+        )
+        return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
+
+    def _create_servers(self, stack: contextlib.AsyncExitStack) -> None:
+        """Create the servers and clients through which users and workloads reach the node and the group."""
+
+        def core() -> Core:
+            return self.core  # A restart replaces the core, so look it up on each use.
+
+        links, replicas, core_client = self.links, self.replicas, self.core_client
+        self.files = ObjectService(
+            core, self.objects, self.fetches, self.scrubber, core_client, self.runner.post
+        )
+        resolver = NodeResolver(core, links, core_client)
+        self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of, self.volumes)
+        self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
+        access_tokens = NodeAccessTokens(core, multicast=self.settings.current.lan_discovery)
+        self.gateway = GatewayListeners(
+            resolver,
+            tunnels,
+            self.node_events.publish,
+            DashboardServer(ROUTES, self).handle_request,
+            access_tokens,
+        )
+        self.relaying = RelayManager(core, links, self.settings)
+        self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit)
+        self.workload_api = WorkloadApiServer(
+            core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
+        )
+        self.snapshot_service = SnapshotService(
+            self.directory / "packing",
+            core,
+            self.volumes,
+            self.objects,
+            self.files,
+            links,
+            core_client,
+            self.runner.post,
+            self.node_events.publish,
+        )
+        self.egress_server = EgressServer(
+            core, replicas, self.forwards.connect, lambda: host_names(links.my_addresses()), self.volumes
+        )
+        self.installer_server = InstallerServer(core, links, self.settings)
+        self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
+        self.joiner = GroupJoiner(
+            self.settings, read_key(self.directory, MEMBER_KEY).seed, core_client.submit
+        )
+        self.api = LocalApiServer(self.directory, ROUTES, self)
+        servers = (
+            self.gateway,
+            self.forwards,
+            self.relaying,
+            self.workload_api,
+            self.egress_server,
+            self.api,
+        )
+        for part in (self.files, self.snapshot_service, self.installer_server, *servers):
+            stack.push_async_callback(part.close)
+
+    def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
+        listed = self.objects.list_objects()
+        durable = self.store.load()
+        founding = reconcile_founding_records(
+            self.directory, self.identity.group, durable, self.node_events.publish
+        )
+        core = Core(
+            self.identity,
+            CoreConfig(),
+            SystemRandom(),
+            durable,
+            [(item.object, item.size) for item in listed if item.complete],
+            self.settings.current.contribution,
+            self.replicas.attached_kinds(),
+            colla.__version__,
+            [item.object for item in listed if not item.complete],
+            disk_full=disk_full,
+            previous_start_number=start_before,
+        )
+        if founding:
+            core.outbox.persist(*founding)
+        return core
+
+    def _on_core_failed(self, error: CollaError) -> None:
+        self.volumes.fence_all()
+        self.core_client.fail_all(error)
+        self.node_events.publish(LocalEvent("agents_restarted", str(error)))
+
+    def _restart_core(self) -> Core:
+        """Create a new core from the state on disk. It is read-only if the disk is full.
+
+        Until this call, the old core's views stay readable, so running services remain reachable.
+
+        Raises:
+            CollaError: If the disk fails for another reason.
+        """
+        disk_full = not has_free_space(self.directory)
+        # The new core does not know the open links. Closing them makes the peers repeat their handshake.
+        self.links.close_all("the node is restarting")
+        self.core = self._make_core(disk_full=disk_full, start_before=self.core.outbox.start_number)
+        if disk_full:
+            self.node_events.publish(LocalEvent("disk_full", f"{DISK_FULL.text} {DISK_FULL.hint}"))
+        self.replicas.publish_kinds()
+        self.runner.post(self._addresses)
+        return self.core
+
+    # -- lifecycle ------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run until `stop_requested` is set, then notify the group and close all components."""
+        spawn, settings = self._tasks.spawn, self.settings.current
+        contributed = settings.contribution
+        timer: ShutdownTimer | None = None
+        try:
+            await self.workload_api.open()
+            await self.egress_server.open()
+            await self.replicas.set_kinds(contributed.environments)
+            await self.replicas.wait_all_attached(ENVIRONMENTS_WAIT_S)
+            for work in (
+                self._watch_addresses(),
+                trim_periodically(),
+                self.scrubber.run(),
+                self._share_keys_periodically(),
+            ):
+                spawn(work)
+            runner_task = asyncio.create_task(
+                self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed),
+                name="runner",
+            )
+            spawn(self.replicas.stop_idle_environments(self._needs_warm_environment))
+            spawn(self.replicas.prefetch_periodically(lambda: self.core.executor.standby_services(now())))
+            spawn(self.custom_environments.enable_process_when_sandboxed())
+            spawn(self._dial_bootstrap_peers())
+            spawn(self._discover())
+            spawn(self.snapshot_service.run())
+            spawn(self._watch_disk_space())
+            spawn(hand_over_on_sleep(lambda: bool(self.core.volumes.controllers), self._hand_over))
+            spawn(self.corruption.verify_periodically(self.replicas))
+            spawn(self.installer_server.run())
+            await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
+            await self.gateway.contribute(contributed.gateway)
+            await self.relaying.start(contributed.relay)
+            spawn(self._resolve_configured_names())
+            await self.api.start()
+            if settings.join_token:
+                spawn(self.joiner.run(lambda: self.core.joined))
+            log.info("node %s of group %s is up", settings.node_name, settings.group_name)
+            stopping = asyncio.create_task(self.stop_requested.wait())
+            await asyncio.wait({stopping, runner_task}, return_when=asyncio.FIRST_COMPLETED)
+            stopping.cancel()
+            if runner_task.done():
+                runner_task.result()
+            timer = ShutdownTimer()
+            log.info("the node is stopping")
+            if self.core.volumes.controllers and not self.keep_replicas:
+                await timer.wait_for(
+                    "the volume handover",
+                    self.core_client.submit(HandOverVolumes()),
+                    self.core.config.volumes.hand_over_s,
+                )
+            await timer.wait_for("in-flight requests", self._close_listeners(), shutdown.LISTENERS_BY_S)
+            await timer.wait_for(
+                "the shutdown announcement and pending disk writes",
+                self._stop_core(runner_task),
+                shutdown.GOODBYE_BY_S,
+            )
+        finally:
+            await self._close(timer or ShutdownTimer())
+
+    async def _close(self, timer: ShutdownTimer) -> None:
+        self._tasks.cancel()
+        self.node_events.close()
+        grace_s = timer.remaining_s(shutdown.REPLICAS_BY_S)
+        await timer.wait_for(
+            f"replicas to stop ({', '.join(self.replicas.attached_kinds())})",
+            self.replicas.close(keep_replicas=self.keep_replicas, grace_s=grace_s),
+            shutdown.ENVIRONMENTS_BY_S,
+        )
+        await timer.wait_for("transfers to abort", self._tasks.wait(), shutdown.ENVIRONMENTS_BY_S)
+        await timer.wait_for("connections and files to close", self._stack.aclose(), shutdown.FILES_BY_S)
+
+    async def _close_listeners(self) -> None:
+        # End the event streams first. Closing the API would otherwise wait for them and delay the goodbye to
+        # the group.
+        self.node_events.close()
+        self.core_client.fail_all(
+            CollaError("not_running", "The node is shutting down.", "Start it with `colla up`.")
+        )
+        await asyncio.gather(self.api.close(), self.gateway.close())
+
+    async def _stop_core(self, runner_task: asyncio.Task[None]) -> None:
+        self.runner.post(StopRequested())
+        # The core repeats its goodbye briefly, in case a datagram is lost.
+        await asyncio.wait({runner_task}, timeout=CoreConfig().goodbye_s)
+        self.runner.stop()
+        await runner_task
+        await self.runner.flush()
+
+    # -- operations of the owner ----------------------------------------------------------------------------
+
+    async def contribute(self, contribution: Contribution) -> ContributionApplied:
+        """Apply a new contribution immediately to the settings, the core and the environments.
+
+        Raises:
+            CollaError: `bad_contribution`, `bad_gateway`, `port_in_use` or `disk_full`. The stored
+                contribution is then unchanged.
+        """
+        contribution = self._resolve_member_names(contribution)
+        for name in contribution.unresolved_names:
+            if name not in self.settings.current.contribution.unresolved_names:
+                hint = "Run `colla member ls` to list the members. You can add others after they have joined."
+                raise CollaError("bad_contribution", f"There is no member named {name!r}.", hint)
+        check_contribution(contribution)
+        self.custom_environments.check_contributed_kinds(contribution)
+        await self.gateway.contribute(contribution.gateway)
+        await self.relaying.set_relay_url(contribution.relay)
+        self.links.set_public_address(contribution.address)
+        self.settings.update(contribution=contribution)
+        self.objects.quota_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
+        result: ContributionApplied = await self.core_client.submit(SetContribution(contribution))
+        await self.replicas.set_kinds(contribution.environments)
+        return result
+
+    def _resolve_member_names(self, contribution: Contribution) -> Contribution:
+        return contribution.map_members({one.name: one.id.hex() for one in self.core.membership.members()})
+
+    async def _resolve_configured_names(self) -> None:
+        """Replace member names in the settings with ids as soon as those members are known.
+
+        Names occur if the file was edited by hand or was written before the node joined.
+        """
+        waited_s = 0.0
+        while (contributed := self.settings.current.contribution).unresolved_names:
+            try:
+                if self._resolve_member_names(contributed) != contributed:
+                    await self.contribute(contributed)
+                elif waited_s >= NAMES_WAIT_S:
+                    hint = (
+                        "Set the members again with `colla node contribute --allow-member` or "
+                        "`--deny-member`."
+                    )
+                    raise CollaError("bad_contribution", "The group has no such member.", hint)
+            except CollaError as error:
+                text = f"The settings refer to {', '.join(contributed.unresolved_names)}. {error}"
+                self.node_events.publish(LocalEvent("member_unknown", text))
+                return
+            await asyncio.sleep(NAMES_POLL_S)
+            waited_s += NAMES_POLL_S if self.core.joined else 0.0
+
+    async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
+        """Drain this node, hand over its volumes, leave the group and request shutdown.
+
+        Args:
+            skip_drain: Do not wait for replicas to move to other nodes.
+            force: Leave even if the group loses its last administrator.
+        Raises:
+            CollaError: `last_administrator`, unless `force` is set.
+        """
+        if self.core.joined:
+            self.core.administering.leave(now(), force=force)
+        if not skip_drain and self.core.context.online_peers():
+            await ShutdownTimer().wait_for("replicas to move to other nodes", self._drain(), LEAVE_WAIT_S)
+        if self.core.volumes.controllers:
+            # Hand over first, because the group ignores a node that has left.
+            await ShutdownTimer().wait_for("the volume handover", self._hand_over(True), LEAVE_WAIT_S)
+        if self.core.joined:
+            # The node leaves even if this fails. The others then see an offline node and can remove it.
+            await ShutdownTimer().wait_for(
+                "the group to be notified", self.core_client.submit(LeaveGroup(force)), DEPART_WAIT_S
+            )
+        self.stop_requested.set()
+
+    async def _hand_over(self, leaving: bool) -> None:
+        await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
+
+    async def _drain(self) -> None:
+        await self.core_client.submit(
+            SetContribution(msgspec.structs.replace(self.core.contribution, draining=True))
+        )
+        await self.replicas.wait_until_empty(LEAVE_WAIT_S)
+
+    # -- periodic tasks -------------------------------------------------------------------------------------
+
+    def _needs_warm_environment(self, kind: str) -> bool:
+        """Return whether an active single-replica service uses this environment kind.
+
+        Such an environment stays running, because its startup would lengthen a failover.
+        """
+        services = self.core.catalog.services()
+        return any(
+            one.active and one.replicas == 1 and one.specification.environment == kind for one in services
+        )
+
+    async def _watch_addresses(self) -> None:
+        while True:
+            self._addresses_dirty.clear()
+            current_addresses = AddressesChanged(self.links.my_addresses(), self.links.is_reachable())
+            if current_addresses != self._addresses:
+                self._addresses = current_addresses
+                self.runner.post(current_addresses)
+            # The links report their own changes immediately, but network interfaces must be polled.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ADDRESS_CHECK_S):
+                    await self._addresses_dirty.wait()
+
+    async def _watch_disk_space(self) -> None:
+        """Restart a read-only core when the disk has free space again."""
+        while True:
+            await asyncio.sleep(DISK_CHECK_S)
+            read_only_core = self.core
+            try:
+                has_space = read_only_core.own.disk_full and await asyncio.to_thread(
+                    has_free_space, self.directory
+                )
+            except CollaError as error:
+                log.warning("checking free disk space failed: %s", error)
+                continue
+            if has_space and self.core is read_only_core and not self.runner.is_restarting:
+                text = "This node's disk has free space again, so its agents are restarting."
+                self.node_events.publish(LocalEvent("disk_space_recovered", text))
+                self.core_client.fail_all(CollaError("not_ready", text, "Try again."))
+                self.volumes.fence_all()
+                self.runner.restart_now()
+
+    async def _dial_bootstrap_peers(self) -> None:
+        """Keep dialing the peers from the join token until this node has joined."""
+        peers = self.settings.current.peers
+        while peers:
+            for peer in peers:
+                self._on_peer_found(NodeId(bytes.fromhex(peer.node)), peer.addresses)
+            if self.core.joined:
+                return
+            await asyncio.sleep(BOOTSTRAP_RETRY_S)
+
+    async def _discover(self) -> None:
+        if not self.settings.current.lan_discovery:
+            return
+        discovery = LanDiscovery(
+            self.identity.group, self.identity.node, self.links.port, self._on_peer_found
+        )
+        try:
+            while True:
+                await discovery.refresh()
+                await asyncio.sleep(DISCOVERY_CHECK_S)
+        finally:
+            await discovery.close()
+
+    def _on_peer_found(self, node: NodeId, addresses: tuple[str, ...]) -> None:
+        self.runner.post(PeerFound(node, addresses))
+
+    async def _share_keys_periodically(self) -> None:
+        """Periodically share the keys of this member's encrypted objects with their recipients' new nodes."""
+        while True:
+            await asyncio.sleep(KEY_SHARING_INTERVAL_S)
+            # This fails before the node has joined or synced. The next round retries.
+            with contextlib.suppress(CollaError):
+                await self.files.rewrap_for_new_nodes()
+
+    def _on_corrupt_chunk(self, corrupt_chunk: ChunkCorruption) -> None:
+        self.corruption.on_corrupt_chunk(corrupt_chunk)
+        if not self._opened:
+            # The corruption was found while opening the store, so the core will not count these objects as
+            # held.
+            return
+        for object_id in corrupt_chunk.objects:
+            self.runner.post(ObjectCorrupted(object_id, corrupt_chunk.reason))
+
+    # -- callbacks from the links (`LinkEvents`) ------------------------------------------------------------
+
+    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+        """Notify the core that a link to `peer` has opened."""
+        self.runner.post(LinkOpened(peer, addresses))
+
+    def on_link_closed(self, peer: NodeId, reason: str) -> None:
+        """Notify the core that the link to `peer` has closed."""
+        self.runner.post(LinkClosed(peer, reason))
+
+    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
+        """Decode a frame and pass it to the core. A malformed frame closes the link."""
+        try:
+            message, proof = self.core.codec.decode_frame(frame)
+        except UnknownMessageError as error:
+            log.info(
+                "ignoring an unknown message from %s, which may run a newer version: %s",
+                peer.hex()[:10],
+                error,
+            )
+        except ValueError as error:
+            log.warning("disconnecting %s after a malformed frame: %s", peer.hex()[:10], error)
+            self.links.close_link(peer, "malformed frame")
+        else:
+            self.runner.post(MessageReceived(peer, message, proof))
+
+    def on_dial_slow(self, peer: NodeId) -> None:
+        """Notify the core that dialing `peer` is taking unusually long."""
+        self.runner.post(DialSlow(peer))
+
+    def on_addresses_changed(self) -> None:
+        """Trigger an immediate check of this node's addresses."""
+        self._addresses_dirty.set()
+
+    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+        """Dispatch an incoming stream to the handler for its kind, or abort it if there is none."""
+        if kind == OBJECT_STREAM:
+            self._tasks.spawn(serve_objects(stream, self.objects))
+        elif kind == TUNNEL_STREAM:
+            self._tasks.spawn(self.tunnels.serve(peer, stream))
+        elif kind == VOLUME_STREAM:
+            self._tasks.spawn(self.volumes.serve(peer, stream))
+        elif kind == SNAPSHOT_STREAM:
+            self._tasks.spawn(self.snapshot_service.serve(peer, stream))
+        elif kind == BUNDLE_STREAM:
+            self._tasks.spawn(self.installer_server.serve(stream))
+        elif kind == REPLICA_RPC_STREAM:
+            self._tasks.spawn(self.replica_rpc.serve(peer, stream))
+        else:
+            self._tasks.spawn(stream.abort())
+
+
+async def run_node(directory: Path) -> int:
+    """Run the node of a group directory until it is stopped, and return the exit code.
+
+    SIGTERM, SIGINT and the API stop the node.
+
+    Raises:
+        CollaError: If the node cannot start.
+    """
+    limit_arenas()
+    raise_open_file_limit()
+    node = await NodeDaemon.open(directory)
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, node.stop_requested.set)
+    stop_waiter = asyncio.create_task(node.stop_requested.wait())
+    stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory))
+    with ignore_disk_full():
+        (directory / PID_NAME).write_text(f"{os.getpid()}\n")
+    try:
+        await node.run()
+    finally:
+        (directory / PID_NAME).unlink(missing_ok=True)
+    if node.archive_on_exit:
+        archive_group_directory(directory)
+    return 0

@@ -1,0 +1,123 @@
+"""Diagnostics for `colla doctor`: problems of this node and of the group.
+
+This module owns the list of corruption found on the local disk since the node started. Each finding is
+reported once as a node event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+
+from colla.api.types import DoctorCheck
+from colla.core.contract.effects import LocalEvent
+from colla.core.node import Core
+from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
+from colla.model.errors import disk_full_error
+from colla.model.ids import ObjectId, short_id
+from colla.node.object_store import ChunkCorruption, ObjectStore
+from colla.node.replicas import ReplicaManager
+from colla.node.runner import now
+
+FINDINGS_MAX = 64
+"""How many findings of each kind are kept. The log contains all of them."""
+VERIFY_INTERVAL_S = 600.0
+VERIFY_DUTY_CYCLE = 0.001
+"""The interval between verifications is extended so that they take at most this fraction of the time."""
+DISK_HINT = "Replace the disk if this happens again."
+DISK_FULL = DoctorCheck(
+    "problem",
+    "disk",
+    f"{disk_full_error().message} The node is read-only: it can locate services, but cannot change or "
+    "start anything.",
+    "Free some disk space. The node then recovers automatically.",
+)
+
+
+def diagnose_core(core: Core) -> list[DoctorCheck]:
+    """Return the problems that the core knows of: full disks, duplicate keys, clock skew, lost objects."""
+    checks = [DISK_FULL] if core.own.disk_full else []
+    for node in filter(core.context.disk_full, core.context.online_peers()):
+        text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
+        checks.append(DoctorCheck("warning", "disk", text, "Ask its owner to free some disk space."))
+    checks += [
+        DoctorCheck("problem", "key", text, DUPLICATE_KEY_HINT)
+        for text in core.presence.duplicate_keys.warnings(now())
+    ]
+    for node, text in core.clocks.find_skewed(now()).items():
+        checks.append(
+            DoctorCheck("problem" if node == core.identity.node else "warning", "clock", text, CLOCK_HINT)
+        )
+    for loss in map(core.repository.loss_error, core.repository.lost_objects()[:FINDINGS_MAX]):
+        checks.append(DoctorCheck("problem", "lost", loss.message, loss.hint))
+    return checks
+
+
+class CorruptionMonitor:
+    """Records corruption on the local disk, in object store chunks and in the files of replicas."""
+
+    def __init__(self, notify: Callable[[LocalEvent], None]) -> None:
+        self._notify = notify
+        self._corrupt_chunks: deque[ChunkCorruption] = deque(maxlen=FINDINGS_MAX)
+        self._corrupt_artifacts: deque[ObjectId] = deque(maxlen=FINDINGS_MAX)
+
+    def on_corrupt_chunk(self, corruption: ChunkCorruption) -> None:
+        """Record that the object store has quarantined a corrupt chunk, and raise a node event."""
+        self._corrupt_chunks.append(corruption)
+        text = (
+            f"Chunk {short_id(corruption.chunk)} on this disk is corrupt ({corruption.reason}). Run `colla "
+            "doctor` for details."
+        )
+        self._notify(LocalEvent("chunk_corrupt", text))
+
+    async def verify_replica_files(self, replicas: ReplicaManager) -> int:
+        """Verify the files that replicas run from and return the number of corrupt artifacts."""
+        corrupt = await replicas.verify()
+        for object_id in corrupt:
+            self._corrupt_artifacts.append(object_id)
+            text = (
+                f"Files of object {short_id(object_id)} were modified on this disk. The replicas that use "
+                "them are restarted."
+            )
+            self._notify(LocalEvent("replica_files_corrupt", text))
+        return len(corrupt)
+
+    async def verify_periodically(self, replicas: ReplicaManager) -> None:
+        """Verify the files of replicas periodically. Runs until canceled."""
+        duration_s = 0.0
+        while True:
+            await asyncio.sleep(max(VERIFY_INTERVAL_S, duration_s / VERIFY_DUTY_CYCLE))
+            started_s = time.monotonic()
+            await self.verify_replica_files(replicas)
+            duration_s = time.monotonic() - started_s
+
+    def doctor_checks(self, core: Core, objects: ObjectStore) -> list[DoctorCheck]:
+        """Return one doctor check per recorded corruption, stating whether it has been repaired."""
+        checks = []
+        partial = {one.object for one in objects.list_objects() if not one.complete}
+        for corruption in self._corrupt_chunks:
+            object_name = (
+                core.repository.describe(corruption.objects[0]) if corruption.objects else "no object"
+            )
+            text = f"Chunk {short_id(corruption.chunk)} of {object_name} was corrupt ({corruption.reason})"
+            if objects.has_chunk(corruption.chunk) or partial.isdisjoint(corruption.objects):
+                checks.append(
+                    DoctorCheck(
+                        "warning",
+                        "damage",
+                        f"{text}; it has been repaired or is no longer needed.",
+                        DISK_HINT,
+                    )
+                )
+            else:
+                hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
+                checks.append(DoctorCheck("problem", "damage", f"{text} and is missing.", hint))
+        for object_id in self._corrupt_artifacts:
+            text = (
+                f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
+                "this node was replaced."
+            )
+            checks.append(DoctorCheck("warning", "damage", text, DISK_HINT))
+        return checks

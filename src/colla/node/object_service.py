@@ -1,0 +1,659 @@
+"""Stores, retrieves and shares the group's objects on behalf of users and services.
+
+A put stores the files locally, requests copies on other nodes, and binds the name once as many copies as
+possible are durable. If it is interrupted, repeating it resumes it. A get fetches the object from its
+holders, verifies it and writes the target atomically. Local corruption found along the way is repaired from
+other holders first.
+
+Invariants:
+- A transfer belongs to the node. It continues if the client disconnects, and an identical request joins it.
+- At most `TRANSFERS_MAX` transfers run at a time.
+- A content key is wrapped for every node of every recipient, because each node has its own key. The member
+  who puts an object is always a recipient.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from colla.core.contract.events import CoreEvent, ObjectStored, PartialObjectLeft
+from colla.core.contract.views import MembershipView, NodeIdentity
+from colla.core.node import Core
+from colla.core.objects.names import (
+    NO_OBJECT,
+    RECIPIENTS_MAX,
+    ObjectEncryption,
+    ObjectNameBody,
+    ObjectNameEntry,
+    ObjectNameVersion,
+    key_wrap_context,
+    normalize_path,
+    object_not_found_error,
+    service_of,
+)
+from colla.core.objects.requests import (
+    CopyCountResult,
+    CountCopies,
+    NameObject,
+    ObjectNamed,
+    ObjectPlaced,
+    PlaceObject,
+    RemoveName,
+)
+from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ObjectId
+from colla.model.service import SecretText, WrappedKey
+from colla.node.object_store import (
+    ChunkMissingError,
+    CorruptChunkError,
+    FetchFailedError,
+    ObjectIncompleteError,
+    ObjectStore,
+    StoredObject,
+    TransferProgress,
+)
+from colla.node.object_store.store import ChunkScrubber, ExcludeFilter, ScrubResult
+from colla.node.object_store.transfer import ObjectFetcher
+from colla.node.runner import CoreClient
+
+TRANSFERS_MAX = 32
+ID_CHARS_MAX = 64
+ALIASES_MAX = 32
+EXCLUDED_NAMES = (".git", ".hg", ".svn", ".venv", "__pycache__", ".DS_Store")
+PLACE_TIMEOUT_S = 24 * 3600.0
+HOLDERS_MAX = 64
+"""The maximum number of nodes that are asked for an object."""
+GET_ATTEMPTS_MAX = 3
+"""How many times a get is attempted if local chunks turn out to be corrupt while the target is written."""
+STORING, COPYING, FETCHING, WRITING, CHECKING = "storing", "copying", "fetching", "writing", "checking"
+
+
+@dataclass(slots=True, eq=False)
+class ObjectTransfer:
+    """The progress of one running put, get or check of objects.
+
+    `phase` is storing, copying, fetching, writing or checking. The byte counts refer to the current phase.
+    """
+
+    id: str
+    """The ID that the first requester chose. The IDs of later, identical requests are in `alias_ids`."""
+    kind: str
+    name: str
+    phase: str
+    done_bytes: int = 0
+    total_bytes: int = 0
+    object: ObjectId = NO_OBJECT
+    alias_ids: dict[str, None] = field(default_factory=dict)
+    task: asyncio.Task[Any] | None = field(default=None, repr=False)
+
+    def enter_phase(self, phase: str, total_bytes: int = 0) -> None:
+        """Start the next phase and reset the byte counts."""
+        self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
+
+    def on_progress(self, progress: TransferProgress) -> None:
+        """Update the byte counts of the current phase."""
+        self.done_bytes, self.total_bytes = progress.done_bytes, progress.total_bytes
+
+
+class TransferRegistry:
+    """Tracks a node's running object transfers and merges identical requests."""
+
+    def __init__(self) -> None:
+        self._running: dict[Hashable, ObjectTransfer] = {}
+
+    def running(self) -> list[ObjectTransfer]:
+        """Return the running transfers, oldest first."""
+        return list(self._running.values())
+
+    def find(self, transfer_id: str) -> ObjectTransfer:
+        """Return the running transfer with this ID. Raises `CollaError` (`not_found`) if there is none."""
+        for transfer in self._running.values():
+            if transfer.id == transfer_id or transfer_id in transfer.alias_ids:
+                return transfer
+        raise CollaError("not_found", "No transfer with this ID is running.", "It may have finished already.")
+
+    async def run(
+        self,
+        dedup_key: Hashable,
+        transfer: ObjectTransfer,
+        work: Callable[[ObjectTransfer], Awaitable[Any]],
+    ) -> Any:
+        """Run `work(transfer)` and return its result, or join the running transfer with the same `dedup_key`.
+
+        Raises:
+            CollaError: `busy` if too many transfers are running, `stopped` if it is stopped, or an error of
+                `work`.
+        """
+        running = self._running.get(dedup_key)
+        if running is None:
+            if len(self._running) >= TRANSFERS_MAX:
+                raise CollaError(
+                    "busy", "Too many transfers are running on this node.", "Try again when one has finished."
+                )
+            running = transfer
+            running.id = running.id[:ID_CHARS_MAX] or secrets.token_hex(8)
+            self._running[dedup_key] = running
+            running.task = asyncio.ensure_future(self._run_and_unregister(dedup_key, work(running)))
+        elif transfer.id and len(running.alias_ids) < ALIASES_MAX:
+            running.alias_ids[transfer.id[:ID_CHARS_MAX]] = None
+        assert running.task is not None
+        try:
+            return await asyncio.shield(running.task)
+        except asyncio.CancelledError:
+            if running.task.cancelled():
+                raise CollaError(
+                    "stopped", "The transfer was stopped.", "Repeat the request to resume it."
+                ) from None
+            raise
+
+    async def stop(self, transfer_id: str) -> None:
+        """Cancel a transfer. Repeating its request resumes it.
+
+        Raises `CollaError` (`not_found`) for an unknown ID.
+        """
+        task = self.find(transfer_id).task
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def close(self) -> None:
+        """Cancel all transfers and wait for them to end."""
+        tasks = [one.task for one in self._running.values() if one.task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run_and_unregister(self, dedup_key: Hashable, work: Awaitable[Any]) -> Any:
+        try:
+            return await work
+        finally:
+            del self._running[dedup_key]
+
+
+class ContentKeyWrapper:
+    """Wraps the content keys of encrypted objects for recipients, and unwraps them with this node's key."""
+
+    def __init__(self, identity: NodeIdentity) -> None:
+        self._identity = identity
+        self._key = DecryptionKey(identity.secret.seed)
+
+    def resolve_recipients(
+        self, membership: MembershipView, names: Sequence[str], me: MemberId
+    ) -> tuple[MemberId, ...]:
+        """Return the sorted IDs of the named members plus `me`. Raises `CollaError` (`unknown_member`)."""
+        by_name = {member.name: member.id for member in membership.members()}
+        for name in names:
+            if name not in by_name:
+                raise CollaError(
+                    "unknown_member",
+                    f"There is no member named {name!r}.",
+                    "Run `colla member ls` to list the members.",
+                )
+        return tuple(sorted({me: None, **{by_name[name]: None for name in names}}))
+
+    def wrap_for(
+        self,
+        membership: MembershipView,
+        object_id: ObjectId,
+        content_key: bytes,
+        members: tuple[MemberId, ...] | None,
+    ) -> ObjectEncryption:
+        """Encrypt `content_key` for every node of `members`, or of the whole group if `members` is None.
+
+        Raises:
+            CollaError: `too_many_recipients` if there are more than `RECIPIENTS_MAX` such nodes.
+        """
+        nodes = [one.id for one in membership.nodes() if members is None or one.member in members]
+        if len(nodes) > RECIPIENTS_MAX:
+            raise CollaError(
+                "too_many_recipients",
+                f"An object can be encrypted for at most {RECIPIENTS_MAX} nodes, but these members have "
+                f"{len(nodes)}.",
+                "Specify fewer recipients, or store it unencrypted. Only group members can get "
+                "it either way.",
+            )
+        info = key_wrap_context(self._identity.group, object_id)
+        keys = tuple(
+            WrappedKey(node, wrap_key(node, content_key, info, os.urandom(EPHEMERAL_BYTES))) for node in nodes
+        )
+        return ObjectEncryption(members is None, members or (), keys)
+
+    def unwrap(self, encryption: ObjectEncryption, object_id: ObjectId) -> bytes | None:
+        """Return the object's content key, or None if no valid key is wrapped for this node."""
+        info = key_wrap_context(self._identity.group, object_id)
+        for key in encryption.keys:
+            if key.node == self._identity.node:
+                try:
+                    return self._key.unwrap(key.wrapped, info)
+                except DecryptionError:
+                    return None
+        return None
+
+    def nodes_without_key(self, membership: MembershipView, encryption: ObjectEncryption) -> list[NodeId]:
+        """Return the recipients' nodes for which the content key has not been wrapped yet."""
+        key_holders = dict.fromkeys(key.node for key in encryption.keys)
+        wanted = [
+            one for one in membership.nodes() if encryption.to_group or one.member in encryption.members
+        ]
+        return [one.id for one in wanted if one.id not in key_holders]
+
+
+class PutOptions(msgspec.Struct, frozen=True):
+    """The parameters for storing a file or directory as an object.
+
+    Attributes:
+        name: The object's name in the group. If it is empty, the object is stored without one, for a service.
+        encrypted_for: The recipients' names. Empty means the whole group, and None means no encryption.
+        expected: The object that the name must currently refer to. See `NameObject`.
+        exclude: Selects files of a directory to skip.
+    """
+
+    path: Path
+    name: str = ""
+    encrypted_for: tuple[str, ...] | None = None
+    replace: bool = False
+    expected: ObjectId | None = None
+    exclude: ExcludeFilter | None = None
+    transfer: str = ""
+
+
+class PutResult(msgspec.Struct, frozen=True):
+    """The result of a put: the stored object, its copies, and how many nodes have persisted its name."""
+
+    stored: StoredObject
+    placed: ObjectPlaced
+    durable_nodes: int = 0
+
+
+class GetOptions(msgspec.Struct, frozen=True):
+    """The parameters for writing a named object to `target`.
+
+    `object` selects a version; empty means current.
+    """
+
+    name: str
+    target: Path
+    object: ObjectId = NO_OBJECT
+    replace: bool = False
+    transfer: str = ""
+
+
+class ObjectService:
+    """Performs put, get, share, remove and check requests on the group's named objects."""
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        objects: ObjectStore,
+        fetches: ObjectFetcher,
+        scrubber: ChunkScrubber,
+        requests: CoreClient,
+        post: Callable[[CoreEvent], None],
+    ) -> None:
+        self.transfers = TransferRegistry()
+        self._core = core
+        self._objects = objects
+        self._fetches = fetches
+        self._scrubber = scrubber
+        self._submit = requests.submit
+        self._post = post
+        self._keys = ContentKeyWrapper(core().identity)
+
+    async def close(self) -> None:
+        """Cancel all running transfers. They can be resumed after a restart."""
+        await self.transfers.close()
+
+    # -- putting --------------------------------------------------------------------------------------------
+
+    async def put(self, options: PutOptions) -> PutResult:
+        """Store a file or directory as an object, replicate it to other nodes, and bind its name.
+
+        Raises:
+            CollaError: `no_capacity` if no node accepts a copy, or an error of `ObjectStore.put` or
+                `ObjectNames.bind`.
+        """
+        if options.name:
+            self._core().names.check_write(
+                options.name, self._own_member(), options.expected, replace=options.replace
+            )
+        if (service := service_of(options.name)) is not None:
+            self._core().programs.check_write(service, normalize_path(options.name))
+        if options.encrypted_for is not None:
+            self._members(options.encrypted_for)
+        dedup_key = ("put", options.path, options.name, options.encrypted_for)
+        transfer = ObjectTransfer(options.transfer, "put", options.name or options.path.name, STORING)
+        done: PutResult = await self.transfers.run(
+            dedup_key, transfer, lambda running: self._put(options, running)
+        )
+        return done
+
+    async def _put(self, options: PutOptions, transfer: ObjectTransfer) -> PutResult:
+        service = service_of(options.name)
+        stored = await self._objects.put(
+            options.path,
+            transfer.on_progress,
+            encrypted=options.encrypted_for is not None or service is not None,
+            exclude=options.exclude,
+        )
+        with self._objects.pinned(stored.object):
+            transfer.object = stored.object
+            transfer.enter_phase(COPYING, stored.size)
+            self._post(ObjectStored(stored.object, stored.size))
+            placed: ObjectPlaced = await self._submit(
+                PlaceObject(stored.object, stored.size, service), PLACE_TIMEOUT_S
+            )
+            if not options.name:
+                return PutResult(stored, placed)
+            if not placed.copies:
+                raise no_capacity_error(placed)
+            encryption = self._wrap_key(stored, options.encrypted_for)
+            binding = ObjectNameBody(
+                normalize_path(options.name),
+                stored.object,
+                stored.size,
+                stored.content_bytes,
+                stored.files,
+                stored.is_directory,
+                encryption,
+            )
+            key = SecretText(stored.key.hex()) if service is not None else None
+            written: ObjectNamed = await self._submit(
+                NameObject(binding, options.expected, options.replace, key)
+            )
+        return PutResult(stored, placed, written.copies)
+
+    def _wrap_key(
+        self, stored: StoredObject, encrypted_for: tuple[str, ...] | None
+    ) -> ObjectEncryption | None:
+        if encrypted_for is None:
+            return None
+        members = self._members(encrypted_for)
+        return self._keys.wrap_for(self._core().membership, stored.object, stored.key, members)
+
+    def _members(self, names: tuple[str, ...]) -> tuple[MemberId, ...] | None:
+        return (
+            self._keys.resolve_recipients(self._core().membership, names, self._own_member())
+            if names
+            else None
+        )
+
+    # -- getting --------------------------------------------------------------------------------------------
+
+    async def get(self, options: GetOptions) -> ObjectNameVersion:
+        """Fetch a named object, write it to `options.target`, and return the version that was written.
+
+        Raises:
+            CollaError: `not_found`, `not_recipient`, `target_exists`, `fetch_failed`, `object_lost`,
+                `quota_exceeded` or `disk_full`.
+        """
+        version = self.get_version(options.name, options.object)
+        key = self._content_key(options.name, version)
+        transfer = ObjectTransfer(
+            options.transfer,
+            "get",
+            options.name,
+            FETCHING,
+            total_bytes=_require_binding(version).stored_bytes,
+        )
+        dedup_key = ("get", version.object, options.target)
+        await self.transfers.run(
+            dedup_key, transfer, lambda running: self._get(options, version, key, running)
+        )
+        return version
+
+    async def _get(
+        self, options: GetOptions, version: ObjectNameVersion, key: bytes, transfer: ObjectTransfer
+    ) -> None:
+        def on_written(count: int) -> None:
+            transfer.done_bytes += count
+
+        with self._objects.pinned(version.object):
+            for attempt in range(GET_ATTEMPTS_MAX):
+                await self._fetch_version(version, transfer)
+                transfer.enter_phase(WRITING, _require_binding(version).size_bytes)
+                try:
+                    await self._objects.export(
+                        version.object, options.target, replace=options.replace, key=key, on_bytes=on_written
+                    )
+                except (ChunkMissingError, CorruptChunkError, ObjectIncompleteError):
+                    if attempt + 1 == GET_ATTEMPTS_MAX:
+                        raise
+                    transfer.enter_phase(FETCHING, _require_binding(version).stored_bytes)
+                else:
+                    return
+
+    async def read(self, name: str, object_id: ObjectId) -> AsyncIterator[bytes]:
+        """Yield the decrypted contents of a named single-file object, fetching it first if needed.
+
+        Raises:
+            CollaError: `not_a_file` if the object is a directory, or the same errors as `get`.
+        """
+        version = self.get_version(name, object_id)
+        key = self._content_key(name, version)
+        if _require_binding(version).directory:
+            raise CollaError(
+                "not_a_file",
+                f"{name!r} is a directory, not a single file.",
+                "Download it to a directory with `colla object get`.",
+            )
+        with self._objects.pinned(version.object):
+            await self._fetch_version(version, ObjectTransfer("", "get", name, FETCHING))
+            pieces = (
+                self._objects.read_encrypted(version.object, key)
+                if key
+                else self._objects.read(version.object)
+            )
+            async for piece in pieces:
+                yield piece
+
+    async def _fetch_version(self, version: ObjectNameVersion, transfer: ObjectTransfer) -> None:
+        """Fetch the chunks of this version that are missing locally."""
+        await self.ensure_local(version.object, version.node, transfer.on_progress)
+
+    async def ensure_local(
+        self,
+        object_id: ObjectId,
+        author: NodeId,
+        progressed: Callable[[TransferProgress], None] = lambda progress: None,
+    ) -> None:
+        """Fetch any missing chunks of an object from other nodes, including `author`, which stored it first.
+
+        Raises:
+            CollaError: `fetch_failed`, `object_lost` or `disk_full`.
+        """
+        if self._objects.has(object_id):
+            return
+        found: CopyCountResult = await self._submit(CountCopies((object_id,)))
+        core = self._core()
+        likely = (*found.holders.get(object_id, ()), *core.context.repositories_for(object_id))
+        holders = list(dict.fromkeys((*likely, author, *core.presence.present())))[:HOLDERS_MAX]
+
+        try:
+            fetched = await self._fetches.fetch(object_id, holders, progressed)
+        except BaseException as error:
+            self._post(PartialObjectLeft(object_id))
+            nothing_received = isinstance(error, FetchFailedError) and not any(
+                one.chunks for one in error.holders
+            )
+            if nothing_received and not found.holders.get(object_id):
+                raise core.repository.loss_error(object_id) from error
+            raise
+        self._post(ObjectStored(object_id, fetched.size))
+
+    def get_version(self, name: str, object_id: ObjectId = NO_OBJECT) -> ObjectNameVersion:
+        """Return the current version of `name` or, if `object_id` is given, the version that refers to it.
+
+        Raises:
+            CollaError: `not_found` if there is no such version.
+        """
+        entry = self.get_entry(name)
+        versions = (entry.current, *entry.conflicts, *entry.earlier)
+        for version in versions if object_id else (entry.current,):
+            if version.binding is not None and object_id in (version.object, b""):
+                return version
+        raise object_not_found_error(name)
+
+    def get_entry(self, name: str) -> ObjectNameEntry:
+        """Return all versions of an object name. Raises `CollaError` (`not_found`) if the name is unknown."""
+        path = normalize_path(name)
+        entry = self._core().names.find(path)
+        if entry is None:
+            raise object_not_found_error(path)
+        return entry
+
+    def can_decrypt(self, version: ObjectNameVersion) -> bool:
+        """Return whether this version needs no key or this node has its key."""
+        try:
+            self._content_key("", version)
+        except CollaError:
+            return version.binding is None
+        return True
+
+    def _content_key(self, name: str, version: ObjectNameVersion) -> bytes:
+        if _require_binding(version).service_key is not None:
+            return self._core().programs.decrypt_content_key(_require_binding(version))
+        encryption = _require_binding(version).encryption
+        if encryption is None:
+            return b""
+        key = self._keys.unwrap(encryption, version.object)
+        if key is None:
+            hint = "Ask the member who stored it to share it with you."
+            raise CollaError(
+                "not_recipient", f"{name!r} is encrypted, and this node is not one of its recipients.", hint
+            )
+        return key
+
+    # -- names ----------------------------------------------------------------------------------------------
+
+    async def remove(
+        self, name: str, *, replace: bool = False, expected: ObjectId | None = None
+    ) -> ObjectNamed:
+        """Remove an object name. The object is garbage collected later. Raises like `ObjectNames.remove`."""
+        done: ObjectNamed = await self._submit(RemoveName(name, expected, replace))
+        return done
+
+    async def find_holders(self, objects: list[ObjectId]) -> dict[ObjectId, tuple[NodeId, ...]]:
+        """Return, for each object, the online nodes that hold a copy."""
+        if not objects:
+            return {}
+        found: CopyCountResult = await self._submit(CountCopies(tuple(dict.fromkeys(objects))))
+        return found.holders
+
+    async def share(self, name: str, members: tuple[str, ...]) -> ObjectNamed:
+        """Add recipients to an encrypted object. If `members` is empty, share it with the whole group.
+
+        Raises:
+            CollaError: The object is unknown, is not encrypted, belongs to a service, or cannot be decrypted
+                here.
+        """
+        version = self.get_version(name)
+        binding = _require_binding(version)
+        if binding.service_key is not None:
+            raise CollaError(
+                "not_allowed",
+                f"{name!r} belongs to a service and cannot be shared.",
+                "Download it and store it under another name.",
+            )
+        if binding.encryption is None:
+            raise CollaError(
+                "not_encrypted", f"{name!r} is not encrypted, so every member can already get it."
+            )
+        key = self._content_key(name, version)
+        to: tuple[MemberId, ...] | None = None
+        if members and not binding.encryption.to_group:
+            to = tuple(sorted({*binding.encryption.members, *(self._members(members) or ())}))
+        return await self._rewrap(version, key, to, replace=True)
+
+    async def rewrap_for_new_nodes(self) -> int:
+        """Wrap the keys of this member's encrypted objects for recipient nodes that joined later.
+
+        Only the member's online node with the lowest ID does this.
+
+        Returns:
+            The number of objects that were updated.
+        """
+        core = self._core()
+        me = self._own_member()
+        mine = [node for node in core.presence.present() if core.membership.owner_of(node) == me]
+        if mine[:1] != [core.identity.node]:
+            return 0
+        done = 0
+        for entry in list(core.names.entries()):
+            binding = entry.current.binding
+            if binding is None or binding.encryption is None or entry.current.member != me or entry.conflicts:
+                continue
+            key = self._keys.unwrap(binding.encryption, binding.object)
+            if key is not None and self._keys.nodes_without_key(core.membership, binding.encryption):
+                to = None if binding.encryption.to_group else binding.encryption.members
+                await self._rewrap(entry.current, key, to)
+                done += 1
+        return done
+
+    async def _rewrap(
+        self,
+        version: ObjectNameVersion,
+        key: bytes,
+        members: tuple[MemberId, ...] | None,
+        *,
+        replace: bool = False,
+    ) -> ObjectNamed:
+        binding = _require_binding(version)
+        encryption = self._keys.wrap_for(self._core().membership, binding.object, key, members)
+        request = NameObject(msgspec.structs.replace(binding, encryption=encryption), binding.object, replace)
+        done: ObjectNamed = await self._submit(request)
+        return done
+
+    # -- checking -------------------------------------------------------------------------------------------
+
+    async def check(self, transfer_id: str = "") -> ScrubResult:
+        """Verify every chunk stored on this node now. Corrupt chunks are fetched again from other nodes."""
+        transfer = ObjectTransfer(transfer_id, "check", "", CHECKING, total_bytes=self._objects.total_bytes())
+
+        async def work(running: ObjectTransfer) -> ScrubResult:
+            checked = await self._scrubber.check_all(running.on_progress)
+            await self._objects.sweep()
+            return checked
+
+        done: ScrubResult = await self.transfers.run("check", transfer, work)
+        return done
+
+    # -- helpers --------------------------------------------------------------------------------------------
+
+    def _own_member(self) -> MemberId:
+        core = self._core()
+        me = core.membership.owner_of(core.identity.node)
+        if me is None:
+            raise CollaError(
+                "not_a_member", "This node is not a member of the group.", "Join the group first."
+            )
+        return me
+
+
+def no_capacity_error(placed: ObjectPlaced) -> CollaError:
+    """Build the `no_capacity` error for an object of which no node accepted a copy."""
+    reason = "; ".join(dict.fromkeys(placed.reasons)) or "no online node stores objects"
+    return CollaError(
+        "no_capacity",
+        f"No node in the group could store the object: {reason}.",
+        "Contribute more disk space on a node with `colla node contribute --disk`.",
+    )
+
+
+def _require_binding(version: ObjectNameVersion) -> ObjectNameBody:
+    if version.binding is None:
+        raise object_not_found_error("")
+    return version.binding
+
+
+def is_excluded(path: str) -> bool:
+    """Return whether a deploy skips this path because it is version control data, a virtualenv or a cache."""
+    return any(part in EXCLUDED_NAMES for part in path.split("/"))

@@ -1,0 +1,91 @@
+"""Bounded shutdown: a node exits within ten seconds even if something hangs, and logs what it waits for.
+
+There are three safeguards. Each shutdown step has a deadline, after which it is abandoned. A timer thread
+exits the process if that is not enough, for example when the disk hangs. Finally, `colla down` kills the
+process.
+
+None of them loses more than a power failure would, because acknowledged writes are already on disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+import time
+from collections.abc import Awaitable
+from contextlib import suppress
+from pathlib import Path
+
+from colla.api.paths import PID_NAME, STOPPING_LOG_PREFIX
+from colla.environments.runtime import RuntimeDirectory
+
+log = logging.getLogger(__name__)
+
+RUN_DIRECTORY = "run"
+"""The subdirectory of the group directory that holds the environments' runtime directories."""
+LISTENERS_BY_S, GOODBYE_BY_S, REPLICAS_BY_S, ENVIRONMENTS_BY_S, FILES_BY_S = 2.2, 3.2, 4.5, 6.5, 7.0
+"""Deadlines in seconds since shutdown began. Time that one step does not use is available to the next."""
+PROCESS_BY_S = 7.5
+STEP_S_MIN = 0.2
+"""The minimum time for a step, so that it is attempted even after its deadline."""
+LOG_AFTER_S = 1.0
+
+
+class ShutdownTimer:
+    """Runs shutdown steps against deadlines that are measured from the creation of this object."""
+
+    def __init__(self) -> None:
+        self._started_s = time.monotonic()
+
+    def remaining_s(self, deadline_s: float) -> float:
+        """Return the seconds until `deadline_s` after the timer's start, but at least `STEP_S_MIN`."""
+        return max(STEP_S_MIN, self._started_s + deadline_s - time.monotonic())
+
+    async def wait_for(self, description: str, work: Awaitable[object], deadline_s: float) -> None:
+        """Await `work` and cancel it `deadline_s` seconds after the timer's start.
+
+        Failures and timeouts are logged instead of raised, because the later steps must still run.
+        """
+        step = asyncio.ensure_future(work)
+        await asyncio.wait({step}, timeout=min(LOG_AFTER_S, self.remaining_s(deadline_s)))
+        if not step.done():
+            log.info("%swaiting for %s", STOPPING_LOG_PREFIX, description)
+            await asyncio.wait({step}, timeout=self.remaining_s(deadline_s))
+        if not step.done():
+            log.warning("%stimed out waiting for %s", STOPPING_LOG_PREFIX, description)
+            step.cancel()
+        elif not step.cancelled() and (error := step.exception()) is not None:
+            log.error(
+                "%sfailed while waiting for %s: %s", STOPPING_LOG_PREFIX, description, error, exc_info=error
+            )
+
+
+def schedule_forced_exit(directory: Path) -> None:
+    """Start timers that exit this process after `PROCESS_BY_S` seconds if it is still running."""
+
+    def log_and_remove_pid_file() -> None:
+        log.warning("%sshutdown is stuck, possibly on the disk; forcing exit", STOPPING_LOG_PREFIX)
+        with suppress(OSError):
+            (directory / PID_NAME).unlink()
+
+    # Use two threads because logging can block on the disk. Exit with 0, so that a service manager does not
+    # restart a node that was asked to stop.
+    for timer in (
+        threading.Timer(FILES_BY_S + STEP_S_MIN, log_and_remove_pid_file),
+        threading.Timer(PROCESS_BY_S, os._exit, [0]),
+    ):
+        timer.daemon = True
+        timer.start()
+
+
+def kill_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
+    """Kill the node process `pid` with SIGKILL, and its replicas too unless `keep_replicas` is set."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+    if not keep_replicas:
+        for replicas in sorted((directory / RUN_DIRECTORY).glob("*/replicas")):
+            RuntimeDirectory(replicas.parent).kill_all()
+    (directory / PID_NAME).unlink(missing_ok=True)

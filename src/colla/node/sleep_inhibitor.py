@@ -1,0 +1,88 @@
+"""Handover of primary leases and votes to other nodes before the machine sleeps.
+
+logind delays sleep, by default for five seconds, while a process holds a "delay" inhibitor lock, and
+announces sleep with the `PrepareForSleep` signal (https://systemd.io/INHIBITOR_LOCKS). `systemd-inhibit`
+holds the lock and `gdbus` receives the signal. If either is unavailable, the group treats sleep like a crash.
+
+Invariant: both programs exit when their stdin closes, so neither outlives the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+
+from colla.model.errors import CollaError
+
+log = logging.getLogger(__name__)
+
+BOOTED_BY_SYSTEMD = Path("/run/systemd/system")
+INHIBIT_COMMAND = (
+    "systemd-inhibit",
+    "--what=sleep",
+    "--mode=delay",
+    "--who=colla",
+    "--why=Handing over volumes to other nodes",
+    "cat",
+)
+MONITOR_COMMAND = (
+    *("sh", "-c", '"$@" & exec >&-; read _; kill $!', "sh"),
+    *(
+        "gdbus",
+        "monitor",
+        "--system",
+        "--dest",
+        "org.freedesktop.login1",
+        "--object-path",
+        "/org/freedesktop/login1",
+    ),
+)
+SLEEP_SIGNAL, WAKE_SIGNAL = b".PrepareForSleep (true", b".PrepareForSleep (false"
+POLL_S = 10.0
+
+
+def _has_logind() -> bool:
+    return BOOTED_BY_SYSTEMD.is_dir() and all(map(shutil.which, ("systemd-inhibit", "gdbus")))
+
+
+async def hand_over_on_sleep(
+    has_volume_replicas: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]
+) -> None:
+    """Call `hand_over(True)` before each system sleep and `hand_over(False)` after each wake-up.
+
+    Sleep is delayed until the call returns. Monitoring starts once this node has a volume replica. Returns
+    immediately if logind is not available.
+    """
+    if not _has_logind():
+        return
+    while not has_volume_replicas():  # noqa: ASYNC110 (the agents, which are made anew now and then, wake nobody)
+        await asyncio.sleep(POLL_S)
+    async with _run_subprocess(MONITOR_COMMAND) as signals, contextlib.AsyncExitStack() as inhibitor:
+        await inhibitor.enter_async_context(_run_subprocess(INHIBIT_COMMAND))
+        async for line in signals:
+            if SLEEP_SIGNAL not in line and WAKE_SIGNAL not in line:
+                continue
+            try:
+                await hand_over(SLEEP_SIGNAL in line)
+            except CollaError as error:
+                log.warning("volume handover at sleep or wake-up failed: %s", error)
+            await inhibitor.aclose()
+            if WAKE_SIGNAL in line:
+                await inhibitor.enter_async_context(_run_subprocess(INHIBIT_COMMAND))
+    log.info("cannot receive logind signals, so volumes are not handed over before sleep")
+
+
+@contextlib.asynccontextmanager
+async def _run_subprocess(command: Sequence[str]) -> AsyncIterator[asyncio.StreamReader]:
+    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
+    assert process.stdin is not None and process.stdout is not None
+    try:
+        yield process.stdout
+    finally:
+        process.stdin.close()
+        await process.wait()

@@ -1,0 +1,20 @@
+"""Stores and replicates the volumes of stateful services on this node.
+
+The core (`colla.core.volumes`) decides which node may write. This package performs the I/O.
+
+| file | owns |
+| --- | --- |
+| `manager.py` | `VolumeManager`: the interface for the rest of the node, effects, stream authorization |
+| `ingest.py` | the session with a capture sidecar: materializing, change batches, flush barriers |
+| `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
+| `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
+| `warm_cache.py` | plain-file copies of large volumes, for fast failover |
+| `store.py` | the multi-version SQLite file of a volume replica |
+| `snapshots/` | snapshots, export and restore |
+"""
+
+from colla.node.volumes.manager import ReadView, VolumeManager
+from colla.node.volumes.volume_replica import VolumeContext
+from colla.node.volumes.wire import VOLUME_STREAM, UploadLimiter
+
+__all__ = ["VOLUME_STREAM", "ReadView", "UploadLimiter", "VolumeContext", "VolumeManager"]

@@ -1,0 +1,393 @@
+"""The node's side of the session with a replica's capture sidecar (see `colla.capture.protocol`).
+
+The node materializes the volume into the live directories, stores the change batches that the sidecar sends,
+and issues flush barriers for the output gate.
+
+Invariants:
+- Changes are accepted only while this node is primary, and never again once the volume has reached a state
+  that this replica did not write.
+- A batch gets the next segment number when it is complete. A batch that changes nothing gets none.
+- Everything that the sidecar sends is untrusted input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from itertools import chain
+
+from colla.capture import protocol
+from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError, VolumeInventory, encode
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import WriteAcknowledged
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.model.volume import VolumeBallot, VolumePosition
+from colla.node.volumes import wire
+from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
+from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
+
+log = logging.getLogger(__name__)
+
+RETRY_FIRST_S, RETRY_MAX_S = 0.02, 1.0
+GATE_CLOSED_S_MAX = 15
+"""How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
+LAST_BATCH_TIMEOUT_S = 10.0
+"""How long to wait for data that is still in the socket after the replica has exited."""
+NOTICE_INTERVAL_S = 60.0
+SUPERSEDED = "another node has written to the volume in the meantime"
+
+
+class SidecarSocket:
+    """Sends and receives messages on a capture sidecar's Unix socket.
+
+    Methods raise `OSError` or `MalformedMessageError`. This class avoids asyncio streams, which would discard
+    the sidecar's last batch if a barrier is sent just after the sidecar exits.
+    """
+
+    def __init__(self) -> None:
+        self.socket = socket.socket(socket.AF_UNIX)
+        self.socket.setblocking(False)
+        self.pending: deque[protocol.CaptureMessage] = deque()
+        self._frames = protocol.CaptureFrameDecoder()
+        self._loop = asyncio.get_running_loop()
+
+    async def receive(self) -> protocol.CaptureMessage:
+        """Return the sidecar's next message. Raises `ConnectionResetError` if it has closed the socket."""
+        while not self.pending:
+            await asyncio.sleep(0)  # Yield, so that a busy sidecar cannot starve the event loop.
+            if not (data := await self._loop.sock_recv(self.socket, wire.CHUNK_BYTES)):
+                raise ConnectionResetError("the capture sidecar closed the connection")
+            self.pending.extend(self._frames.feed(data))
+        return self.pending.popleft()
+
+    async def send(self, frames: bytes) -> None:
+        """Send already encoded messages to the sidecar."""
+        await self._loop.sock_sendall(self.socket, frames)
+
+
+class ChangeIngest:
+    """Stores the file changes that one replica's capture sidecar reports, and gates the replica's responses.
+
+    It exists from the replica's launch until some time after its exit.
+    """
+
+    def __init__(self, volume_replica: VolumeReplica, get_socket_path: Callable[[], Awaitable[str]]) -> None:
+        """`get_socket_path` returns the path of the sidecar's socket or raises `CollaError`."""
+        self.volume_replica = volume_replica
+        self.capture_status: CaptureStatus | None = None
+        self.finished = False
+        """Whether the replica has exited and no more changes will arrive."""
+        self._get_socket_path, self._path = get_socket_path, ""
+        self._generation = volume_replica.generation
+        self._session: asyncio.Task[None] | None = None
+        self._connected = self._ending = self._ended = False
+        self._requested_barrier = self._sent_barrier = self._completed_barrier = self._failed_barrier = (
+            self._startup_barrier
+        ) = 0
+        """Sequence numbers of flush barriers."""
+        self._problem = ""
+        self._barrier_segment = 0
+        """The newest segment at the time when the last barrier completed."""
+        self._acknowledged_segment = volume_replica.head.position.number
+        self._last_notice_s = float("-inf")
+        self._failing_since_s: float | None = None
+        """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
+
+    @property
+    def superseded(self) -> bool:
+        """Whether the volume has since changed to a state that this replica did not write."""
+        return self._generation != self.volume_replica.generation
+
+    def resume(self) -> None:
+        """Connect to the sidecar, if this node is primary and no session is running."""
+        if self.volume_replica.role == "writes" and (self._session is None or self._session.done()):
+            self._acknowledged_segment = (
+                self._acknowledged_segment or self.volume_replica.head.position.number
+            )
+            self._session = self.volume_replica.fenceable_tasks.spawn(
+                self._run_sessions(self.volume_replica.ballot)
+            )
+
+    def on_replica_ready(self) -> None:
+        """Mark the writes made so far as startup writes, which do not count as acknowledged to a client."""
+        if not self._requested_barrier:
+            self._startup_barrier = self._request_barrier()
+
+    async def end(self) -> None:
+        """Finish after the replica has exited: wait until its last batch, if one arrives, is synced."""
+        volume_replica, self._ending = self.volume_replica, True
+        await volume_replica.wait_until(lambda: not self._connected, LAST_BATCH_TIMEOUT_S)
+        if self._session is not None and self._session.cancel():
+            await asyncio.wait([self._session])
+        try:
+            if volume_replica.role == "writes" and not self.finished:
+                await volume_replica.refresh_and_sync()
+        except CollaError as error:
+            volume_replica.on_session_failed(error)
+        self.finished = True
+        volume_replica.notify_waiters()
+
+    # -- output gate ----------------------------------------------------------------------------------------
+
+    def gate_closed_reason(self) -> str:
+        """Return why no traffic may reach or leave the replica, or "" if the output gate is open."""
+        return self.volume_replica.gate.closed_reason(self.volume_replica.context.boot_s()) or (
+            SUPERSEDED if self.superseded else ""
+        )
+
+    async def wait_replicated(self) -> None:
+        """Wait until the replica's writes so far are committed. See `VolumeManager.wait_replicated`."""
+        volume_replica, barrier = self.volume_replica, self._request_barrier()
+        await wait_at_gate(
+            volume_replica,
+            self._generation,
+            lambda: (
+                self._completed_barrier >= barrier
+                or self._ended
+                or self._failed_barrier >= barrier
+                or self.finished
+            ),
+        )
+        if self._completed_barrier < barrier and not self._ended:
+            reason = "the service exited before its writes were stored"
+            raise CollaError(
+                "volume_unavailable", self._problem if self._failed_barrier >= barrier else reason
+            )
+        number = self._barrier_segment
+        await wait_at_gate(
+            volume_replica,
+            self._generation,
+            lambda: volume_replica.gate.confirmed >= number and not self.gate_closed_reason(),
+        )
+        if number > self._acknowledged_segment:
+            self._acknowledged_segment = number
+            volume_replica.context.post(WriteAcknowledged(volume_replica.service))
+
+    def _request_barrier(self) -> int:
+        """Return the number of the next flush barrier. All callers share it until it is sent."""
+        if self._requested_barrier <= max(self._sent_barrier, self._failed_barrier):
+            self._requested_barrier += 1
+            self.volume_replica.notify_waiters()
+        return self._requested_barrier
+
+    async def _send_barriers(self, connection: SidecarSocket) -> None:
+        try:
+            while True:
+                self._sent_barrier = self._requested_barrier
+                if self._sent_barrier > self._completed_barrier:
+                    await connection.send(encode(protocol.FlushBarrier(self._sent_barrier)))
+                await self.volume_replica.wait_until(lambda: self._requested_barrier > self._sent_barrier)
+        except ConnectionError:
+            await asyncio.Future()  # Messages that the sidecar sent before closing must still be read.
+
+    # -- the session ----------------------------------------------------------------------------------------
+
+    async def _run_sessions(self, ballot: VolumeBallot) -> None:
+        volume_replica, pause_s = self.volume_replica, RETRY_FIRST_S
+        while volume_replica.ballot == ballot and not (self._ending or self._ended or self.superseded):
+            try:
+                async with volume_replica.write_lock:
+                    await self._connect(ballot)
+            except (MalformedMessageError, CorruptPageError) as error:
+                self._failed_barrier, self._problem = (
+                    self._requested_barrier,
+                    f"the service's writes cannot be stored: {error}",
+                )
+                self._notice(f"The service's writes cannot be stored: {error}")
+                volume_replica.notify_waiters()
+            except SESSION_ERRORS as error:
+                log.debug("volume of %s: capture session failed: %r", short_id(volume_replica.service), error)
+                volume_replica.on_session_failed(error)
+                self._on_session_failed()
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, RETRY_MAX_S)
+
+    def _on_session_failed(self) -> None:
+        """Fail pending barriers if sessions keep failing.
+
+        The gate stays open, so no other timeout applies.
+        """
+        if self._requested_barrier <= self._completed_barrier:
+            return
+        now_s, capture_error = (
+            self.volume_replica.context.boot_s(),
+            self.capture_status.error if self.capture_status else "",
+        )
+        self._failing_since_s = self._failing_since_s or now_s
+        if now_s - self._failing_since_s >= GATE_CLOSED_S_MAX:
+            self._failed_barrier, self._problem = (
+                self._requested_barrier,
+                capture_error or "the service's writes cannot be captured",
+            )
+            self.volume_replica.notify_waiters()
+
+    async def _connect(self, ballot: VolumeBallot) -> None:
+        volume_replica = self.volume_replica
+        self._path = self._path or await self._get_socket_path()
+        connection = SidecarSocket()
+        self._connected = True
+        try:
+            await asyncio.get_running_loop().sock_connect(connection.socket, self._path)
+            hello = await connection.receive()
+            if not isinstance(hello, protocol.SidecarHello):
+                raise MalformedMessageError("the sidecar did not start with a hello message")
+            await volume_replica.run(volume_replica.store.discard)
+            await volume_replica.refresh_and_sync()
+            unrepaired, listed = volume_replica.unrepaired, set(damaged := volume_replica.store.corrupt_pages)
+            cached_version, volume_replica.cached_version = volume_replica.cached_version, None
+            if hello.materialized:
+                await self._send(
+                    connection,
+                    (
+                        await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
+                    ).to_messages(),
+                )
+            else:
+                await self._materialize(
+                    connection, volume_replica.head, from_warm_cache=cached_version == volume_replica.head
+                )
+            # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
+            # with the store and restores it.
+            damage = volume_replica.wait_until(
+                lambda: volume_replica.unrepaired != unrepaired and set(damaged) - listed
+            )
+            await run_until_first_completes(
+                self._listen(connection, ballot), self._send_barriers(connection), damage
+            )
+        finally:
+            connection.socket.close()
+            self._connected = False
+            volume_replica.notify_waiters()
+
+    async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
+        while frames := await self.volume_replica.run(lambda: wire.encode_batch(messages)):
+            await connection.send(frames)
+
+    async def _materialize(
+        self, connection: SidecarSocket, head: VolumeVersion, *, from_warm_cache: bool
+    ) -> None:
+        wanted, existing = (
+            await self.volume_replica.build_inventory(head, invalidate_corrupt=False),
+            VolumeInventory(),
+        )
+        while not existing.receive(await connection.receive()):
+            pass
+        if from_warm_cache:
+            gone = map(
+                protocol.PathDeletion, sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True)
+            )
+            await self._send(
+                connection,
+                chain(gone, (one for one in wanted.to_messages() if one != protocol.InventoryEnd())),
+            )
+        elif head.position.number:
+            async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
+                await connection.send(b"".join(map(encode, portion)))
+        await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
+
+    async def _listen(self, connection: SidecarSocket, ballot: VolumeBallot) -> None:
+        volume_replica = self.volume_replica
+        while not self._ended:
+            message = await connection.receive()
+            if isinstance(message, FileChange | protocol.ConsistencyPoint):
+                batch = [message]
+                while (
+                    connection.pending
+                    and isinstance(batch[-1], FileChange)
+                    and isinstance(connection.pending[0], FileChange | protocol.ConsistencyPoint)
+                ):
+                    batch.append(connection.pending[0])
+                    connection.pending.popleft()
+                bytes_max = volume_replica.context.bytes_max(volume_replica.service)
+                volume_replica.advance(
+                    await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+                )
+            else:
+                self._on_message(message)
+
+    def _store_batch(
+        self,
+        batch: list[FileChange | protocol.ConsistencyPoint],
+        ballot: VolumeBallot,
+        bytes_max: int,
+        capacity_bytes: int,
+    ) -> VolumeVersion:
+        """Write changes to the store and commit them at a consistency point. Runs on the store's thread."""
+        store = self.volume_replica.store
+        head = store.metadata.head
+        if self.volume_replica.ballot != ballot:
+            return head  # Fenced: the start of this batch may have been discarded.
+        with store.transaction():
+            store.write([one for one in batch if isinstance(one, FileChange)], capacity_bytes)
+            tally = store.open_version.totals
+            # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
+            # that it replaces is deleted.
+            allowed = max(bytes_max, head.totals.size_bytes) * (2 if isinstance(batch[-1], FileChange) else 1)
+            if bytes_max and tally.size_bytes > allowed:
+                raise MalformedMessageError("it is more than `size` in [volume] allows")
+            if isinstance(batch[-1], FileChange):
+                return head
+            if tally == head.totals:
+                store.discard()
+                return head
+            return store.commit(VolumePosition(ballot, head.position.number + 1))
+
+    def _on_message(self, message: protocol.CaptureMessage) -> None:
+        match message:
+            case protocol.FlushBarrierAck(number, problem) if number <= self._sent_barrier:
+                self._failing_since_s = None
+                if problem:
+                    self._failed_barrier, self._problem = number, problem
+                else:
+                    self._completed_barrier, self._barrier_segment = (
+                        number,
+                        self.volume_replica.head.position.number,
+                    )
+                    if number == self._startup_barrier:
+                        self._acknowledged_segment = self._barrier_segment
+            case protocol.WorkloadExited():
+                self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
+            case CaptureStatus(error=capture_error):
+                if capture_error and (
+                    self.capture_status is None or capture_error != self.capture_status.error
+                ):
+                    self._notice(capture_error)
+                self.capture_status = message
+            case _:
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message")
+        self.volume_replica.notify_waiters()
+
+    def _notice(self, text: str) -> None:
+        context = self.volume_replica.context
+        if context.boot_s() - self._last_notice_s >= NOTICE_INTERVAL_S:
+            self._last_notice_s = context.boot_s()
+            context.notify(LocalEvent("volume_capture_failed", text, self.volume_replica.service))
+
+
+async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:
+    """Wait until `predicate` is true, provided that this node remains the volume's primary.
+
+    Raises:
+        CollaError: `volume_unavailable` if the primary lease is lost, the volume is no longer at
+            `generation`, or the output gate stays closed for `GATE_CLOSED_S_MAX` seconds.
+    """
+    reason, closed_s = "", 0
+
+    def decided() -> bool:
+        nonlocal reason
+        if volume_replica.generation != generation or volume_replica.gate.lost:
+            reason = volume_replica.gate.closed or SUPERSEDED
+        return bool(reason) or predicate()
+
+    while not reason and not await volume_replica.wait_until(decided, 1.0):
+        closed_reason = volume_replica.gate.closed_reason(volume_replica.context.boot_s())
+        closed_s = closed_s + 1 if closed_reason else 0
+        if closed_s >= GATE_CLOSED_S_MAX:
+            reason = closed_reason
+    if reason:
+        raise CollaError("volume_unavailable", reason)

@@ -1,0 +1,651 @@
+"""Manages all volume replicas on this node.
+
+The manager performs the core's `VolumeEffect`s, serves the replication streams that the core has authorized,
+and is the interface for the rest of the node. Each service has a directory with its store file. If the
+service has run here, that directory also holds the live directories, which only the capture sidecar inspects.
+
+Invariant: the effects for one volume replica are performed in order, but a fence takes effect as soon as it
+is requested.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar, assert_never
+
+from colla.capture import protocol
+from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError
+from colla.core.contract.effects import (
+    BecomePrimary,
+    DropVolumeReplica,
+    FenceVolume,
+    FetchVolumeState,
+    LocalEvent,
+    ReplicateFromPrimary,
+    ReplicateToStandbys,
+    SaveBranch,
+    SetOutputGate,
+    VolumeEffect,
+)
+from colla.core.contract.events import (
+    CoreRequest,
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+    WriteAcknowledged,
+)
+from colla.core.volumes.requests import SuspendProgram
+from colla.environments.runtime import remove_tree
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
+from colla.model.volume import NO_POSITION, GateState, VolumePosition
+from colla.node.background import BackgroundTasks
+from colla.node.durable_files import sync_directory
+from colla.node.links import LinkStream
+from colla.node.volumes import replication, wire
+from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
+from colla.node.volumes.warm_cache import LIVE_DIRECTORY, WarmCache
+
+log = logging.getLogger(__name__)
+
+TEMPORARY_PREFIX = "spare-"
+"""The name prefix of directories that are being staged or deleted. They are removed at startup."""
+SALVAGED_DIRECTORY = "damaged"
+"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
+ENDED_REPLICAS_MAX = 1024
+"""How many ended replicas are remembered, because their responses may still be in flight."""
+OPEN_TIMEOUT_S = 10.0
+STREAMS_MAX = 8
+"""How many streams one volume replica serves concurrently."""
+COMMIT_WAIT_S = 3.0
+SUSPEND_S = 600.0
+
+T = TypeVar("T")
+AwaitedVolumeEffect = (
+    FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
+)
+
+
+class ReadView:
+    """A read-only view of a volume at one point in time. Later writes do not affect it."""
+
+    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
+        self._volume_replica, self._store, self._version = volume_replica, volume_replica.store, version
+        self.position = version.position
+        self.size_bytes = version.totals.size_bytes
+
+    async def changes(self) -> AsyncIterator[FileChange]:
+        """Yield the volume's full contents in path order: each entry, followed by its non-zero pages.
+
+        Raises:
+            CollaError: The stored data is corrupt or cannot be read.
+        """
+        # Listing verifies the rows against the digest.
+        await self._volume_replica.build_inventory(self._version, invalidate_corrupt=False, store=self._store)
+        async for batch in self._volume_replica.read(
+            self._version, self._store.plan_changes(0, self._version.number), self._store
+        ):
+            for change in batch:
+                yield change
+
+
+class VolumeManager:
+    """Owns this node's volume replicas, performs the core's volume effects and serves replication."""
+
+    def __init__(
+        self, directory: Path, context: VolumeContext, submit: Callable[[CoreRequest], Awaitable[Any]]
+    ) -> None:
+        self._directory, self._context, self._submit = directory, context, submit
+        self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
+        self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._fence_counts: Counter[ServiceId] = Counter()
+        self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
+        self._senders: defaultdict[ServiceId, dict[NodeId, asyncio.Task[None]]] = defaultdict(dict)
+        self._streams: Counter[ServiceId] = Counter()
+        self._ingests: dict[ReplicaId, ChangeIngest] = {}
+        self._latest_ingest: dict[ServiceId, ChangeIngest] = {}
+        self._background = BackgroundTasks()
+        self._warm_caches: dict[ServiceId, WarmCache] = {}
+        self._loop = asyncio.get_running_loop()
+        for left in (
+            *directory.glob(f"{TEMPORARY_PREFIX}*"),
+            *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
+        ):
+            self._background.spawn(_delete(left))
+
+    async def close(self) -> None:
+        """Fence all volume replicas, stop their background tasks and close their files."""
+        self.fence_all()
+        await self._background.cancel_and_wait()
+        for volume_replica in list(self._volume_replicas.values()):
+            await volume_replica.fenceable_tasks.cancel_and_wait()
+            await volume_replica.close()
+
+    def get_volume_replica(self, service: ServiceId) -> VolumeReplica:
+        """Return the service's volume replica on this node, creating an in-memory one without data if
+        needed.
+        """
+        if service not in self._volume_replicas:
+            self._volume_replicas[service] = VolumeReplica(
+                service, self._directory / service.hex(), self._context, self.disk_bytes
+            )
+        return self._volume_replicas[service]
+
+    def services(self) -> tuple[ServiceId, ...]:
+        """Return the services whose volume is stored and open on this node."""
+        return tuple(
+            service for service, volume_replica in self._volume_replicas.items() if volume_replica.exists
+        )
+
+    def disk_bytes(self) -> int:
+        """Return the disk space that all volume replicas on this node use, in bytes."""
+        return sum(volume_replica.disk_bytes for volume_replica in self._volume_replicas.values())
+
+    # -- the core's effects ---------------------------------------------------------------------------------
+
+    def perform(self, effect: VolumeEffect) -> None:
+        """Start performing `effect` and return immediately. Any outcome is posted to the core as an event."""
+        volume_replica = self.get_volume_replica(effect.service)
+        if isinstance(effect, SetOutputGate):
+            volume_replica.gate = effect.gate
+            if effect.gate.confirmed >= 0:
+                volume_replica.mark_committed(VolumePosition(effect.gate.ballot, effect.gate.confirmed))
+            volume_replica.notify_waiters()
+        elif isinstance(effect, ReplicateToStandbys):
+            self._replication_targets[volume_replica.service] = effect
+            self._update_senders(volume_replica)
+        elif isinstance(effect, AwaitedVolumeEffect):
+            if isinstance(effect, FenceVolume):
+                self._fence_counts[volume_replica.service] += 1
+                volume_replica.fence()
+            self._background.spawn(
+                self._perform_and_report(volume_replica, effect, self._fence_counts[volume_replica.service])
+            )
+        else:
+            raise TypeError(f"unsupported volume effect: {effect!r}")
+
+    def fence_all(self) -> None:
+        """Fence every volume replica and close its output gate, because the core has stopped."""
+        for volume_replica in self._volume_replicas.values():
+            self._fence_counts[volume_replica.service] += 1
+            volume_replica.gate = GateState()
+            volume_replica.fence()
+
+    async def _perform_and_report(
+        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, fence_count: int
+    ) -> None:
+        async with self._locks[volume_replica.service]:
+            try:
+                if not isinstance(effect, SaveBranch):
+                    volume_replica.fence()
+                    await volume_replica.fenceable_tasks.cancel_and_wait()
+                await volume_replica.open(
+                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary)
+                )
+                await volume_replica.refresh_and_sync()
+                self._ensure_warm_cache(volume_replica)
+                await self._apply_effect(
+                    volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
+                )
+            except Exception as error:
+                if not isinstance(error, SESSION_ERRORS):
+                    log.exception("internal error while performing %s", type(effect).__name__)
+                volume_replica.fence()
+                volume_replica.on_session_failed(error)
+                self._context.post(
+                    VolumeOperationFailed(effect.id, str(error) or "the other node stopped responding")
+                )
+            else:
+                self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
+
+    async def _apply_effect(
+        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
+    ) -> None:
+        match effect:
+            case FenceVolume(reader=reader):
+                volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
+            case FetchVolumeState(source=source, position=position):
+                if is_superseded():
+                    raise _fenced_error()
+                volume_replica.authorized_peers = (source,)
+                await _run_fenceable(volume_replica, replication.fetch(volume_replica, source, position))
+                await volume_replica.sync()
+            case ReplicateFromPrimary(ballot=ballot):
+                if not is_superseded():
+                    volume_replica.role, volume_replica.ballot, volume_replica.authorized_peers = (
+                        "follows",
+                        ballot,
+                        (ballot.node,),
+                    )
+            case BecomePrimary(ballot=ballot, ancestors=ancestors):
+                if ancestors and ancestors[-1] != volume_replica.head.position:
+                    # The store was found corrupt and reset after the election. Under the new ballot, its
+                    # empty state would override every other volume replica.
+                    raise CollaError(
+                        "volume_corrupt",
+                        "The volume replica on this node changed unexpectedly during the election and "
+                        "may be corrupt.",
+                        "Check this node's disk.",
+                    )
+                _salvage_live_directory(volume_replica)
+                await volume_replica.run(volume_replica.store.discard)
+                await volume_replica.run(
+                    partial(
+                        volume_replica.store.commit,
+                        VolumePosition(ballot, volume_replica.head.position.number),
+                    )
+                )
+                await volume_replica.refresh_and_sync()
+                if not is_superseded():
+                    volume_replica.role, volume_replica.ballot = "writes", ballot
+                    self._update_senders(volume_replica)
+                    if ingest := self._latest_ingest.get(volume_replica.service):
+                        ingest.resume()
+            case SaveBranch():
+                if volume_replica.exists:
+                    await volume_replica.save_branch(effect.why, effect.answers, effect.until_ms)
+            case DropVolumeReplica():
+                await self._drop(
+                    volume_replica, including_branches=effect.branches or not volume_replica.branches
+                )
+            case _:
+                assert_never(effect)
+        volume_replica.notify_waiters()
+
+    def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
+        def free_bytes() -> int:
+            taken = self.disk_bytes() + sum(one.size_bytes for one in self._warm_caches.values())
+            return self._context.contributed_bytes() - taken
+
+        def idle() -> bool:
+            return (
+                volume_replica.service not in self._latest_ingest
+                or self._latest_ingest[volume_replica.service].finished
+            )
+
+        if volume_replica.exists and volume_replica.service not in self._warm_caches:
+            self._warm_caches[volume_replica.service] = WarmCache(
+                volume_replica, free_bytes, idle, self._delete_in_background
+            )
+            self._background.spawn(self._warm_caches[volume_replica.service].run())
+
+    def _update_senders(self, volume_replica: VolumeReplica) -> None:
+        wanted, senders = (
+            self._replication_targets.get(volume_replica.service),
+            self._senders[volume_replica.service],
+        )
+        if wanted is None or volume_replica.role != "writes" or volume_replica.ballot != wanted.ballot:
+            return
+        volume_replica.authorized_peers = wanted.standbys
+        for node in [
+            node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
+        ]:
+            senders.pop(node).cancel()
+        for node in wanted.standbys:
+            if node not in senders:
+                senders[node] = volume_replica.fenceable_tasks.spawn(
+                    replication.ReplicationSender(volume_replica, node).run()
+                )
+
+    async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:
+        volume_replica.generation += 1
+        if including_branches:
+            await volume_replica.close()
+        else:
+            volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
+            volume_replica.mark_committed(NO_POSITION)
+            await volume_replica.sync()
+        await volume_replica.run(
+            partial(
+                self._delete_in_background,
+                volume_replica.directory if including_branches else volume_replica.directory / LIVE_DIRECTORY,
+            )
+        )
+        if self._directory.exists():
+            await volume_replica.run(partial(sync_directory, self._directory))
+
+    def _delete_in_background(self, directory: Path) -> None:
+        """Rename the directory away immediately and delete it in the background.
+
+        Thread-safe; raises `OSError`.
+        """
+        if directory.exists():
+            # Rename it within its parent. Moving it elsewhere requires write permission on the directory
+            # itself, which directories owned by containers do not grant.
+            renamed = directory.rename(directory.with_name(_temporary_name()))
+            self._loop.call_soon_threadsafe(lambda: self._background.spawn(_delete(renamed)))
+
+    # -- replication streams --------------------------------------------------------------------------------
+
+    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
+        """Serve a replication stream that `peer` opened.
+
+        The stream is closed without reading or changing any data unless the core has authorized that peer.
+        """
+        volume_replica = None
+        async with contextlib.aclosing(wire.ReplicationChannel(stream, self._context.upload)) as channel:
+            try:
+                request = await channel.receive(
+                    wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
+                )
+                if not isinstance(request, wire.StartReplication | wire.FetchStateRequest | wire.PageRequest):
+                    raise MalformedMessageError("the stream does not start with a request")
+                volume_replica = self._volume_replicas.get(request.service)
+                if (
+                    volume_replica is not None
+                    and peer in volume_replica.authorized_peers
+                    and self._streams[volume_replica.service] < STREAMS_MAX
+                ):
+                    self._streams[volume_replica.service] += 1
+                    try:
+                        await _serve(volume_replica, request, channel)
+                    finally:
+                        self._streams[volume_replica.service] -= 1
+            except SESSION_ERRORS as error:
+                level = logging.WARNING if isinstance(error, MalformedMessageError) else logging.DEBUG
+                log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
+                if volume_replica is not None:
+                    volume_replica.on_session_failed(error)
+
+    # -- running replicas -----------------------------------------------------------------------------------
+
+    async def prepare_live_directory(self, service: ServiceId) -> Path:
+        """Return the directory that will hold the volume's files for a replica that is about to start.
+
+        If the service has a warm cache, the cache is moved there first.
+        """
+        volume_replica, warm_cache = self.get_volume_replica(service), self._warm_caches.get(service)
+        volume_replica.cached_version = await warm_cache.promote() if warm_cache else None
+        return volume_replica.directory / LIVE_DIRECTORY
+
+    def attach(
+        self, service: ServiceId, replica: ReplicaId, get_socket_path: Callable[[], Awaitable[str]]
+    ) -> None:
+        """Start capturing the writes of a stateful replica that was just started or recovered.
+
+        Args:
+            get_socket_path: Returns the path of the Unix socket of the replica's capture sidecar.
+        """
+        if replica not in self._ingests:
+            for old in [one for one, ingest in self._ingests.items() if ingest.finished][
+                :-ENDED_REPLICAS_MAX
+            ]:
+                del self._ingests[old]
+            ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
+                self.get_volume_replica(service), get_socket_path
+            )
+            ingest.resume()
+
+    def on_replica_ready(self, replica: ReplicaId) -> None:
+        """Record that the replica has finished starting and now serves requests."""
+        if ingest := self._ingests.get(replica):
+            ingest.on_replica_ready()
+
+    async def on_replica_ended(self, replica: ReplicaId) -> None:
+        """Record that the replica has exited, and wait until its last writes are synced and reported to the
+        core.
+        """
+        if ingest := self._ingests.get(replica):
+            await ingest.end()
+
+    def has_hosted_replica(self, service: ServiceId) -> bool:
+        """Return whether a stateful replica of the service has run on this node since the node started."""
+        return service in self._latest_ingest
+
+    def gate_closed_reason(self, service: ServiceId, replica: ReplicaId) -> str:
+        """Return why requests must not reach the replica, or "" if they may or if it has no volume."""
+        ingest = self._ingests.get(replica)
+        return ingest.gate_closed_reason() if ingest and ingest.volume_replica.service == service else ""
+
+    async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
+        """Wait until everything the replica has written so far is committed and the output gate is open.
+
+        Returns at once for a replica without a volume. Slow replication has no timeout.
+
+        Raises:
+            CollaError: `volume_unavailable` if this node stops being primary, capture fails, or the gate
+                stays closed for 15 s. The message is a sentence fragment. The caller must then discard the
+                pending response.
+
+        Source: output commit (Remus, NSDI 2008).
+        """
+        ingest = self._ingests.get(replica)
+        if ingest and ingest.volume_replica.service == service:
+            await ingest.wait_replicated()
+
+    def capture_status(self, service: ServiceId) -> CaptureStatus | None:
+        """Return the capture sidecar's latest status report, or None if the service is not running here."""
+        ingest = self._latest_ingest.get(service)
+        return ingest.capture_status if ingest and not ingest.finished else None
+
+    # -- user operations ------------------------------------------------------------------------------------
+
+    async def _open_existing(self, service: ServiceId) -> VolumeReplica:
+        volume_replica = self.get_volume_replica(service)
+        if not volume_replica.exists:
+            async with self._locks[service]:
+                await volume_replica.open(create=False)
+        return volume_replica
+
+    async def drop_branch(self, service: ServiceId, name: str) -> None:
+        """Delete a branch of the service's volume.
+
+        Raises `CollaError` (`no_such_branch`) if it is not here.
+        """
+        volume_replica = await self._open_existing(service)
+        _find_branch(volume_replica, name)
+        await volume_replica.drop_branches(lambda branch: branch.name == name)
+
+    @contextlib.asynccontextmanager
+    async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:
+        """Pin and yield a view of the named branch or, by default, of the volume's committed state.
+
+        If this node does not know the commit position, the view shows the newest local state, which includes
+        every committed write.
+
+        Raises:
+            CollaError: `no_data` or `no_such_branch`.
+        """
+        volume_replica = await self._open_existing(service)
+        with volume_replica.pinned(
+            _find_branch(volume_replica, branch) if branch else volume_replica.head
+        ) as version:
+            is_committed = branch or await volume_replica.wait_until(
+                lambda: volume_replica.role == "fenced" or volume_replica.committed.number >= version.number,
+                COMMIT_WAIT_S,
+            )
+            knows_committed = (
+                volume_replica.role == "writes"
+                and volume_replica.committed.position
+                == VolumePosition(volume_replica.ballot, volume_replica.gate.confirmed)
+            )
+            with volume_replica.pinned(
+                volume_replica.committed if knows_committed and not is_committed else version
+            ) as chosen:
+                yield ReadView(volume_replica, chosen)
+
+    async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange], reason: str) -> str:
+        """Replace the volume's contents with `full_tree` and wait for the commit. Call this on the primary.
+
+        The service is suspended only after the new contents have been read and validated.
+
+        Args:
+            full_tree: The complete new contents. Any exception that it raises is propagated.
+            reason: The description of the branch that preserves the previous contents.
+
+        Returns:
+            The name of that branch, or "" if the volume had never been written.
+
+        Raises:
+            CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
+        """
+        volume_replica, directory = await self._open_existing(service), self._directory / _temporary_name()
+        staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
+        try:
+            version = await _stage(volume_replica, staged, full_tree)
+            try:
+                await self._submit(SuspendProgram(service, SUSPEND_S))
+                return await _run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
+            finally:
+                # If the request is refused, there is no suspension to lift.
+                with contextlib.suppress(CollaError):
+                    await self._submit(SuspendProgram(service, 0))
+        finally:
+            await volume_replica.run(staged.close)
+            await _delete(directory)
+
+
+def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
+    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
+
+    They may hold the last intact copy of the data, and the next materialization would empty them.
+    """
+    live, salvaged = volume_replica.directory / LIVE_DIRECTORY, volume_replica.directory / SALVAGED_DIRECTORY
+    if (
+        volume_replica.head.position == NO_POSITION
+        and (volume_replica.directory / CORRUPT_STORE_FILE).exists()
+        and live.exists()
+        and not salvaged.exists()
+    ):
+        live.rename(salvaged)
+        text = (
+            f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
+            "recover them, pack the directories there with tar and run `colla volume restore --from`."
+        )
+        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
+
+
+async def _serve(
+    volume_replica: VolumeReplica,
+    request: wire.StartReplication | wire.FetchStateRequest | wire.PageRequest,
+    channel: wire.ReplicationChannel,
+) -> None:
+    match request:
+        case wire.StartReplication(ballot=ballot):
+            if volume_replica.role == "follows" and volume_replica.ballot == ballot:
+                # The previous stream may not have noticed yet that it is dead.
+                volume_replica.fenceable_tasks.cancel()
+                await _run_fenceable(
+                    volume_replica, replication.receive_from_primary(volume_replica, channel)
+                )
+        case wire.FetchStateRequest(position=position):
+            if volume_replica.role == "fenced" and volume_replica.head.position == position:
+                await _run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
+        case wire.PageRequest(page=page):
+            await channel.send(
+                wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))
+            )
+            await channel.wait_closed()
+        case _:
+            assert_never(request)
+
+
+async def _run_fenceable(volume_replica: VolumeReplica, work: Coroutine[Any, Any, T]) -> T:
+    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens."""
+    outcome: list[T | Exception] = []
+
+    async def fenceable() -> None:
+        try:
+            async with volume_replica.write_lock:
+                outcome.append(await work)
+        except Exception as error:
+            outcome.append(error)
+
+    running = volume_replica.fenceable_tasks.spawn(fenceable())
+    running.add_done_callback(lambda _: work.close())
+    try:
+        await asyncio.wait([running])
+    finally:
+        running.cancel()
+    result = outcome[0] if outcome else _fenced_error()
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+async def _stage(
+    volume_replica: VolumeReplica, staged: VolumeStore, full_tree: AsyncIterable[FileChange]
+) -> VolumeVersion:
+    batch: list[FileChange] = []
+    bytes_max, batch_bytes = volume_replica.context.bytes_max(volume_replica.service), 0
+
+    async def flush() -> None:
+        await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
+        if 0 < bytes_max < staged.open_version.totals.size_bytes:
+            hint = "Raise `size` in [volume] and deploy again."
+            raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
+
+    try:
+        async for change in full_tree:
+            frame = protocol.encode(change)
+            protocol.decode(frame[protocol.LENGTH.size :])
+            batch.append(change)
+            if (batch_bytes := batch_bytes + len(frame)) >= wire.CHUNK_BYTES:
+                await flush()
+                batch, batch_bytes = [], 0
+        await flush()
+    except MalformedMessageError as error:
+        raise CollaError(
+            "bad_volume_data", f"The data cannot be stored in the volume: {error}.", "Nothing was changed."
+        ) from error
+    return await volume_replica.run(partial(staged.commit, NO_POSITION))
+
+
+async def _replace(
+    volume_replica: VolumeReplica, staged: VolumeStore, version: VolumeVersion, reason: str
+) -> str:
+    if volume_replica.role != "writes":
+        raise _fenced_error()
+    volume_replica.generation += 1
+    await volume_replica.run(volume_replica.store.discard)
+    await volume_replica.refresh_and_sync()
+    current, wanted = (
+        await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True),
+        await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged),
+    )
+    async for batch in volume_replica.read(version, diff_inventories(current, wanted), staged):
+        await volume_replica.write(partial(volume_replica.store.write, batch))
+    name = await volume_replica.save_branch(reason) if volume_replica.head.position.number else ""
+    position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
+    volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
+    await wait_at_gate(
+        volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= position.number
+    )
+    volume_replica.context.post(WriteAcknowledged(volume_replica.service))
+    return name
+
+
+def _find_branch(volume_replica: VolumeReplica, name: str) -> VolumeVersion:
+    for branch, version in volume_replica.branches:
+        if branch.name == name:
+            return version
+    raise CollaError(
+        "no_such_branch", f"This node has no branch named {name!r}.", "`colla volume inspect` lists them."
+    )
+
+
+def _temporary_name() -> str:
+    return TEMPORARY_PREFIX + secrets.token_hex(8)
+
+
+def _fenced_error() -> CollaError:
+    return CollaError(
+        "no_primary",
+        "The volume's primary changed during the operation.",
+        "Check the volume with `colla volume inspect`, then try again.",
+    )
+
+
+async def _delete(directory: Path) -> None:
+    try:
+        await asyncio.to_thread(remove_tree, directory)
+    except (OSError, RecursionError) as error:
+        log.warning("cannot delete the unused directory %s: %s", directory, error)

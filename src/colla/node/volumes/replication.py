@@ -1,0 +1,287 @@
+"""Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
+
+This resembles log shipping, but a segment is the difference between any two states. `wire.py` defines the
+messages.
+
+Every session starts from what the receiver actually has, identified by its digest or compared block by block,
+and never from a remembered position. Each standby is served from disk at its own pace, so a slow standby gets
+fewer, larger segments and does not delay the others. A segment is accepted only if it produces the sender's
+digest. The received part of an interrupted segment is not sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+
+from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, VolumeInventory
+from colla.core.contract.events import SegmentStored
+from colla.model.ids import NodeId, short_id
+from colla.model.volume import VolumeBallot, VolumePosition
+from colla.node.volumes import wire
+from colla.node.volumes.store import PlannedChange, VolumeVersion, diff_inventories
+from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
+from colla.node.volumes.wire import ReplicationChannel
+
+log = logging.getLogger(__name__)
+
+IN_FLIGHT_MAX = 16
+"""The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
+RETRY_FIRST_S, RETRY_MAX_S = 0.05, 2.0
+COMMIT_NOTICE_DELAY_S = 0.2
+"""The commit position is sent with the next segment, or on its own after this delay."""
+
+
+# -- sending
+# --------------------------------------------------------------------------------------------------
+
+
+class ReplicationSender:
+    """Streams the primary's writes to one standby and reports its acknowledgments to the core."""
+
+    def __init__(self, volume_replica: VolumeReplica, node: NodeId) -> None:
+        self._volume_replica, self._node, self._ballot = volume_replica, node, volume_replica.ballot
+        self._sent: deque[VolumeVersion] = deque()
+        """The last acknowledged version and all versions sent since. They are pinned."""
+        self._pause_s = RETRY_FIRST_S
+
+    async def run(self) -> None:
+        """Replicate, reconnecting after failures, until canceled, the ballot changes or the local
+        disk fails.
+        """
+        volume_replica = self._volume_replica
+        try:
+            while volume_replica.ballot == self._ballot:
+                try:
+                    async with volume_replica.connect(
+                        self._node, wire.StartReplication(volume_replica.service, self._ballot)
+                    ) as channel:
+                        await self._replicate(channel)
+                except SESSION_ERRORS as error:
+                    if self._pause_s == RETRY_FIRST_S:
+                        log.info(
+                            "volume of %s: replication to %s failed: %r",
+                            short_id(volume_replica.service),
+                            short_id(self._node),
+                            error,
+                        )
+                    volume_replica.on_session_failed(error)
+                await asyncio.sleep(self._pause_s)
+                self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
+        finally:
+            self._unpin(len(self._sent))
+
+    def _pin(self, version: VolumeVersion) -> VolumeVersion:
+        self._volume_replica.pins[version.number] += 1
+        self._sent.append(version)
+        return version
+
+    def _unpin(self, count: int) -> None:
+        for _ in range(count):
+            self._volume_replica.pins[self._sent.popleft().number] -= 1
+
+    async def _replicate(self, channel: ReplicationChannel) -> None:
+        base = self._volume_replica.find_by_digest(
+            (await channel.receive(wire.ReceiverDigest)).digest, *self._sent
+        )
+        self._unpin(len(self._sent))
+        await _send_first_segment(
+            self._volume_replica, channel, base and self._pin(base), self._pin(self._volume_replica.head)
+        )
+        await run_until_first_completes(self._receive_acks(channel), self._send(channel))
+
+    async def _send(self, channel: ReplicationChannel) -> None:
+        volume_replica, sent, announced = self._volume_replica, self._sent, -1
+
+        def can_send() -> bool:
+            return volume_replica.head != sent[-1] and len(sent) <= IN_FLIGHT_MAX
+
+        while True:
+            if await volume_replica.wait_until(can_send, COMMIT_NOTICE_DELAY_S):
+                announced = _committed_segment(volume_replica)
+                with volume_replica.pinned(sent[-1]) as base:
+                    head = self._pin(volume_replica.head)
+                    await _send_segment(
+                        volume_replica,
+                        channel,
+                        base.number,
+                        head,
+                        volume_replica.store.plan_changes(base.number, head.number),
+                    )
+            elif announced != _committed_segment(volume_replica):
+                await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
+            else:
+                await volume_replica.wait_until(
+                    partial(
+                        lambda known: can_send() or known != _committed_segment(volume_replica), announced
+                    )
+                )
+
+    async def _receive_acks(self, channel: ReplicationChannel) -> None:
+        volume_replica = self._volume_replica
+        while True:
+            position = VolumePosition(self._ballot, (await channel.receive(wire.SegmentAck, None)).number)
+            indexes = [index for index, one in enumerate(self._sent) if one.position == position]
+            if not indexes:
+                raise MalformedMessageError("the standby acknowledged a segment that was not sent")
+            self._unpin(indexes[-1])
+            self._pause_s = RETRY_FIRST_S
+            volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
+            volume_replica.notify_waiters()
+
+
+def _committed_segment(volume_replica: VolumeReplica) -> int:
+    return volume_replica.gate.confirmed if volume_replica.gate.ballot == volume_replica.ballot else -1
+
+
+async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+    """Send the newest local state of the volume to a node that is fetching it."""
+    base = volume_replica.find_by_digest((await channel.receive(wire.ReceiverDigest)).digest)
+    with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
+        await _send_first_segment(volume_replica, channel, base, head)
+    await channel.wait_closed()
+
+
+async def _send_first_segment(
+    volume_replica: VolumeReplica,
+    channel: ReplicationChannel,
+    base: VolumeVersion | None,
+    head: VolumeVersion,
+) -> None:
+    await channel.send(wire.TransferStart(compare=base is None))
+    if base is not None:
+        await _send_segment(
+            volume_replica,
+            channel,
+            base.number,
+            head,
+            volume_replica.store.plan_changes(base.number, head.number),
+        )
+        return
+    wanted, remote, frames = (
+        await volume_replica.build_inventory(head, invalidate_corrupt=False),
+        VolumeInventory(),
+        CaptureFrameDecoder(),
+    )
+
+    def is_last_chunk(listing: wire.InventoryChunk) -> bool:
+        return any(map(remote.receive, frames.feed(wire.decompress(listing.frames))))
+
+    while not await volume_replica.run(partial(is_last_chunk, await channel.receive(wire.InventoryChunk))):
+        pass
+    await _send_segment(volume_replica, channel, 0, head, diff_inventories(remote, wanted))
+
+
+async def _send_segment(
+    volume_replica: VolumeReplica,
+    channel: ReplicationChannel,
+    base: int,
+    head: VolumeVersion,
+    plan: Iterator[PlannedChange],
+) -> None:
+    batches = wire.PlanBatches(plan)
+    while not batches.exhausted:
+        packed = await volume_replica.run(
+            lambda: wire.encode_chunk(volume_replica.store, base, head.number, batches.current())
+        )
+        batches.advance()
+        end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None
+        await channel.send(wire.SegmentChunk(*packed, end, _committed_segment(volume_replica)))
+
+
+# -- receiving
+# ------------------------------------------------------------------------------------------------
+
+
+async def receive_from_primary(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+    """Apply the primary's segments and acknowledge them once synced, until the channel closes."""
+    ballot, segment_complete = volume_replica.ballot, asyncio.Event()
+
+    async def receive() -> None:
+        while True:
+            message = await channel.receive(wire.ReplicationMessage, None)
+            if isinstance(message, wire.CommitNotice):
+                volume_replica.mark_committed(VolumePosition(ballot, message.number))
+            elif not isinstance(message, wire.SegmentChunk):
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
+            elif await _apply_chunk(volume_replica, message, ballot):
+                volume_replica.mark_committed(VolumePosition(ballot, message.committed))
+                segment_complete.set()
+
+    async def acknowledge() -> None:
+        await segment_complete.wait()
+        next_position = volume_replica.head.position
+
+        def is_synced() -> bool:
+            return (
+                volume_replica.synced.position.ballot == ballot
+                and volume_replica.synced.position >= next_position
+            )
+
+        while await volume_replica.wait_until(is_synced):
+            next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
+            await channel.send(wire.SegmentAck(next_position.number - 1))
+
+    await _send_local_state(volume_replica, channel)
+    await run_until_first_completes(receive(), acknowledge())
+
+
+async def fetch(volume_replica: VolumeReplica, source: NodeId, position: VolumePosition) -> None:
+    """Make the local volume replica identical to the one on `source`, which must be at `position`."""
+    async with volume_replica.connect(
+        source, wire.FetchStateRequest(volume_replica.service, position)
+    ) as channel:
+        await _send_local_state(volume_replica, channel)
+        while True:
+            chunk = await channel.receive(wire.SegmentChunk)
+            if chunk.end is not None and chunk.end.number != position.number:
+                raise MalformedMessageError("the peer sent a different state than the requested one")
+            if await _apply_chunk(volume_replica, chunk, position.ballot):
+                return
+
+
+async def _send_local_state(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+    await volume_replica.refresh_and_sync()
+    store = volume_replica.store
+    needs_comparison = (
+        store.metadata.uncommitted is not None or store.corrupt_pages or volume_replica.needs_comparison
+    )
+    await channel.send(wire.ReceiverDigest(b"" if needs_comparison else volume_replica.head.totals.digest))
+    if (await channel.receive(wire.TransferStart)).compare:
+        messages = (
+            await volume_replica.build_inventory(store.open_version, invalidate_corrupt=True)
+        ).to_messages()
+        while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
+            await channel.send(wire.InventoryChunk(await volume_replica.run(partial(wire.compress, frames))))
+        volume_replica.needs_comparison = False
+
+
+async def _apply_chunk(volume_replica: VolumeReplica, chunk: wire.SegmentChunk, ballot: VolumeBallot) -> bool:
+    """Apply one chunk of a segment, and return whether it completed the segment."""
+    store, end = volume_replica.store, chunk.end
+
+    def apply(capacity_bytes: int) -> VolumeVersion:
+        head = store.metadata.head
+        with store.transaction():
+            store.write(wire.decode_chunk(store, chunk), capacity_bytes)
+            if end is None:
+                return head
+            if end.digest != store.open_version.totals.digest:
+                raise MalformedMessageError("the segment does not produce the digest that it announces")
+            if (
+                head.position.ballot == ballot
+                and end.number < head.position.number
+                and volume_replica.role == "follows"
+            ):
+                raise MalformedMessageError("the segment is older than the current state")
+            return store.commit(VolumePosition(ballot, end.number))
+
+    try:
+        volume_replica.advance(await volume_replica.write(apply))
+    except MalformedMessageError:
+        volume_replica.needs_comparison = True
+        raise
+    return end is not None

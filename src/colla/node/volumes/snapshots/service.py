@@ -1,0 +1,466 @@
+"""Takes, prunes and restores volume snapshots, serves snapshot RPCs, and purges the trash.
+
+Invariants:
+- A snapshot gets its name only after each of its objects is stored by at least one repository.
+- A service's snapshots are stored one at a time, and each captures the state at the time of its request.
+- A node whose clock disagrees with the others neither prunes nor purges.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from colla.api.types import TRASH_RETENTION_DAYS, ApiError
+from colla.capture.protocol import FileChange
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import CoreEvent, ObjectStored
+from colla.core.node import Core
+from colla.core.objects.names import ObjectNameBody, service_of
+from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
+from colla.core.services.catalog import may_change
+from colla.core.services.requests import RemoveService
+from colla.core.volumes.requests import DescribeVolume
+from colla.model import legacy_names
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.service import SecretText, Service
+from colla.model.volume import VolumeStatus
+from colla.node.background import BackgroundTasks
+from colla.node.durable_files import remove_tree, translate_disk_errors
+from colla.node.links import LinkError, Links, LinkStream
+from colla.node.object_service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
+from colla.node.object_store import ObjectStore, StoredObject
+from colla.node.runner import CoreClient, now
+from colla.node.volumes import VolumeManager
+from colla.node.volumes.snapshots import packs
+from colla.node.volumes.snapshots.retention import (
+    DAY_S,
+    HOUR_S,
+    SnapshotMetadata,
+    SnapshotTrigger,
+    VolumeSnapshot,
+    list_snapshots,
+    next_snapshot_path,
+    select_expired,
+)
+from colla.node.volumes.snapshots.rpc import (
+    RESPONSE_TIMEOUT_S,
+    SNAPSHOT_STREAM,
+    SnapshotChannel,
+    SnapshotRequest,
+    SnapshotResponse,
+    authorize_request,
+    unreachable_error,
+)
+from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_changes
+
+log = logging.getLogger(__name__)
+
+MAINTENANCE_INTERVAL_S: Final = 60.0
+SNAPSHOT_WAIT_S: Final = 15.0
+"""How long a request waits for its snapshot. A larger snapshot continues to be stored in the background."""
+PENDING_SNAPSHOTS_MAX: Final = 4
+"""The limit per service."""
+RPCS_MAX: Final = 8
+"""The limit on concurrent RPCs per peer."""
+VERSION_POLL_S: Final = 0.05
+SIZE_LIMIT_FACTOR: Final = 2
+"""A service's snapshots may use this many times its volume size limit."""
+PURGE_GRACE_S: Final = HOUR_S
+"""How long a node must be in contact with the others before it purges a service, since it may have missed a
+restore from the trash.
+"""
+
+
+def purge_at_s(service: Service) -> float:
+    """Return the Unix time from which a service in the trash may be purged, or 0 if it is not in the
+    trash.
+    """
+    return service.trashed_ms / 1000 + TRASH_RETENTION_DAYS * DAY_S if service.trashed_ms else 0.0
+
+
+class SnapshotService:
+    """Takes, prunes, reads and restores volume snapshots, and purges expired services from the trash.
+
+    Methods raise `CollaError`.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        core: Callable[[], Core],
+        volumes: VolumeManager,
+        objects: ObjectStore,
+        object_service: ObjectService,
+        links: Links,
+        requests: CoreClient,
+        post: Callable[[CoreEvent], None],
+        notify: Callable[[LocalEvent], None],
+    ) -> None:
+        """`directory` holds temporary files while a snapshot is being packed."""
+        self._directory, self._core, self._volumes = directory, core, volumes
+        self._objects, self._object_service, self._links = objects, object_service, links
+        self._submit, self._post, self._notify = requests.submit, post, notify
+        self._background = BackgroundTasks()
+        self._locks: dict[ServiceId, asyncio.Lock] = {}
+        self._pending: Counter[ServiceId] = Counter()
+        self._serving: Counter[NodeId] = Counter()
+        self._failed: dict[ServiceId, tuple[float, str]] = {}
+        self._overdue_s: dict[ServiceId, float] = {}
+
+    async def close(self) -> None:
+        """Cancel the snapshots that are still being stored."""
+        await self._background.cancel_and_wait()
+
+    # -- periodic maintenance -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Remove leftover temporary files, then run maintenance every minute until canceled."""
+        await asyncio.to_thread(remove_tree, self._directory)
+        while True:
+            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+            await self.run_maintenance(time.time(), time.monotonic())
+
+    async def run_maintenance(self, wall_s: float, awake_s: float) -> None:
+        """Prune old snapshots, take hourly snapshots that are due, and purge expired services from the trash.
+
+        Args:
+            wall_s: The current Unix time.
+            awake_s: A monotonic time that does not advance while the computer is suspended.
+        """
+        overdue_s, self._overdue_s = self._overdue_s, {}
+        for service in self._core().catalog.services():
+            try:
+                is_primary = (
+                    service.id in self._volumes.services()
+                    and self._volumes.get_volume_replica(service.id).role == "writes"
+                )
+                if is_primary and not self._pending[service.id]:
+                    try:
+                        await self._prune(service, wall_s)
+                    except CollaError as error:
+                        log.warning(
+                            "pruning the snapshots of %s failed; retrying in a minute: %s",
+                            service.name,
+                            error,
+                        )
+                    await self._snapshot_if_due(service, wall_s)
+                if 0 < purge_at_s(service) <= wall_s and await self._may_purge(service):
+                    self._overdue_s[service.id] = since_s = overdue_s.get(service.id, awake_s)
+                    if awake_s - since_s >= PURGE_GRACE_S:
+                        await self._submit(RemoveService(service.id))
+            except CollaError as error:
+                log.warning("volume maintenance for %s failed; retrying in a minute: %s", service.name, error)
+
+    async def _snapshot_if_due(self, service: Service, wall_s: float) -> None:
+        last = next(
+            (
+                snapshot.metadata
+                for snapshot in self.list_snapshots(service.id)
+                if snapshot.metadata.at_s <= wall_s
+            ),
+            None,
+        )
+        tried_s = (last.at_s if last else 0.0, self._failed.get(service.id, (0.0, ""))[0])
+        if any(at_s // HOUR_S == wall_s // HOUR_S for at_s in tried_s):
+            return
+        status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+        if status.confirmed.number and (last is None or last.position != status.confirmed):
+            await self._take_snapshot(service, "hourly")
+
+    async def _prune(self, service: Service, wall_s: float) -> None:
+        core, volume = self._core(), service.specification.volume
+        if volume is not None and not self._is_clock_suspect():
+            for snapshot in select_expired(
+                list_snapshots(core.names, service.id), wall_s, SIZE_LIMIT_FACTOR * volume.max_size_bytes
+            ):
+                await self._object_service.remove(snapshot.binding.path, replace=True)
+
+    def _is_clock_suspect(self) -> bool:
+        core = self._core()
+        skewed = core.clocks.find_skewed(now())
+        return core.identity.node in skewed or 2 * len(skewed) > len(core.context.online_peers())
+
+    async def _may_purge(self, service: Service) -> bool:
+        """Return whether purging is allowed, and every node that could know of a restore is online."""
+        core = self._core()
+        if (
+            not may_change(core.membership, core.context.require_member(), service.owner)
+            or self._is_clock_suspect()
+        ):
+            return False
+        status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+        volume_replicas = [
+            volume_replica.node
+            for volume_replica in status.replicas
+            if volume_replica.role != "former" and core.membership.node(volume_replica.node)
+        ]
+        required_nodes = volume_replicas or [one.id for one in core.membership.nodes()]
+        return (
+            all(map(core.presence.is_present, required_nodes)) and core.catalog.service(service.id) == service
+        )
+
+    # -- taking snapshots -----------------------------------------------------------------------------------
+
+    async def _take_snapshot(self, service: Service, trigger: SnapshotTrigger) -> str:
+        """Take a snapshot and return its name, or "" if it is still being stored."""
+        if self._pending[service.id] >= PENDING_SNAPSHOTS_MAX:
+            raise CollaError(
+                "busy", f"Earlier snapshots of {service.name} are still being stored.", "Try again later."
+            )
+        view_scope = contextlib.AsyncExitStack()
+        view = await view_scope.enter_async_context(self._volumes.read_view(service.id))
+        metadata = SnapshotMetadata(time.time(), trigger, service.specification.version, view.position)
+        self._pending[service.id] += 1
+
+        async def store() -> VolumeSnapshot | CollaError:
+            try:
+                async with view_scope, self._locks.setdefault(service.id, asyncio.Lock()):
+                    snapshot = await self._store(service, metadata, view.changes(), view.size_bytes)
+            except CollaError as error:
+                text = f"The latest snapshot of {service.name} could not be stored. {error}"
+                self._failed[service.id] = (metadata.at_s, text)
+                self._notify(LocalEvent("snapshot_failed", text, service.id))
+                return error
+            finally:
+                self._pending[service.id] -= 1
+            self._failed.pop(service.id, None)
+            return snapshot
+
+        storing = self._background.spawn(store())
+        # An import waits without a timeout, because only this snapshot has the secrets that it replaces.
+        await asyncio.wait([storing], timeout=None if trigger == "import" else SNAPSHOT_WAIT_S)
+        result = storing.result() if storing.done() else None
+        if isinstance(result, CollaError):
+            raise result
+        return result.name if result else ""
+
+    async def _store(
+        self, service: Service, metadata: SnapshotMetadata, tree: TreeStream, size_bytes: int
+    ) -> VolumeSnapshot:
+        scratch, placed = self._directory / service.id.hex(), list[ObjectId]()
+
+        async def place(path: Path, *, encrypted: bool = False) -> StoredObject:
+            stored = await self._objects.put(path, encrypted=encrypted)
+            stack.enter_context(self._objects.pinned(stored.object))
+            self._post(ObjectStored(stored.object, stored.size))
+            copies: ObjectPlaced = await self._submit(
+                PlaceObject(stored.object, stored.size, service.id), PLACE_TIMEOUT_S
+            )
+            if not copies.copies:
+                raise no_capacity_error(copies)
+            # An unnamed object is garbage collected after an hour unless a node queries it.
+            await self._object_service.find_holders(placed)
+            placed.append(stored.object)
+            return stored
+
+        async def place_pack(path: Path) -> ObjectId:
+            return (await place(path)).object
+
+        with translate_disk_errors(scratch), contextlib.ExitStack() as stack:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            stack.callback(scratch.unlink, missing_ok=True)
+            index = await packs.SnapshotWriter(
+                await self._find_reusable_blocks(service), scratch, place_pack
+            ).run(tree, size_bytes)
+            index = msgspec.structs.replace(index, secrets=service.secrets)
+            await asyncio.to_thread(lambda: scratch.write_bytes(packs.encode_index(index)))
+            stored = await place(scratch, encrypted=True)
+            me = self._core().identity.node
+            binding = ObjectNameBody(
+                next_snapshot_path(self._core().names, service.id, me),
+                stored.object,
+                stored.size,
+                size_bytes,
+                len(index.entries),
+                directory=False,
+                dependencies=tuple((pack.object, pack.size_bytes) for pack in index.packs),
+                note=msgspec.msgpack.encode(metadata),
+            )
+            await self._submit(NameObject(binding, replace=True, content_key=SecretText(stored.key.hex())))
+        return VolumeSnapshot(binding, me, metadata)
+
+    async def _find_reusable_blocks(
+        self, service: Service
+    ) -> dict[bytes, tuple[packs.SnapshotPack, packs.PackedBlock]]:
+        snapshots = self.list_snapshots(service.id)
+        try:
+            before = await self.load_index(snapshots[0]) if snapshots else packs.SnapshotIndex()
+        except CollaError as error:
+            log.warning(
+                "storing a full snapshot of %s because the previous snapshot cannot be read: %s",
+                service.name,
+                error,
+            )
+            return {}
+        holders = await self._object_service.find_holders([pack.object for pack in before.packs])
+        return await asyncio.to_thread(
+            packs.reusable_blocks, before, {one for one, nodes in holders.items() if nodes}
+        )
+
+    # -- reading snapshots ----------------------------------------------------------------------------------
+
+    def list_snapshots(self, service: ServiceId) -> list[VolumeSnapshot]:
+        """Return the service's snapshots, newest first."""
+        return list_snapshots(self._core().names, service)
+
+    async def load_index(self, snapshot: VolumeSnapshot) -> packs.SnapshotIndex:
+        """Fetch, decrypt and decode the snapshot's index, which lists its files and blocks."""
+        packed = bytearray()
+        async for piece in self._object_service.read(snapshot.binding.path, snapshot.binding.object):
+            packed += piece
+            if len(packed) > packs.INDEX_BYTES_MAX:
+                raise bad_data_error("the snapshot index is too large")
+        service = self._core().catalog.service(service_of(snapshot.binding.path) or ServiceId(b""))
+        volume = service.specification.volume if service else None
+        return await asyncio.to_thread(
+            packs.decode_index, bytes(packed), volume.max_size_bytes if volume else 0
+        )
+
+    async def _read_tree(self, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
+        snapshot = next((one for one in self.list_snapshots(service) if one.name == snapshot_name), None)
+        if snapshot is None:
+            async with self._volumes.read_view(service, snapshot_name) as view:
+                async for change in view.changes():
+                    yield change
+            return
+        index = await self.load_index(snapshot)
+        with contextlib.ExitStack() as stack:
+            for pack in index.packs:
+                stack.enter_context(self._objects.pinned(pack.object))
+                await self._object_service.ensure_local(pack.object, snapshot.node)
+            async for change in packs.SnapshotReader(index, self._objects).read_tree():
+                yield change
+
+    # -- RPCs -----------------------------------------------------------------------------------------------
+
+    async def read(self, node: NodeId, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
+        """Yield the contents of a snapshot or branch, read through `node`.
+
+        An empty name reads the current volume.
+        """
+        request = SnapshotRequest(service, "read", snapshot_name)
+        async with contextlib.AsyncExitStack() as stack:
+            if node == self._core().identity.node:
+                await self._authorize(node, request)
+                tree = self._read_tree(service, snapshot_name)
+            else:
+                tree = (await self._open_channel(node, request, stack)).receive_tree()
+            async for change in tree:
+                yield change
+
+    async def call(
+        self, node: NodeId, request: SnapshotRequest, tree: TreeStream | None = None
+    ) -> SnapshotResponse:
+        """Execute `request` on `node`, which may be this node, and return the response.
+
+        Args:
+            tree: The new volume contents, for a `replace` request that names no snapshot.
+        """
+        if node == self._core().identity.node:
+            return await self._execute(await self._authorize(node, request), request, tree)
+        async with contextlib.AsyncExitStack() as stack:
+            channel = await self._open_channel(node, request, stack)
+            if tree is not None:
+                await channel.send_tree(tree)
+            is_slow = request.operation == "replace" or request.trigger == "import"
+            return await channel.receive(
+                SnapshotResponse, DAY_S if is_slow else SNAPSHOT_WAIT_S + RESPONSE_TIMEOUT_S
+            )
+
+    async def _open_channel(
+        self, node: NodeId, request: SnapshotRequest, stack: contextlib.AsyncExitStack
+    ) -> SnapshotChannel:
+        name = self._core().node_name(node)
+        try:
+            stream = await self._links.open_stream(node, SNAPSHOT_STREAM)
+        except LinkError as error:
+            raise unreachable_error(name, str(error)) from None
+        stack.push_async_callback(stream.abort)
+        channel = SnapshotChannel(stream, name)
+        await channel.send(request)
+        await channel.receive(SnapshotResponse)
+        return channel
+
+    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
+        """Serve one snapshot RPC on a stream that `peer` opened."""
+        channel = SnapshotChannel(stream, self._core().node_name(peer))
+        self._serving[peer] += 1
+        try:
+            await channel.finish(await self._handle_request(peer, channel))
+        except CollaError as error:
+            log.info("snapshot RPC failed: %s", error.message)
+        finally:
+            self._serving[peer] -= 1
+            await stream.abort()
+
+    async def _handle_request(self, peer: NodeId, channel: SnapshotChannel) -> SnapshotResponse:
+        try:
+            request = await channel.receive(SnapshotRequest)
+            if self._serving[peer] > RPCS_MAX:
+                raise CollaError(
+                    "busy", "The node is handling too many volume requests.", "Try again in a moment."
+                )
+            service = await self._authorize(peer, request)
+            await channel.send(SnapshotResponse())
+            if request.operation != "read":
+                return await self._execute(
+                    service, request, None if request.snapshot else channel.receive_tree()
+                )
+            await channel.send_tree(self._read_tree(service.id, request.snapshot))
+        except CollaError as error:
+            return SnapshotResponse(
+                error=ApiError(legacy_names.RPC_ERROR_CODES.reversed()[error.code], error.message, error.hint)
+            )
+        return SnapshotResponse()
+
+    async def _authorize(self, requester: NodeId, request: SnapshotRequest) -> Service:
+        for _ in range(round(RESPONSE_TIMEOUT_S / 2 / VERSION_POLL_S)):
+            service = self._core().catalog.service(request.service)
+            if service is not None and service.specification.version >= request.version:
+                authorize_request(
+                    self._core(),
+                    service,
+                    requester,
+                    accesses_data=request.operation not in ("capture", "cut"),
+                )
+                return service
+            await asyncio.sleep(VERSION_POLL_S)
+        raise CollaError(
+            "not_ready",
+            "The node that has the volume has not received this version of the service yet.",
+            "Try again.",
+        )
+
+    async def _execute(
+        self, service: Service, request: SnapshotRequest, tree: TreeStream | None
+    ) -> SnapshotResponse:
+        if request.operation == "cut":
+            return SnapshotResponse(await self._take_snapshot(service, request.trigger))
+        if request.operation == "replace":
+            reason = "before a restore"
+            return SnapshotResponse(
+                await self._volumes.replace(
+                    service.id,
+                    validated_changes(tree or self._read_tree(service.id, request.snapshot)),
+                    reason,
+                )
+            )
+        if request.operation == "drop":
+            await self._volumes.drop_branch(service.id, request.snapshot)
+            return SnapshotResponse()
+        report, problem = self._volumes.capture_status(service.id), self._failed.get(service.id, (0.0, ""))[1]
+        return (
+            SnapshotResponse(report.mode, report.reason, report.error or problem)
+            if report
+            else SnapshotResponse(problem=problem)
+        )

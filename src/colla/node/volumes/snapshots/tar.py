@@ -1,0 +1,302 @@
+"""Exports a volume as a plain tar archive, and imports any tar archive of the volume's directories.
+
+Invariants: an export is created atomically, never replaces a file, and is readable only by its owner. An
+import never extracts anything to the host's file system.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import lzma
+import os
+import tarfile
+import tempfile
+import time
+import zlib
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from decimal import Decimal
+from pathlib import Path
+from struct import error as OutOfRange
+from typing import IO, Final
+
+import msgspec
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    METADATA_DIR,
+    PAGE_BYTES,
+    SYMLINK,
+    FileChange,
+    FileEntry,
+    PageWrite,
+)
+from colla.model.errors import CollaError
+from colla.model.formats import check_format_version
+from colla.node.durable_files import sync_directory, translate_disk_errors
+from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, TreeBatch, TreeStream, validated_batches
+
+EXPORT_VERSION: Final = 1
+VERSION_COMMENT: Final = "colla export format "
+"""The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
+SECRETS_FILE: Final = b"colla-secrets.json"
+"""A top-level archive member that maps the names of the service's secrets to their plaintext values."""
+SECRETS_BYTES_MAX: Final = 1 << 20
+HEADER_BYTES_MAX, ALL_HEADERS_BYTES_MAX = 256 << 10, 256 << 20
+"""Limits on the extended headers of one member and of all members, because tarfile keeps them in memory."""
+MTIME_S_MAX: Final = 2**34
+TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
+PATH_ENCODING: Final = ("utf-8", "surrogateescape")
+ARCHIVE_ERRORS: Final = (
+    tarfile.TarError,
+    OSError,
+    EOFError,
+    zlib.error,
+    lzma.LZMAError,
+    ValueError,
+    KeyError,
+    RecursionError,
+    ArithmeticError,
+    OutOfRange,
+    msgspec.DecodeError,
+)
+
+
+class _TarWriter:
+    def __init__(self, file: IO[bytes], roots: Sequence[bytes]) -> None:
+        self.files = 0
+        self._roots = roots
+        self._stray_prefix = METADATA_DIR + b"/elsewhere-%b/" % os.urandom(8).hex().encode()
+        self._file = file
+        self._start = self._end = 0
+
+    def write(self, batch: TreeBatch) -> None:
+        for change in batch:
+            if isinstance(change, PageWrite):
+                self._file.seek(self._start + change.first_page * PAGE_BYTES)
+                self._file.write(change.data)
+                continue
+            self._file.seek(self._end)
+            self._start = self._end + self._file.write(
+                _tar_header(self._sanitize(change), is_first=not self._end)
+            )
+            self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
+            self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
+                METADATA_DIR,
+                SECRETS_FILE,
+            )
+
+    def _sanitize(self, entry: FileEntry) -> FileEntry:
+        """Move stray paths aside and clear setuid and setgid bits on files.
+
+        The node that ran the service chose the names and modes, and the owner may extract them at home or as
+        root.
+        """
+        path = entry.path
+        if path != SECRETS_FILE and not _is_in_volume(path, entry.kind == DIRECTORY, self._roots):
+            path = self._stray_prefix + path
+        return dataclasses.replace(
+            entry, path=path, mode=entry.mode & (0o1777 if entry.kind == FILE else 0o7777)
+        )
+
+    def finish(self) -> int:
+        self._file.seek(self._end)
+        self._file.write(bytes(2 * tarfile.BLOCKSIZE))
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        return self._file.tell()
+
+
+def _volume_roots(directories: Sequence[str]) -> list[bytes]:
+    return [protocol.to_volume_path(directory).encode() for directory in directories]
+
+
+def _is_in_volume(path: bytes, is_directory: bool, roots: Sequence[bytes]) -> bool:
+    """Return whether `path` is a volume directory, lies inside one, or is a parent directory of one."""
+    return any(
+        path.startswith(root + b"/") or (is_directory and (root + b"/").startswith(path + b"/"))
+        for root in (METADATA_DIR, *roots)
+    )
+
+
+def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
+    info = tarfile.TarInfo(entry.path.decode(*PATH_ENCODING))
+    info.type, info.mode, info.uid, info.gid = TAR_TYPES[entry.kind], entry.mode, entry.uid, entry.gid
+    info.size, info.linkname = entry.size, entry.target.decode(*PATH_ENCODING)
+    info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
+    if entry.mtime_ns % 10**9:
+        info.pax_headers = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}"}
+    if is_first:
+        info.pax_headers = {**info.pax_headers, "comment": f"{VERSION_COMMENT}{EXPORT_VERSION}"}
+    return info.tobuf(tarfile.PAX_FORMAT, *PATH_ENCODING)
+
+
+async def write_archive(
+    target: Path, tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
+) -> tuple[int, int]:
+    """Write a volume's contents and the service's secrets to the new tar archive `target`.
+
+    Returns:
+        The number of files, and the size of the archive in bytes.
+
+    Raises:
+        CollaError: `target_exists`, `bad_data`, or a disk error.
+    """
+    _check_target(target)
+    with (
+        translate_disk_errors(target),
+        tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as directory,
+    ):
+        unfinished = Path(directory) / "archive"
+        with os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            writer = _TarWriter(file, _volume_roots(directories))
+            if secrets:
+                text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
+                writer.write(
+                    [
+                        FileEntry(SECRETS_FILE, FILE, 0o600, 0, 0, time.time_ns(), len(text)),
+                        PageWrite(SECRETS_FILE, 0, text),
+                    ]
+                )
+            async for batch in validated_batches(tree):
+                # A workload must not be able to choose the secrets that it is restored with.
+                await asyncio.to_thread(
+                    writer.write, [one for one in batch if one.path.partition(b"/")[0] != SECRETS_FILE]
+                )
+            size_bytes = await asyncio.to_thread(writer.finish)
+        _check_target(target)
+        await asyncio.to_thread(unfinished.rename, target)
+        await asyncio.to_thread(sync_directory, target.parent)
+    return writer.files, size_bytes
+
+
+def _check_target(target: Path) -> None:
+    if os.path.lexists(target):
+        raise CollaError(
+            "target_exists",
+            f"{target} already exists.",
+            "Choose another file name, or move the existing file.",
+        )
+    if not target.parent.is_dir():
+        raise CollaError(
+            "directory_missing", f"The directory {target.parent} does not exist.", "Check the path."
+        )
+
+
+class _BoundedTarInfo(tarfile.TarInfo):
+    __slots__ = ()
+
+    def _proc_member(self, tar: tarfile.TarFile) -> object:
+        """Reject oversized headers. tarfile calls this subclass hook before it reads a header's payload."""
+        extends = self.type in (b"x", b"X", b"g", tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
+        if self.size < 0 or (extends and self.size > HEADER_BYTES_MAX):
+            raise ValueError("a file header has an invalid size")
+        return super()._proc_member(tar)  # type: ignore[misc]
+
+
+class VolumeArchive:
+    """A validated tar archive, optionally compressed, from which a volume can be restored.
+
+    The constructor blocks while it lists the archive. Call `close` when done. Invalid archives raise
+    `CollaError` (`bad_archive`).
+    """
+
+    def __init__(self, path: Path, directories: Sequence[str], *, keep_owners: bool) -> None:
+        """Open and validate the archive at `path`.
+
+        Args:
+            directories: The paths of the service's volume.
+            keep_owners: Whether to preserve user and group IDs. Pass False if the workload has only one user.
+        """
+        self.secrets: dict[str, str] = {}
+        self._path, self._keep_owners = path, keep_owners
+        self._roots = _volume_roots(directories)
+        self._members: dict[bytes, tuple[FileEntry, tarfile.TarInfo | None]] = {}
+        with self._translate_errors(), contextlib.ExitStack() as stack:
+            if not path.is_file():
+                raise ValueError("the file does not exist")
+            try:
+                self._tar = stack.enter_context(
+                    tarfile.open(path, encoding=PATH_ENCODING[0], tarinfo=_BoundedTarInfo)
+                )
+            except tarfile.ReadError:
+                raise ValueError("it is not a tar archive") from None
+            self._list()
+            self.close = stack.pop_all().close
+        self.size_bytes = sum(entry.size for entry, _ in self._members.values())
+
+    async def read_tree(self) -> AsyncIterator[FileChange]:
+        """Yield the archive's contents as a stream of entries and pages."""
+        with self._translate_errors():
+            for entry, member in self._members.values():
+                yield entry
+                if member is not None and entry.size and (content := self._tar.extractfile(member)):
+                    for offset in range(0, entry.size, BATCH_BYTES):
+                        yield PageWrite(
+                            entry.path,
+                            offset // PAGE_BYTES,
+                            await asyncio.to_thread(content.read, BATCH_BYTES),
+                        )
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except ARCHIVE_ERRORS as error:
+            roots = " ".join(root.decode() for root in self._roots)
+            hint = (
+                "Use a file written by `colla volume export`, or pack the volume's directories: tar cf "
+                f"FILE {roots}"
+            )
+            raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
+
+    def _list(self) -> None:
+        headers_bytes = 0
+        for count, member in enumerate(self._tar):
+            if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
+                check_format_version(self._path, int(comment.removeprefix(VERSION_COMMENT)), EXPORT_VERSION)
+            texts = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
+            headers_bytes += sum(len(text) + 16 for text in texts)
+            path = _normalize_path(member.name)
+            if max(count, len(self._members)) > protocol.ENTRIES_MAX or headers_bytes > ALL_HEADERS_BYTES_MAX:
+                raise ValueError("it has too many files")
+            if path == SECRETS_FILE and (content := self._tar.extractfile(member)):
+                self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
+            elif path and not member.isdev():
+                self._add(path, member)
+        # tarfile does not notice an archive that is truncated between two members.
+        assert self._tar.fileobj is not None
+        self._tar.fileobj.seek(self._tar.offset)
+        if self._tar.fileobj.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+            raise ValueError("it is truncated")
+        if not any(root in self._members for root in self._roots):
+            raise ValueError("it contains none of the volume's directories")
+
+    def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
+        if not protocol.is_valid_path(path) or not _is_in_volume(path, member.isdir(), self._roots):
+            raise ValueError(f"{member.name!r} is outside the volume's directories")
+        if member.islnk():
+            member = self._members[_normalize_path(member.linkname)][1] or member
+        names = path.split(b"/")
+        for parent in (b"/".join(names[:depth]) for depth in range(1, len(names))):
+            self._members.setdefault(parent, (FileEntry(parent, DIRECTORY, 0o755), None))
+        uid, gid = (member.uid, member.gid) if self._keep_owners else (0, 0)
+        mode = member.mode & 0o7777
+        if member.isdir():
+            entry = FileEntry(path, DIRECTORY, mode, uid, gid)
+        elif member.issym():
+            entry = FileEntry(path, SYMLINK, mode, uid, gid, target=member.linkname.encode(*PATH_ENCODING))
+        else:
+            if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
+                raise ValueError(f"the modification time of {member.name!r} is out of range")
+            mtime_ns = int(mtime_s.scaleb(9))
+            entry = FileEntry(path, FILE, mode, uid, gid, mtime_ns, member.size)
+        protocol.decode(protocol.encode(entry)[protocol.LENGTH.size :])  # Raises if the entry is invalid.
+        self._members[path] = (entry, member)
+
+
+def _normalize_path(name: str) -> bytes:
+    return b"/".join(part for part in name.encode(*PATH_ENCODING).split(b"/") if part not in (b"", b"."))

@@ -1,0 +1,86 @@
+"""A volume's full contents as a stream of changes.
+
+Parents come first, and each file is followed by its pages in order. All-zero pages may be omitted. Any node
+that may run the service can have produced a stream, so nothing is written from one until `validated_batches`
+has checked it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, AsyncIterator
+from typing import Final, TypeAlias
+
+from colla.capture.protocol import (
+    DIRECTORY,
+    ENTRIES_MAX,
+    FILE,
+    PAGE_BYTES,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    is_valid_path,
+)
+from colla.model.errors import CollaError
+
+BATCH_BYTES: Final = 1 << 20
+"""The approximate size of a batch that is passed to a thread or sent to a peer."""
+CHANGE_OVERHEAD_BYTES: Final = 256
+"""The size that each change counts for in addition to its path and content."""
+
+TreeStream: TypeAlias = AsyncIterable[FileChange]
+TreeBatch: TypeAlias = list[FileEntry | PageWrite]
+
+
+def bad_data_error(reason: str) -> CollaError:
+    """Build the `bad_data` error for volume contents that are invalid."""
+    return CollaError(
+        "bad_volume_data",
+        f"The volume data cannot be used: {reason}.",
+        "Choose another snapshot. Run `colla snapshot ls` to list them.",
+    )
+
+
+async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
+    """Validate a stream of volume contents and yield it in batches of about `BATCH_BYTES`.
+
+    Raises:
+        CollaError: `bad_data` at the first change that is out of order or whose parent is not a directory.
+    """
+    kinds = {b"": DIRECTORY}
+    last, offset = FileEntry(b"", DIRECTORY), 0
+    batch: TreeBatch = []
+    size = 0
+    async for change in tree:
+        if isinstance(change, FileEntry):
+            has_parent = (
+                is_valid_path(change.path) and kinds.get(change.path.rpartition(b"/")[0]) == DIRECTORY
+            )
+            if not has_parent or change.path in kinds or len(kinds) > ENTRIES_MAX:
+                raise bad_data_error(
+                    f"{change.path.decode(errors='replace')!r} is an invalid, duplicate or misplaced entry"
+                )
+            kinds[change.path], last, offset = change.kind, change, 0
+            size += len(change.target)
+        elif isinstance(change, PageWrite) and (change.path, FILE) == (last.path, last.kind):
+            start = change.first_page * PAGE_BYTES
+            end = start + len(change.data)
+            if not offset <= start < end <= last.size or (end % PAGE_BYTES and end != last.size):
+                raise bad_data_error("file data is out of order or exceeds the file's size")
+            offset = end
+            size += len(change.data)
+        else:
+            raise bad_data_error("file data does not follow its file entry")
+        batch.append(change)
+        size += CHANGE_OVERHEAD_BYTES + len(change.path)
+        if size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+async def validated_changes(tree: TreeStream) -> AsyncIterator[FileChange]:
+    """Validate a stream of volume contents like `validated_batches`, but yield the changes one by one."""
+    async for batch in validated_batches(tree):
+        for change in batch:
+            yield change

@@ -1,0 +1,665 @@
+"""The on-disk store of one volume replica: a multi-version (MVCC) file tree in a SQLite database.
+
+Nothing is overwritten. Each entry and each page is a row with the version that created it (`born`) and
+possibly the version that replaced it (`died`), so versions share unchanged pages and a state is identified by
+a number. The replication log is the newest versions, and a branch is a named version. Changes of any size
+accumulate in the *open* version, which stays invisible until one small write commits it. Rows that no
+retained version can see are garbage collected. File names, links, modes and owners are only database values
+and never reach the host's file system.
+
+All methods block and must be called from one thread, except `sync`.
+
+Invariants:
+- Every committed version is a valid tree: parents are directories, and pages lie within their files.
+- All-zero pages have no row.
+- Every read verifies a page against its hash, and every listing verifies the rows against the version's
+  digest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import sqlite3
+import time
+from collections.abc import Collection, Iterable, Iterator
+from itertools import groupby, pairwise
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    ENTRIES_MAX,
+    FILE,
+    HASH_BYTES,
+    INVENTORY_BYTES_MAX,
+    PAGE_BYTES,
+    FileChange,
+    FileEntry,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    VolumeInventory,
+    combine_page_hashes,
+    count_blocks,
+    hash_page,
+)
+from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
+from colla.model.formats import check_format_version
+from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
+from colla.node.durable_files import sync_directory, translate_disk_errors
+
+STORE_VERSION = 1
+"""The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
+BATCH_ROWS = 2048
+"""Long operations work in batches of this many rows, so that writes can run in between."""
+SORTED_MAX = 16384
+"""If more rows than this have changed, they are found by a full scan instead of being sorted in memory."""
+CORRUPT_PAGES_MAX = 4096
+RESERVE_BYTES = 32 << 20
+"""Disk space that is left free so that the node can still persist its promises."""
+SLACK_PAGES = 1024
+"""How many free pages the file retains for future writes."""
+BLOCK_PAGES = BLOCK_BYTES // PAGE_BYTES
+DIGEST_BYTES = 16
+ENTRY_PAGE = -1
+"""The page number of the row that holds a file's metadata. The value of a real page's row is its hash."""
+ZERO_PAGE_HASH = hash_page(b"")
+
+_PRAGMAS = """
+PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
+PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
+"""
+_SCHEMA = f"""
+PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
+CREATE TABLE items (path BLOB, page INT, born INT, died INT, value BLOB, content INT, PRIMARY KEY (path, page, born)) WITHOUT ROWID;
+CREATE INDEX births ON items (born);
+CREATE INDEX deaths ON items (died) WHERE died IS NOT NULL;
+CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` each query for a page is planned anew.
+CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
+CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
+CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
+PRAGMA user_version = {STORE_VERSION};
+COMMIT;
+"""
+_VISIBLE = "born <= ?1 AND (died IS NULL OR died > ?1)"
+
+
+class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
+    """The size, entry count and digest of one version of a volume.
+
+    `digest` is the sum of the row hashes, so equal contents have equal digests regardless of their history.
+    """
+
+    digest: bytes = bytes(DIGEST_BYTES)
+    size_bytes: int = 0
+    entries: int = 0
+    listed_bytes: int = 0
+
+
+class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
+    """One state of a volume in the local store. `number` is local to this store, and 0 is the empty tree."""
+
+    number: int = 0
+    position: VolumePosition = NO_POSITION
+    totals: VolumeTotals = VolumeTotals()
+    written_ms: int = 0
+
+
+EMPTY_VERSION = VolumeVersion()
+
+
+class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
+    """The store's root record: the newest version, the totals of uncommitted changes if any, and the
+    branches.
+    """
+
+    head: VolumeVersion = EMPTY_VERSION
+    uncommitted: VolumeTotals | None = None
+    branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
+
+
+class PageSpan(msgspec.Struct, frozen=True, array_like=True):
+    """A range of a file's pages whose data has not been read yet.
+
+    `delta_base` names a file in the base version that probably has similar data at the same offset.
+    """
+
+    path: bytes
+    first: int
+    size_bytes: int
+    delta_base: bytes = b""
+
+
+PlannedChange = FileEntry | PathDeletion | PageSpan
+PageKey = tuple[bytes, int, bytes]
+"""A page's file path, page number and hash."""
+
+
+class CorruptPageError(CollaError):
+    """A stored page of a volume does not match its hash."""
+
+    def __init__(self, page: PageKey) -> None:
+        super().__init__(
+            "volume_corrupt",
+            f"A page of {page[0].decode(errors='replace')[-200:]!r} is corrupt on this disk, and no online "
+            "volume replica has an intact copy.",
+            "Start the other nodes that store the volume, or restore a snapshot with `colla "
+            "snapshot restore`.",
+        )
+        self.page = page
+
+
+class CorruptStoreError(CollaError):
+    """The structure of a volume's store file is corrupt, so its versions can no longer be read."""
+
+    def __init__(self, reason: object) -> None:
+        super().__init__(
+            "volume_corrupt",
+            f"The volume replica on this node is corrupt ({reason}).",
+            "Check this node's disk.",
+        )
+
+
+class VolumeStore:
+    """The SQLite file that holds all versions of one volume replica.
+
+    Methods raise raw SQLite and OS errors, so call them inside `translate_store_errors`.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file at `path` and sync its contents to disk."""
+        self.path = path
+        self.corrupt_pages: dict[PageKey, None] = {}
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with contextlib.ExitStack() as stack:
+            self._db = stack.enter_context(contextlib.closing(sqlite3.connect(path, isolation_level=None)))
+            self._db.executescript(_PRAGMAS)
+            check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
+            if not self._query_value("SELECT count(*) FROM sqlite_master"):
+                self._db.executescript(_SCHEMA)
+            row = self._db.execute("SELECT CAST(value AS BLOB), hash FROM cover").fetchone()
+            if row and hashlib.sha256(row[0] or b"").digest() != row[1]:
+                raise CorruptStoreError("its metadata does not match its checksum")
+            self.metadata = msgspec.msgpack.decode(row[0], type=StoreMetadata) if row else StoreMetadata()
+            self._wal_fd = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)
+            stack.callback(os.close, self._wal_fd)
+            self.sync()
+            for directory in path.parents[:3]:
+                sync_directory(directory)
+            self.used_bytes = self._used_bytes()
+            self._closing = stack.pop_all()
+        self._collected: dict[int, int] = {}
+        """Maps each retained version to the version up to which the garbage after it has been collected."""
+        self._sum = self._size = self._entries = self._listed = 0
+
+    def close(self) -> None:
+        """Close the database file."""
+        self._closing.close()
+
+    def sync(self) -> None:
+        """Flush all writes to disk, like `synchronous = FULL`, but from any thread and without blocking
+        writers.
+        """
+        getattr(os, "fdatasync", os.fsync)(self._wal_fd)
+
+    @property
+    def open_version(self) -> VolumeVersion:
+        """The newest version plus the uncommitted changes."""
+        return VolumeVersion(
+            self.metadata.head.number + 1, NO_POSITION, self.metadata.uncommitted or self.metadata.head.totals
+        )
+
+    def _query_value(self, query: str, *values: object) -> Any:
+        row = self._db.execute(query, values).fetchone()
+        return row[0] if row else None
+
+    def _used_bytes(self) -> int:
+        return (
+            int(self._query_value("PRAGMA page_count") - self._query_value("PRAGMA freelist_count"))
+            * PAGE_BYTES
+        )
+
+    # -- writing --------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Make all writes inside the context atomic. A nested call joins the outer transaction."""
+        if self._db.in_transaction:
+            yield
+            return
+        before = self.metadata
+        self._db.execute("BEGIN")
+        try:
+            yield
+            if self.metadata != before:
+                value = msgspec.msgpack.encode(self.metadata)
+                self._db.execute(
+                    "REPLACE INTO cover VALUES (0, ?, ?)", (value, hashlib.sha256(value).digest())
+                )
+            self._db.execute("COMMIT")
+        except BaseException:
+            self.metadata = before
+            self._db.rollback()
+            raise
+        self.used_bytes = self._used_bytes()
+
+    def write(self, changes: Iterable[FileChange], capacity_bytes: int) -> None:
+        """Apply `changes` to the open, uncommitted version.
+
+        Raises:
+            MalformedMessageError: A change does not fit the tree, for example because its parent directory is
+                missing.
+            CollaError: `disk_full` if the file would outgrow `capacity_bytes` or the disk is nearly full.
+        """
+        totals, rows = self.open_version.totals, self._db.total_changes
+        self._sum = int.from_bytes(totals.digest)
+        self._size, self._entries, self._listed = totals.size_bytes, totals.entries, totals.listed_bytes
+        adds = False
+        with self.transaction():
+            for change in changes:
+                if isinstance(change, PathDeletion):
+                    self._remove(change.path)
+                    continue
+                adds = True
+                if isinstance(change, FileEntry):
+                    self._write_entry(change)
+                else:
+                    self._write_pages(change)
+            if self._entries > ENTRIES_MAX or self._listed > INVENTORY_BYTES_MAX:
+                raise MalformedMessageError("the volume has too many files")
+            if adds and self._used_bytes() > self.used_bytes:
+                self._check_capacity(capacity_bytes)
+            if self._db.total_changes != rows:
+                uncommitted = VolumeTotals(_digest(self._sum), self._size, self._entries, self._listed)
+                self.metadata = replace(self.metadata, uncommitted=uncommitted)
+
+    def _check_capacity(self, capacity_bytes: int) -> None:
+        if self._used_bytes() > capacity_bytes:
+            hint = "The node's owner can raise the limit with `colla node contribute --disk`."
+            raise CollaError("disk_full", "The disk space that this node contributes is used up.", hint)
+        if shutil.disk_usage(self.path).free < RESERVE_BYTES:
+            raise disk_full_error()
+
+    def commit(self, position: VolumePosition) -> VolumeVersion:
+        """Make the open version the newest version, label it with `position` and return it."""
+        head = replace(self.metadata.head, position=position)
+        if self.metadata.uncommitted is not None:
+            head = VolumeVersion(
+                head.number + 1, position, self.metadata.uncommitted, int(time.time() * 1000)
+            )
+        with self.transaction():
+            self.metadata = replace(self.metadata, head=head, uncommitted=None)
+        return head
+
+    def discard(self) -> None:
+        """Discard all uncommitted changes."""
+        if self.metadata.uncommitted is not None:
+            with self.transaction():
+                self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
+                self._db.execute("UPDATE items SET died = NULL WHERE died = ?", (self.open_version.number,))
+                self.metadata = replace(self.metadata, uncommitted=None)
+
+    def clear(self) -> VolumeVersion:
+        """Make an empty tree the newest version and return it. Branches are preserved."""
+        with self.transaction():
+            self.discard()
+            self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
+            self.metadata = replace(self.metadata, head=VolumeVersion(self.open_version.number))
+        return self.metadata.head
+
+    def set_branches(self, branches: Iterable[tuple[VolumeBranch, VolumeVersion]]) -> None:
+        """Replace the stored list of branches."""
+        with self.transaction():
+            self.metadata = replace(self.metadata, branches=tuple(branches))
+
+    def _write_entry(self, entry: FileEntry) -> None:
+        path, version = entry.path, self.metadata.head.number + 1
+        old = self.get_entry(version, path)
+        if old == entry:
+            return
+        if old is None:
+            above = path.rpartition(b"/")[0]
+            if above and ((parent := self.get_entry(version, above)) is None or parent.kind != DIRECTORY):
+                raise MalformedMessageError("an entry has no parent directory")
+        elif old.kind != entry.kind:
+            self._remove(path)
+        elif entry.size < old.size:
+            last, rest = divmod(entry.size, PAGE_BYTES)
+            left = self.read(version, path, last, rest)
+            self._end_rows("path = ?2 AND page >= ?3", path, last)
+            self._write_page(path, last, left)
+        fields = (entry.kind, entry.mode, entry.uid, entry.gid, entry.mtime_ns, entry.size, entry.target)
+        self._put(path, ENTRY_PAGE, msgspec.msgpack.encode(fields))
+
+    def _write_pages(self, pages: PageWrite) -> None:
+        entry = self.get_entry(self.metadata.head.number + 1, pages.path)
+        end = pages.first_page * PAGE_BYTES + len(pages.data)
+        if (
+            entry is None
+            or entry.kind != FILE
+            or end > entry.size
+            or (end % PAGE_BYTES and end != entry.size)
+        ):
+            raise MalformedMessageError("the pages do not lie within a file")
+        for page, at in enumerate(range(0, len(pages.data), PAGE_BYTES), pages.first_page):
+            self._write_page(pages.path, page, pages.data[at : at + PAGE_BYTES])
+
+    def _write_page(self, path: bytes, page: int, data: bytes) -> None:
+        value = hash_page(data)
+        if (path, page, value) in self.corrupt_pages:
+            self.repair_page((path, page, value), data)
+        self._put(path, page, None if value == ZERO_PAGE_HASH else value, data)
+
+    def _put(self, path: bytes, page: int, value: bytes | None, data: bytes = b"") -> None:
+        version, execute = self.metadata.head.number + 1, self._db.execute
+        born, old = self._row(version, path, page)
+        if old == value:
+            return
+        if old is not None:
+            self._update_totals(path, page, old, -1)
+            ending = "DELETE FROM items" if born == version else "UPDATE items SET died = ?1"
+            execute(f"{ending} WHERE path = ?2 AND page = ?3 AND born = ?4", (version, path, page, born))
+        if value is not None:
+            self._update_totals(path, page, value, 1)
+            content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid if data else None
+            execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, ?)", (path, page, version, value, content))
+
+    def _remove(self, path: bytes) -> None:
+        self._end_rows("path = ?2", path)
+        self._end_rows("path > ?2 AND path < ?3", path + b"/", path + b"0")  # "0" comes after "/".
+
+    def _end_rows(self, where: str, *values: object) -> None:
+        values, execute = (self.metadata.head.number + 1, *values), self._db.execute
+        for path, page, value in execute(
+            f"SELECT path, page, value FROM items WHERE {where} AND died IS NULL", values
+        ):
+            self._update_totals(path, page, value, -1)
+        execute(f"DELETE FROM items WHERE {where} AND born = ?1", values)
+        execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
+
+    def _update_totals(self, path: bytes, page: int, value: bytes, sign: int) -> None:
+        self._sum += sign * _row_hash(path, page, value)
+        if page == ENTRY_PAGE:
+            entry = _decode_entry(path, value)
+            self._size += sign * entry.size
+            self._entries += sign
+            self._listed += sign * (len(path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES)
+
+    def collect_garbage(self, wanted: Collection[int]) -> bool:
+        """Delete one batch of rows that only unused versions can see, and return whether more work remains.
+
+        Versions in `wanted`, branches, and versions newer than all of `wanted` are preserved.
+        """
+        retained = sorted({0, *wanted, *(version.number for _, version in self.metadata.branches)})
+        self._collected = {low: self._collected.get(low, low + 1) for low in retained}
+        for low, high in pairwise(retained):
+            if self._collected[low] < high <= max(wanted):
+                rows = self._db.execute(
+                    "SELECT path, page, born FROM items INDEXED BY deaths WHERE died > ? AND died <= ? AND "
+                    "born > ? LIMIT ?",
+                    (self._collected[low], high, low, BATCH_ROWS),
+                ).fetchall()
+                with self.transaction():
+                    self._db.executemany("DELETE FROM items WHERE path = ? AND page = ? AND born = ?", rows)
+                if len(rows) == BATCH_ROWS:
+                    return True
+                self._collected[low] = high
+        if self._query_value("PRAGMA freelist_count") < 2 * SLACK_PAGES:
+            return False
+        self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
+        return True
+
+    # -- reading --------------------------------------------------------------------------------------------
+
+    def _row(self, version: int, path: bytes, page: int) -> tuple[int, bytes | None]:
+        row = self._db.execute(
+            "SELECT born, died, value FROM items WHERE path = ? AND page = ? AND born <= ? ORDER BY born "
+            "DESC LIMIT 1",
+            (path, page, version),
+        ).fetchone()
+        return (row[0], row[2]) if row and (row[1] is None or row[1] > version) else (0, None)
+
+    def get_entry(self, version: int, path: bytes) -> FileEntry | None:
+        """Return the metadata of the file, directory or link at `path` in `version`, or None if there is
+        none.
+        """
+        value = self._row(version, path, ENTRY_PAGE)[1]
+        return None if value is None else _decode_entry(path, value)
+
+    def read(self, version: int, path: bytes, first: int, size_bytes: int) -> bytes:
+        """Read `size_bytes` of a file, starting at page number `first`. Holes read as zeros.
+
+        Raises:
+            CorruptPageError: A page does not match its hash.
+        """
+        pages = [b""] * -(-size_bytes // PAGE_BYTES)
+        for page, value, data in self._db.execute(
+            "SELECT page, value, CAST(data AS BLOB) FROM items LEFT JOIN contents ON id = content "
+            f"WHERE path = ?2 AND page >= ?3 AND page < ?4 AND {_VISIBLE}",
+            (version, path, first, first + len(pages)),
+        ).fetchall():
+            if data is None or hash_page(data) != value:
+                if len(self.corrupt_pages) < CORRUPT_PAGES_MAX:
+                    self.corrupt_pages[path, page, value] = None
+                raise CorruptPageError((path, page, value))
+            pages[page - first] = data
+        return b"".join([data.ljust(PAGE_BYTES, b"\0") for data in pages])[:size_bytes]
+
+    def load_changes(self, version: int, plan: Iterable[PlannedChange]) -> list[FileChange]:
+        """Return the changes in `plan`, replacing each `PageSpan` with its data.
+
+        Raises `CorruptPageError`.
+        """
+        return [
+            PageWrite(one.path, one.first, self.read(version, one.path, one.first, one.size_bytes))
+            if isinstance(one, PageSpan)
+            else one
+            for one in plan
+        ]
+
+    def find_page(self, name: PageKey) -> bytes:
+        """Return the page's unverified data from any version that has it, or empty bytes if none does."""
+        query = (
+            "SELECT CAST(data AS BLOB) FROM items JOIN contents ON id = content WHERE path = ? AND page = ? "
+            "AND value = ?"
+        )
+        return self._query_value(query, *name) or b""
+
+    def repair_page(self, name: PageKey, data: bytes) -> bool:
+        """Overwrite a corrupt page with `data` if that matches the page's hash, and return whether it did."""
+        if hash_page(data) != name[2]:
+            return False
+        query = "REPLACE INTO contents SELECT content, ? FROM items WHERE path = ? AND page = ? AND value = ?"
+        self._db.execute(query, (data, *name))
+        self.corrupt_pages.pop(name, None)
+        return True
+
+    def _rows(self, where: str, one: int, other: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
+        """Yield the matching rows in key order, without keeping a query open between batches."""
+        after = (b"", ENTRY_PAGE)
+        query = (
+            f"SELECT path, page, value FROM items WHERE (path, page) > (?3, ?4) AND ({where}) ORDER BY "
+            "path, page LIMIT ?5"
+        )
+        while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
+            for path, page, value in rows:
+                if (type(path), type(page), type(value)) != (bytes, int, bytes) or (path, page) < after:
+                    raise CorruptStoreError("its rows are out of order or have invalid types")
+                after = (path, page)
+                yield path, page, value
+
+    def fill_inventory(
+        self, version: VolumeVersion, into: VolumeInventory, *, invalidate_corrupt: bool
+    ) -> Iterator[bool]:
+        """Add the entries and block hashes of `version` to `into`, yielding after each batch of rows.
+
+        Args:
+            invalidate_corrupt: Give blocks with known corrupt pages a hash that matches nothing, so that a
+                comparison transfers them again.
+
+        Raises:
+            CorruptStoreError: The rows do not match the version's digest.
+        """
+        total = count = 0
+        for path, rows in groupby(self._rows(f"+{_VISIBLE}", version.number), lambda row: row[0]):
+            pages, hashes = 0, bytearray()
+            for block, group in groupby(rows, lambda row: row[1] // BLOCK_PAGES):
+                values = {page: value for _, page, value in group}
+                total += sum(_row_hash(path, page, value) for page, value in values.items())
+                if block == ENTRY_PAGE:
+                    entry = into.entries[path] = _decode_entry(path, values.get(ENTRY_PAGE, b""))
+                    if not 0 <= entry.size <= version.totals.size_bytes:
+                        raise CorruptStoreError("a file is larger than the whole volume")
+                    pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(_hashes_of_zeros(entry.size))
+                else:
+                    if invalidate_corrupt and self.corrupt_pages:
+                        values = {
+                            at: b"" if (path, at, one) in self.corrupt_pages else one
+                            for at, one in values.items()
+                        }
+                    within = range(block * BLOCK_PAGES, min(pages, (block + 1) * BLOCK_PAGES))
+                    hashes[_hash_at(block)] = combine_page_hashes(
+                        [values.get(page, ZERO_PAGE_HASH) for page in within]
+                    )
+                if (count := count + len(values)) >= BATCH_ROWS:
+                    count = 0
+                    yield True
+            if hashes:
+                into.hashes[path] = bytes(hashes)
+        if _digest(total) != version.totals.digest:
+            raise CorruptStoreError("its rows do not match their digest")
+
+    def plan_changes(self, base: int, version: int) -> Iterator[PlannedChange]:
+        """Yield the changes that turn the older version `base` into `version`.
+
+        Each page appears at most once.
+        """
+        for path, keys in groupby(self._changed_keys(base, version), lambda key: key[0]):
+            old, entry = self.get_entry(base, path), self.get_entry(version, path)
+            if entry is None:
+                if old is not None:
+                    yield PathDeletion(path)
+                continue
+            yield entry
+            delta_base = path if old and old.size else self._find_delta_base(base, version, entry)
+            pages = (
+                page for page, _ in groupby(key[1] for key in keys) if 0 <= page * PAGE_BYTES < entry.size
+            )
+            for _, run in groupby(enumerate(pages), lambda one: (one[1] - one[0], one[1] // BLOCK_PAGES)):
+                first, *more = (page for _, page in run)
+                yield PageSpan(
+                    path,
+                    first,
+                    min((1 + len(more)) * PAGE_BYTES, entry.size - first * PAGE_BYTES),
+                    delta_base,
+                )
+
+    def _changed_keys(self, base: int, version: int) -> Iterable[tuple[Any, ...]]:
+        added = "{0}born > ?2 AND {0}born <= ?1 AND (died IS NULL OR died > ?1)"
+        removed = "{0}died > ?2 AND {0}died <= ?1 AND +born <= ?2"
+        keys = self._db.execute(
+            f"SELECT path, page FROM items INDEXED BY births WHERE {added} UNION ALL "
+            f"SELECT path, page FROM items INDEXED BY deaths WHERE {removed} LIMIT ?3".format(""),
+            (version, base, SORTED_MAX),
+        ).fetchall()
+        # The unary plus stops SQLite from using an index that would require sorting afterward.
+        return (
+            sorted(keys)
+            if len(keys) < SORTED_MAX
+            else self._rows(f"{added} OR {removed}".format("+"), version, base)
+        )
+
+    def _find_delta_base(self, base: int, version: int, entry: FileEntry) -> bytes:
+        """Return a file in `base` with the same first page as `entry`, which is likely its source in a rename
+        or copy.
+        """
+        if not base or not entry.size:
+            return b""
+        query = (
+            "SELECT path FROM items INDEXED BY beginnings WHERE NOT page AND value = ?2 AND "
+            f"{_VISIBLE} LIMIT 1"
+        )
+        return self._query_value(query, base, self._row(version, entry.path, 0)[1]) or b""
+
+
+def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:
+    """Yield the changes that turn the tree `existing` into the tree `wanted`.
+
+    Holes in files are preserved.
+    """
+    for path in sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True):
+        yield PathDeletion(path)
+    for path, entry in wanted.entries.items():
+        before, old, new = (
+            existing.entries.get(path),
+            existing.hashes.get(path, b""),
+            wanted.hashes.get(path, b""),
+        )
+        if (before, old) == (entry, new):
+            continue
+        yield entry
+        zeros, existing_blocks = _hashes_of_zeros(entry.size), count_blocks(before.size) if before else 0
+        for block in range(count_blocks(entry.size)):
+            if new[_hash_at(block)] != (old if block < existing_blocks else zeros)[_hash_at(block)]:
+                yield PageSpan(path, block * BLOCK_PAGES, min(BLOCK_BYTES, entry.size - block * BLOCK_BYTES))
+
+
+@contextlib.contextmanager
+def translate_store_errors(path: Path) -> Iterator[None]:
+    """Convert SQLite and OS errors inside the context into `CollaError`.
+
+    The result is a `CorruptStoreError` or has the code `disk_full`, `unreadable` or `disk_failed`.
+    """
+    try:
+        with translate_disk_errors(path):
+            yield
+    except sqlite3.DatabaseError as error:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+            raise CorruptStoreError(error) from error
+        if code == sqlite3.SQLITE_FULL:
+            raise disk_full_error() from error
+        raise CollaError(
+            "disk_failed",
+            f"A disk operation failed on this node ({error}).",
+            "Check the disk's health and free space.",
+        ) from error
+
+
+_FIELDS = msgspec.msgpack.Decoder(tuple[int, int, int, int, int, int, bytes])
+
+
+def _decode_entry(path: bytes, value: bytes) -> FileEntry:
+    try:
+        return FileEntry(path, *_FIELDS.decode(value))
+    except DECODE_ERRORS as error:
+        raise CorruptStoreError("an entry cannot be decoded") from error
+
+
+def _row_hash(path: bytes, page: int, value: bytes) -> int:
+    return int.from_bytes(
+        hashlib.blake2b(b"%b\0%d\0%b" % (path, page, value), digest_size=DIGEST_BYTES).digest()
+    )
+
+
+def _digest(total: int) -> bytes:
+    return (total % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES)
+
+
+def _hash_at(block: int) -> slice:
+    return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
+
+
+_ZERO_BLOCKS = [b"", *(combine_page_hashes([ZERO_PAGE_HASH] * (pages + 1)) for pages in range(BLOCK_PAGES))]
+
+
+def _hashes_of_zeros(size_bytes: int) -> bytes:
+    blocks, pages = divmod(-(-size_bytes // PAGE_BYTES), BLOCK_PAGES)
+    return _ZERO_BLOCKS[BLOCK_PAGES] * blocks + _ZERO_BLOCKS[pages]

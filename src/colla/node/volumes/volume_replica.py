@@ -1,0 +1,566 @@
+"""One volume replica as seen from the event loop: its role, its versions and the tasks that use them.
+
+Store operations run in order on one thread. Syncing runs on a second thread, so that one fsync covers all
+writes made during the previous one (group commit) and replication does not wait for it.
+
+Invariants:
+- Everything that changes the volume on behalf of a peer or a replica runs in `fenceable_tasks`, and `fence`
+  cancels these before anything else happens.
+- A version is read only while it is `pinned`.
+- A position is reported only after it is `synced`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import CoreEvent, SegmentStored, VolumeContentsChanged, VolumeReplicaFailed
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ServiceId, short_id
+from colla.model.volume import (
+    BRANCHES_REPORTED_MAX,
+    NEARLY_FULL,
+    NO_VOLUME_BALLOT,
+    GateState,
+    VolumeBranch,
+    VolumeContents,
+    VolumePosition,
+    nearly_full_warning,
+)
+from colla.node.background import BackgroundTasks
+from colla.node.links import LinkStream
+from colla.node.volumes import wire
+from colla.node.volumes.store import (
+    EMPTY_VERSION,
+    CorruptPageError,
+    CorruptStoreError,
+    PageKey,
+    PlannedChange,
+    VolumeStore,
+    VolumeVersion,
+    translate_store_errors,
+)
+
+log = logging.getLogger(__name__)
+
+STORE_FILE, CORRUPT_STORE_FILE = "seat.db", "damaged.db"
+RECENT_MAX, RECENT_S = 64, 20.0
+"""How many recent versions are retained, and for how long.
+
+A peer at one of them needs no full comparison, even after a failover.
+"""
+BRANCHES_MAX = 256
+MAINTENANCE_INTERVAL_S = 1.0
+VERIFY_AFTER_S, VERIFY_INTERVAL_S = 30.0, 7 * 86400.0
+VERIFY_SHARE = 0.1
+"""The fraction of time that a background scrub may spend reading."""
+REPAIR_TIMEOUT_S = 5.0
+WARN_AGAIN_BELOW = 0.7
+
+T = TypeVar("T")
+SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
+"""The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
+
+
+@dataclass(frozen=True)
+class VolumeContext:
+    """The node's facilities and limits that volume replicas depend on."""
+
+    node: NodeId
+    post: Callable[[CoreEvent], None]
+    open_stream: Callable[[NodeId], Awaitable[LinkStream]]
+    notify: Callable[[LocalEvent], None]
+    boot_s: Callable[[], float]
+    bytes_max: Callable[[ServiceId], int]
+    """Returns the size limit of a service's volume in bytes, or 0 if it is unknown."""
+    contributed_bytes: Callable[[], int]
+    """Returns the disk space that all volume replicas on this node may use together."""
+    upload: wire.UploadLimiter
+
+
+class VolumeReplica:
+    """This node's stored copy of one service's volume, with its role: fenced, standby or primary.
+
+    Methods that access the disk raise `CollaError`.
+    """
+
+    def __init__(
+        self, service: ServiceId, directory: Path, context: VolumeContext, total_used_bytes: Callable[[], int]
+    ) -> None:
+        """`total_used_bytes` returns the disk space that all volume replicas on this node use."""
+        self.service, self.directory, self.context = service, directory, context
+        self.role: Literal["fenced", "follows", "writes"] = "fenced"
+        self.ballot = NO_VOLUME_BALLOT
+        self.authorized_peers: tuple[NodeId, ...] = ()
+        """The nodes that the core last authorized. No other node receives any data."""
+        self.gate = GateState()
+        self.head = self.synced = self.committed = EMPTY_VERSION
+        self.branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
+        self.generation = 0
+        """How many times the volume has changed to a state that no local replica wrote."""
+        self.unrepaired = 0
+        """How many times a corrupt page could not be fetched from any other node."""
+        self.cached_version: VolumeVersion | None = None
+        """The version that the warm cache moved into the live directories, until a sidecar session
+        uses it.
+        """
+        self.needs_comparison = False
+        """Whether a segment failed to apply. The fault may be local, and a full comparison would find it."""
+        self.fenceable_tasks = BackgroundTasks()
+        self.write_lock = asyncio.Lock()
+        """Held by the one task that may use the store's open version."""
+        self.pins: Counter[int] = Counter()
+        self._total_used_bytes = total_used_bytes
+        self._store: VolumeStore | None = None
+        self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
+        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._thread, self._sync_thread = ThreadPoolExecutor(1, "seat"), ThreadPoolExecutor(1, "seat-sync")
+        self._maintenance = BackgroundTasks()
+        self._open_lock, self._branch_lock = asyncio.Lock(), asyncio.Lock()
+        self._corrupt = self._warned = False
+
+    # -- waiting --------------------------------------------------------------------------------------------
+
+    async def wait_until(self, predicate: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Wait until `predicate` is true now or at any `notify_waiters` call. Return False on timeout."""
+        if predicate():
+            return True
+        future = asyncio.get_running_loop().create_future()
+        self._waiting[future] = predicate
+        try:
+            async with asyncio.timeout(timeout_s):
+                await future
+        except TimeoutError:
+            return False
+        finally:
+            del self._waiting[future]
+        return True
+
+    def notify_waiters(self) -> None:
+        """Wake the `wait_until` callers whose predicate is now true. Call this after every state change."""
+        for future, predicate in self._waiting.items():
+            if not future.done() and predicate():
+                future.set_result(None)
+
+    # -- the disk -------------------------------------------------------------------------------------------
+
+    @property
+    def exists(self) -> bool:
+        """Whether the store file is open and not known to be corrupt."""
+        return self._store is not None and not self._corrupt
+
+    @property
+    def store(self) -> VolumeStore:
+        """The open store, for use inside `run`. Raises `CollaError` (`no_data`) if there is none."""
+        if self._store is None:
+            raise CollaError(
+                "no_data", "This node has no replica of the volume.", "`colla volume inspect` shows who has."
+            )
+        return self._store
+
+    @property
+    def disk_bytes(self) -> int:
+        """The disk space that the store file uses."""
+        return store.used_bytes if (store := self._store) else 0
+
+    @property
+    def capacity_bytes(self) -> int:
+        """The size that the store file may grow to, given this node's other volume replicas."""
+        return self.context.contributed_bytes() - self._total_used_bytes() + self.disk_bytes
+
+    @property
+    def contents(self) -> VolumeContents:
+        """The synced position, sizes and branches, as reported to the core."""
+        reported, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:]), self.synced
+        return VolumeContents(
+            synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
+        )
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run `work` on the store's thread. If it hits a corrupt page, repair that from a peer and retry."""
+        repaired = None
+        while True:
+            try:
+                return await self._run_on(self._thread, work)
+            except CorruptPageError as corruption:
+                if corruption.page == repaired or not await self._repair(corruption.page):
+                    if not self.unrepaired:
+                        self.context.notify(LocalEvent("volume_corrupt", str(corruption), self.service))
+                    self.unrepaired += 1
+                    self.notify_waiters()
+                    raise
+                repaired = corruption.page
+            except CorruptStoreError as error:
+                if not self._corrupt:
+                    self._corrupt = True
+                    self.fence()
+                    self._reset_versions(EMPTY_VERSION, ())
+                    self.generation += 1
+                    self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
+                raise
+
+    async def _run_on(self, thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+        with translate_store_errors(self.directory):
+            return await asyncio.get_running_loop().run_in_executor(thread, work)
+
+    async def open(self, *, create: bool) -> None:
+        """Open the store file if it is not open yet, creating it only if `create` is set.
+
+        A corrupt file is moved aside and reported to the core.
+        """
+
+        def open_store() -> None:
+            if self._corrupt:
+                for suffix in ("-wal", ""):
+                    with contextlib.suppress(FileNotFoundError):
+                        (self.directory / f"{STORE_FILE}{suffix}").replace(
+                            self.directory / f"{CORRUPT_STORE_FILE}{suffix}"
+                        )
+                self._corrupt = False
+            if create or (self.directory / STORE_FILE).exists():
+                self._store = VolumeStore(self.directory / STORE_FILE)
+
+        async with self._open_lock:
+            if self.exists and len(self._maintenance):
+                return
+            await self.close()
+            try:
+                await self.run(open_store)
+            except CorruptStoreError:
+                await self.run(open_store)
+            if self.exists:
+                self._reset_versions(self.store.metadata.head, self.store.metadata.branches)
+                for work in (self._sync_loop(), self._maintenance_loop(), self._scrub_loop()):
+                    self._maintenance.spawn(work)
+
+    def _reset_versions(
+        self, head: VolumeVersion, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]
+    ) -> None:
+        self.head = self.synced = head
+        self.committed, self.branches = EMPTY_VERSION, branches
+        self._recent.clear()
+
+    async def close(self) -> None:
+        """Stop background maintenance and close the store file."""
+
+        def close_store() -> None:
+            store, self._store = self._store, None
+            if store is not None:
+                store.close()
+
+        await self._maintenance.cancel_and_wait()
+        await self._run_on(self._sync_thread, lambda: None)
+        await self.run(close_store)
+        self._reset_versions(EMPTY_VERSION, ())
+
+    # -- fencing --------------------------------------------------------------------------------------------
+
+    def fence(self) -> None:
+        """Immediately stop accepting, sending and acknowledging data until the core assigns a new role."""
+        self.role, self.ballot, self.authorized_peers = "fenced", NO_VOLUME_BALLOT, ()
+        self.fenceable_tasks.cancel()
+        self.notify_waiters()
+
+    async def refresh_and_sync(self) -> None:
+        """Pick up any version that the store's thread committed for a canceled task, and sync it to disk."""
+        if self.exists:
+            self.advance(await self.run(lambda: self.store.metadata.head))
+            await self.sync()
+
+    def on_session_failed(self, error: Exception) -> None:
+        """Handle the error that ended a session. On a disk failure, fence and discard uncommitted changes."""
+        if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
+            if self.role != "fenced":
+                self.context.post(VolumeReplicaFailed(self.service, str(error)))
+            self.fence()
+            if self.exists:
+                # Submit this now, so that it runs before any later store operation.
+                self._thread.submit(self._discard_uncommitted, self.store)
+
+    def _discard_uncommitted(self, store: VolumeStore) -> None:
+        try:
+            with translate_store_errors(self.directory):
+                store.discard()
+        except CollaError as error:
+            log.warning("volume of %s: cannot discard uncommitted changes: %s", short_id(self.service), error)
+
+    # -- versions -------------------------------------------------------------------------------------------
+
+    def advance(self, head: VolumeVersion) -> None:
+        """Record `head`, which the store has just committed, as the newest version."""
+        if head != self.head:
+            ballot = self.head.position.ballot
+            written_here = ballot == head.position.ballot and ballot.node == self.context.node
+            if head.totals != self.head.totals and not written_here:
+                self.generation += 1
+            self._recent.append((time.monotonic(), self.head))
+            self.head = head
+            self.notify_waiters()
+
+    async def sync(self) -> None:
+        """Make the newest version durable on disk."""
+        head = self.head
+        if head != self.synced:
+            await self._run_on(self._sync_thread, self.store.sync)
+            self.synced = head if self.exists else EMPTY_VERSION
+            if self.role == "writes" and head.position.ballot == self.ballot:
+                self.context.post(SegmentStored(self.service, self.context.node, head.position))
+            self.notify_waiters()
+
+    def _retained_versions(self) -> Iterator[VolumeVersion]:
+        yield self.head
+        yield from (version for _, version in reversed(self._recent))
+        yield self.committed
+
+    def mark_committed(self, position: VolumePosition) -> None:
+        """Advance `committed` to the newest retained version at or before `position` in the same ballot."""
+        for version in self._retained_versions():
+            if version.position.ballot == position.ballot and version.position.number <= position.number:
+                self.committed = version if version.number >= self.committed.number else self.committed
+                break
+        self.notify_waiters()
+
+    def find_by_digest(self, digest: bytes, *pinned: VolumeVersion) -> VolumeVersion | None:
+        """Return a retained or `pinned` version whose contents have this digest, or None."""
+        return next(
+            (
+                one
+                for one in (EMPTY_VERSION, *self._retained_versions(), *pinned)
+                if one.totals.digest == digest
+            ),
+            None,
+        )
+
+    @contextlib.contextmanager
+    def pinned(self, version: VolumeVersion) -> Iterator[VolumeVersion]:
+        """Protect a currently retained version from garbage collection for the duration of the context."""
+        self.pins[version.number] += 1
+        try:
+            yield version
+        finally:
+            self.pins[version.number] -= 1
+
+    async def build_inventory(
+        self, version: VolumeVersion, *, invalidate_corrupt: bool, store: VolumeStore | None = None
+    ) -> VolumeInventory:
+        """List the entries and block hashes of `version`. See `VolumeStore.fill_inventory`."""
+        inventory = VolumeInventory()
+        listing = (store or self.store).fill_inventory(
+            version, inventory, invalidate_corrupt=invalidate_corrupt
+        )
+        while await self.run(lambda: next(listing, False)):
+            pass
+        return inventory
+
+    async def read(
+        self, version: VolumeVersion, plan: Iterator[PlannedChange], store: VolumeStore | None = None
+    ) -> AsyncIterator[list[FileChange]]:
+        """Yield the changes in `plan` in batches, with their page data read from `version`."""
+        batches, source = wire.PlanBatches(plan), store or self.store
+        while not batches.exhausted:
+            yield await self.run(lambda: source.load_changes(version.number, batches.current()))
+            batches.advance()
+
+    # -- branches -------------------------------------------------------------------------------------------
+
+    async def save_branch(self, reason: str, acknowledged_writes: int = 0, until_ms: int = 0) -> str:
+        """Preserve the newest version as a branch, unless it already is one, and return the branch's name.
+
+        The name is the same on every node that has this state.
+
+        Args:
+            acknowledged_writes: How many writes in the branch were acknowledged to clients.
+            until_ms: The Unix time in milliseconds at which the branch expires, or 0 for never.
+
+        Raises:
+            CollaError: `too_many` if there are `BRANCHES_MAX` branches and none of them has an expiry.
+        """
+        async with self._branch_lock:
+            with self.pinned(self.head) as head:
+                for branch, _ in self.branches:
+                    if branch.position == head.position:
+                        return branch.name
+                remaining = list(self.branches)
+                if len(remaining) >= BRANCHES_MAX:
+                    expiring = next((one for one in remaining if one[0].until_ms), None)
+                    if expiring is None:
+                        hint = "List them with `colla snapshot ls` and delete some with `colla snapshot rm`."
+                        raise CollaError(
+                            "too_many",
+                            f"This node already stores {len(remaining)} branches of the volume, which "
+                            "is the limit.",
+                            hint,
+                        )
+                    remaining.remove(expiring)
+                name = f"branch-{head.position.ballot.term}-{head.position.number}-{head.totals.digest[:2].hex()}"
+                created_ms, size_bytes = int(time.time() * 1000), head.totals.size_bytes
+                branch = VolumeBranch(
+                    name, head.position, created_ms, reason[:600], acknowledged_writes, size_bytes, until_ms
+                )
+                await self._store_branches((*remaining, (branch, head)))
+                return name
+
+    async def drop_branches(self, predicate: Callable[[VolumeBranch], bool]) -> None:
+        """Delete the branches for which `predicate` is true."""
+        async with self._branch_lock:
+            remaining = tuple(one for one in self.branches if not predicate(one[0]))
+            if remaining != self.branches:
+                await self._store_branches(remaining)
+
+    async def _store_branches(self, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]) -> None:
+        await self.run(lambda: self.store.set_branches(branches))
+        self.branches = branches
+        await self._run_on(self._sync_thread, self.store.sync)
+        self.context.post(VolumeContentsChanged(self.service, self.contents))
+
+    # -- maintenance ----------------------------------------------------------------------------------------
+
+    async def _sync_loop(self) -> None:
+        try:
+            while True:
+                await self.wait_until(lambda: self.head != self.synced)
+                await self.sync()
+        except CollaError as error:
+            # A retried fsync would succeed without proving anything, so the file must be reopened before it
+            # is trusted again.
+            self.on_session_failed(error)
+            self._maintenance.cancel()
+
+    async def _maintenance_loop(self) -> None:
+        reported, collected = self.contents, set[int]()
+        while self.exists:
+            try:
+                await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
+                while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
+                    self._recent.popleft()
+                if collected != self._versions_in_use():
+                    collected = self._versions_in_use()
+                    await self.collect_garbage()
+            except CollaError as error:
+                log.warning("volume of %s: maintenance failed: %s", short_id(self.service), error)
+            if reported != self.contents:
+                reported = self.contents
+                self.context.post(VolumeContentsChanged(self.service, reported))
+            self._warn_if_nearly_full()
+            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+
+    def _versions_in_use(self) -> set[int]:
+        self.pins = +self.pins
+        return {
+            # Higher ones belong to an earlier file.
+            *(number for number in self.pins if number <= self.head.number),
+            *(one.number for one in self._retained_versions()),
+            *(one.number for _, one in self.branches),
+        }
+
+    async def collect_garbage(self) -> None:
+        """Free the disk space of versions that are no longer in use."""
+        wanted = self._versions_in_use()
+        while await self.run(lambda: self.store.collect_garbage(wanted)):
+            pass
+
+    async def write(self, work: Callable[[int], T]) -> T:
+        """Run `work(capacity_bytes)` on the store's thread.
+
+        If the disk is full, free recent versions and retry once.
+        """
+        capacity_bytes = self.capacity_bytes
+        try:
+            return await self.run(lambda: work(capacity_bytes))
+        except CollaError as error:
+            if error.code != "disk_full":
+                raise
+        self._recent.clear()
+        await self.collect_garbage()
+        return await self.run(lambda: work(capacity_bytes))
+
+    def _warn_if_nearly_full(self) -> None:
+        if self.role == "writes" and (bytes_max := self.context.bytes_max(self.service)):
+            share = self.head.totals.size_bytes / bytes_max
+            if share >= NEARLY_FULL and not self._warned:
+                self.context.notify(
+                    LocalEvent("volume_nearly_full", nearly_full_warning(share), self.service)
+                )
+            self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
+
+    async def _scrub_loop(self) -> None:
+        pause_s = VERIFY_AFTER_S
+        while True:
+            await asyncio.sleep(pause_s)
+            try:
+                await self.verify()
+                pause_s = VERIFY_INTERVAL_S
+            except CollaError as error:
+                log.warning("volume of %s: scrubbing failed: %s", short_id(self.service), error)
+                pause_s = 10 * VERIFY_AFTER_S
+
+    async def verify(self) -> None:
+        """Scrub the newest version: read all of it at a low rate, which repairs any corrupt pages."""
+        with self.pinned(self.head) as head:
+            await self.build_inventory(head, invalidate_corrupt=False)
+            began_s = time.monotonic()
+            async for _ in self.read(head, self.store.plan_changes(0, head.number)):
+                await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
+                began_s = time.monotonic()
+
+    @contextlib.asynccontextmanager
+    async def connect(
+        self, node: NodeId, request: wire.ReplicationMessage
+    ) -> AsyncIterator[wire.ReplicationChannel]:
+        """Open a replication channel to `node`, send `request` and yield the channel."""
+        async with contextlib.aclosing(
+            wire.ReplicationChannel(await self.context.open_stream(node), self.context.upload)
+        ) as channel:
+            await channel.send(request)
+            yield channel
+
+    async def _repair(self, page: PageKey) -> bool:
+        for node in self.authorized_peers:
+            try:
+                async with (
+                    asyncio.timeout(REPAIR_TIMEOUT_S),
+                    self.connect(node, wire.PageRequest(self.service, page)) as channel,
+                ):
+                    found = await channel.receive(wire.PageResponse)
+            except (OSError, MalformedMessageError) as error:
+                log.info(
+                    "volume of %s: cannot fetch a page from %s: %r",
+                    short_id(self.service),
+                    short_id(node),
+                    error,
+                )
+                continue
+            if await self.run(partial(self.store.repair_page, page, found.data)):
+                log.warning(
+                    "volume of %s: repaired a corrupt page with a copy from %s",
+                    short_id(self.service),
+                    short_id(node),
+                )
+                return True
+        return False
+
+
+async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:
+    """Run the awaitables concurrently until one finishes, cancel the rest, and raise its exception,
+    if any.
+    """
+    running = [asyncio.ensure_future(work) for work in awaitables]
+    try:
+        done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for one in running:
+            one.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+    next(one for one in running if one in done).result()

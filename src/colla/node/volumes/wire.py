@@ -1,0 +1,334 @@
+"""The wire protocol for volume replication: length-prefixed MessagePack frames from an untrusted peer.
+
+1. The initiator sends `StartReplication` (it will send) or `FetchStateRequest` (it will receive).
+   Alternatively it sends `PageRequest`, which is answered by one `PageResponse`.
+2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
+   needed, the receiver then sends its inventory as `InventoryChunk`s.
+3. The sender streams `SegmentChunk`s and `CommitNotice`s. The last chunk of a segment has a `SegmentEnd`.
+4. The receiver sends `SegmentAck` once a segment is synced.
+
+A segment leads from the receiver's state to any later state. A chunk's pages are compressed with the pages
+that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Annotated, TypeVar
+
+import msgspec
+import zstandard
+from msgspec import Meta
+
+from colla.capture import protocol
+from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite, PathDeletion
+from colla.model.errors import DECODE_ERRORS
+from colla.model.ids import ServiceId
+from colla.model.volume import Count, VolumeBallot, VolumePosition
+from colla.node.links import LinkError, LinkStream
+from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
+from colla.node.volumes.store import CorruptPageError, PageSpan, PlannedChange, VolumeStore
+
+VOLUME_STREAM = "data"
+CHUNK_BYTES = 256 * 1024
+"""The target size of a segment chunk. Every change counts as at least one page."""
+CHUNK_BYTES_MAX = 2 * CHUNK_BYTES
+FRAME_BYTES_MAX = 2 << 20
+REQUEST_BYTES_MAX = 4096
+READ_AHEAD_BYTES = 16384
+IDLE_TIMEOUT_S = 60.0
+"""A peer that neither sends nor accepts an expected byte for this long is considered dead."""
+SLICE_BYTES = 4096
+"""Under a rate limit, streams take turns in slices of this size, so that a commit does not wait behind an
+initial copy.
+"""
+BURST_S = 0.1
+
+
+class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
+    """The base class of all messages on a volume replication stream."""
+
+
+class StartReplication(ReplicationMessage, frozen=True, tag=0):
+    """Opens a stream on which the primary, elected with `ballot`, sends segments to a standby."""
+
+    service: ServiceId
+    ballot: VolumeBallot
+
+
+class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
+    """Opens a stream to fetch a peer's volume state, which must be at `position`."""
+
+    service: ServiceId
+    position: VolumePosition
+
+
+class PageRequest(ReplicationMessage, frozen=True, tag=2):
+    """Requests one page, identified by path, page number and hash, to repair a corrupt copy."""
+
+    service: ServiceId
+    page: tuple[bytes, Count, bytes]
+
+
+class PageResponse(ReplicationMessage, frozen=True, tag=3):
+    """The data of the requested page, or empty bytes if the peer does not have it."""
+
+    data: Annotated[bytes, Meta(max_length=protocol.PAGE_BYTES)]
+
+
+class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
+    """The digest of the receiver's current state, or empty bytes to request a block-by-block comparison."""
+
+    digest: bytes
+
+
+class TransferStart(ReplicationMessage, frozen=True, tag=5):
+    """The sender's response to `ReceiverDigest`.
+
+    If `compare` is set, the receiver must send its inventory.
+    """
+
+    compare: bool
+
+
+class InventoryChunk(ReplicationMessage, frozen=True, tag=6):
+    """A compressed part of the receiver's list of files and block hashes."""
+
+    frames: bytes
+
+
+class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
+    """Ends a segment: its number, and the digest that the volume must have after applying it."""
+
+    number: Count
+    digest: bytes
+
+
+class SegmentChunk(ReplicationMessage, frozen=True, tag=7):
+    """One part of a segment: a compressed list of changes and their compressed page data.
+
+    `end` is set on the segment's last chunk. `committed` is the newest committed segment number, or -1 if it
+    is unknown.
+    """
+
+    plan: bytes
+    pages: bytes
+    end: SegmentEnd | None = None
+    committed: int = -1
+
+
+class CommitNotice(ReplicationMessage, frozen=True, tag=8):
+    """Tells a standby that the segments up to `number` are committed."""
+
+    number: int
+
+
+class SegmentAck(ReplicationMessage, frozen=True, tag=9):
+    """Tells the primary that the standby has synced the segments up to `number` to disk."""
+
+    number: Count
+
+
+_MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
+    StartReplication
+    | FetchStateRequest
+    | PageRequest
+    | PageResponse
+    | ReceiverDigest
+    | TransferStart
+    | InventoryChunk
+    | SegmentChunk
+    | CommitNotice
+    | SegmentAck
+)
+_PLAN_DECODER = msgspec.msgpack.Decoder(
+    Annotated[list[bytes | PageSpan], Meta(max_length=CHUNK_BYTES_MAX // protocol.PAGE_BYTES)]
+)
+W = TypeVar("W", bound=ReplicationMessage)
+
+
+class UploadLimiter:
+    """The upload rate limit that all volume replicas on a node share. A rate of 0 means unlimited."""
+
+    def __init__(self, bytes_per_s: Callable[[], int]) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._next_send_s = float("-inf")
+
+    async def send(self, stream: LinkStream, data: bytes) -> None:
+        """Write `data` to `stream` within the rate limit. Raises `LinkError` or `TimeoutError`."""
+        step = SLICE_BYTES if self._bytes_per_s() else CHUNK_BYTES
+        for at in range(0, len(data), step):
+            part = data[at : at + step]
+            if rate := self._bytes_per_s():
+                now_s = asyncio.get_running_loop().time()
+                self._next_send_s = max(self._next_send_s, now_s - BURST_S) + len(part) / rate
+                await asyncio.sleep(self._next_send_s - now_s)
+            async with asyncio.timeout(IDLE_TIMEOUT_S):
+                await stream.write(part)
+
+
+class ReplicationChannel:
+    """Sends and receives volume replication messages on one stream.
+
+    Methods raise `LinkError`, `TimeoutError` or `MalformedMessageError`.
+    """
+
+    def __init__(self, stream: LinkStream, upload: UploadLimiter) -> None:
+        self._stream, self._upload = stream, upload
+        self._reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_AHEAD_BYTES)
+
+    async def aclose(self) -> None:
+        """Abort the stream."""
+        await self._stream.abort()
+
+    async def send(self, message: ReplicationMessage) -> None:
+        """Send one message, within the node's upload rate limit."""
+        await self._upload.send(self._stream, encode_frame(message))
+
+    async def receive(
+        self, kind: type[W], timeout_s: float | None = IDLE_TIMEOUT_S, bytes_max: int = FRAME_BYTES_MAX
+    ) -> W:
+        """Return the next message, which must be of type `kind` and at most `bytes_max` bytes long."""
+        if not await self._reader.has_more(timeout_s):
+            raise LinkError("the stream has ended")
+        try:
+            message = await self._reader.read_frame(_MESSAGE_DECODER, bytes_max)
+        except TruncatedStreamError as error:
+            raise LinkError(str(error)) from None
+        except FrameError as error:
+            raise MalformedMessageError(str(error)) from error
+        if not isinstance(message, kind):
+            raise MalformedMessageError(
+                f"expected a {kind.__name__} message but received {type(message).__name__}"
+            )
+        return message
+
+    async def wait_closed(self) -> None:
+        """Wait for the peer to close the stream, because closing it first would lose data that is in
+        flight.
+        """
+        with contextlib.suppress(LinkError):
+            await self._reader.has_more(IDLE_TIMEOUT_S)
+
+
+class PlanBatches:
+    """Splits a plan of changes into batches of about `CHUNK_BYTES`. Blocking.
+
+    A batch stays `current` until `advance` is called, because reading its pages may have to be retried.
+    """
+
+    def __init__(self, plan: Iterator[PlannedChange]) -> None:
+        self._plan = plan
+        self._batch: list[PlannedChange] = []
+        self._size_bytes = 0
+        self.exhausted = False
+
+    def current(self) -> list[PlannedChange]:
+        """Return the current batch, filling it from the plan if needed."""
+        while self._size_bytes < CHUNK_BYTES and not self.exhausted:
+            if (one := next(self._plan, None)) is None:
+                self.exhausted = True
+            else:
+                self._batch.append(one)
+                self._size_bytes += max(
+                    protocol.PAGE_BYTES, one.size_bytes if isinstance(one, PageSpan) else 0
+                )
+        return self._batch
+
+    def advance(self) -> None:
+        """Discard the current batch, so that `current` returns the next one."""
+        self._batch, self._size_bytes = [], 0
+
+
+def encode_chunk(
+    store: VolumeStore, base: int, version: int, plan: list[PlannedChange]
+) -> tuple[bytes, bytes]:
+    """Return the compressed plan and page data of a segment chunk, delta-encoded against version `base`.
+
+    Blocking. Raises `CorruptPageError` if a page of `version` is corrupt.
+    """
+    encoded_plan: list[bytes | PageSpan] = []
+    old, new = [], []
+    for one in plan:
+        if not isinstance(one, PageSpan):
+            encoded_plan.append(protocol.encode(one)[protocol.LENGTH.size :])
+            continue
+        new.append(store.read(version, one.path, one.first, one.size_bytes))
+        try:
+            old.append(store.read(base, one.delta_base, one.first, one.size_bytes) if one.delta_base else b"")
+            encoded_plan.append(one)
+        except CorruptPageError:
+            encoded_plan.append(PageSpan(one.path, one.first, one.size_bytes))
+    return compress(msgspec.msgpack.encode(encoded_plan)), compress(b"".join(new), b"".join(old))
+
+
+def decode_chunk(store: VolumeStore, chunk: SegmentChunk) -> list[FileChange]:
+    """Return the changes in a chunk that was delta-encoded against the store's newest version. Blocking.
+
+    Raises:
+        MalformedMessageError: The chunk is invalid.
+        CorruptPageError: A local page that the chunk is based on is corrupt.
+    """
+    try:
+        plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(chunk.plan))
+    except DECODE_ERRORS as error:
+        raise MalformedMessageError("the chunk's plan cannot be decoded") from error
+    spans = [one for one in plan if isinstance(one, PageSpan)]
+    size_bytes = sum(span.size_bytes for span in spans)
+    if size_bytes > CHUNK_BYTES_MAX or not all(
+        span.size_bytes > 0 and 0 <= span.first < protocol.FILE_BYTES_MAX for span in spans
+    ):
+        raise MalformedMessageError("the chunk's page ranges exceed the limits")
+    base = store.metadata.head.number
+    old = [
+        store.read(base, span.delta_base, span.first, span.size_bytes) for span in spans if span.delta_base
+    ]
+    data, at = decompress(chunk.pages, b"".join(old)), 0
+    if len(data) != size_bytes:
+        raise MalformedMessageError("the chunk's page data does not match its plan")
+    decoded: list[FileChange] = []
+    for one in plan:
+        if isinstance(one, PageSpan):
+            decoded.append(PageWrite(one.path, one.first, data[at : at + one.size_bytes]))
+            at += one.size_bytes
+        elif isinstance(change := protocol.decode(one), FileEntry | PathDeletion):
+            decoded.append(change)
+        else:
+            raise MalformedMessageError(f"unexpected {type(change).__name__} in the chunk's plan")
+    return decoded
+
+
+def compress(data: bytes, reference: bytes = b"") -> bytes:
+    """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
+    return zstandard.ZstdCompressor(dict_data=_dictionary(reference)).compress(data)
+
+
+def decompress(data: bytes, reference: bytes = b"") -> bytes:
+    """Reverse `compress`, given the same `reference`.
+
+    Raises `MalformedMessageError` for invalid or oversized input.
+    """
+    try:
+        if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
+            raise MalformedMessageError("the chunk is too large")
+        return zstandard.ZstdDecompressor(dict_data=_dictionary(reference)).decompress(data)
+    except zstandard.ZstdError as error:
+        raise MalformedMessageError("the chunk cannot be decompressed") from error
+
+
+def _dictionary(reference: bytes) -> zstandard.ZstdCompressionDict | None:
+    return (
+        zstandard.ZstdCompressionDict(reference, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
+        if reference
+        else None
+    )
+
+
+def encode_batch(messages: Iterator[protocol.CaptureMessage]) -> bytes:
+    """Consume and encode about `CHUNK_BYTES` of messages. Return empty bytes when none are left."""
+    frames = bytearray()
+    while len(frames) < CHUNK_BYTES and (message := next(messages, None)) is not None:
+        frames += protocol.encode(message)
+    return bytes(frames)

@@ -1,0 +1,436 @@
+"""The two Unix sockets through which workloads reach the group. Sandboxes mount their directory.
+
+`group.sock` serves the workload API: identity, key-value storage, events and service lookup. `ways.sock`
+forwards connections to the services listed in `uses` and to the Internet.
+
+A token that lives as long as its replica authenticates each caller. A service sees only its own keys, which
+are stored under `.services/ID/` in the group's object namespace. Concurrent requests, connections, reports
+per minute and body sizes are all bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import tempfile
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from colla.api.types import NodeEventInfo
+from colla.core.messaging.group_events import EventPublished, PublishEvent
+from colla.core.node import Core
+from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY
+from colla.environments import workload_api as protocol
+from colla.environments.protocol import (
+    BODY_BYTES_MAX,
+    EmptyProtocolResponse,
+    ProtocolErrorResponse,
+    ProtocolStruct,
+    WorkloadApiAccess,
+)
+from colla.environments.runtime import choose_socket_directory, listen_on, make_private_directory
+from colla.gateway.egress_proxy import HEAD_BYTES_MAX, serve_egress
+from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
+from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
+from colla.model.service import EGRESS_USE
+from colla.model.text import escape_controls
+from colla.node.logs import NodeEventLog
+from colla.node.object_service import ObjectService, PutOptions
+from colla.node.replicas import ReplicaManager
+from colla.node.runner import CoreClient
+from colla.node.service_access import wrap_in_output_gate
+from colla.node.volumes import VolumeManager
+
+log = logging.getLogger(__name__)
+
+SOCKET_DIRECTORY: Final = "group"
+API_SOCKET: Final = "group.sock"
+EGRESS_SOCKET: Final = "ways.sock"
+REQUESTS_MAX: Final = 32
+"""Limit on concurrent requests from all replicas of this node."""
+REPORTS_PER_MINUTE_MAX: Final = 30
+"""Limit on node events and log lines per replica."""
+KEYS_PER_PAGE_MAX: Final = 1000
+"""Limit on the keys in one list response."""
+LOCATE_TIMEOUT_S: Final = 5.0
+CONNECTIONS_MAX: Final = 512
+"""Limit on concurrent egress connections from all replicas of this node."""
+PREAMBLE_TIMEOUT_S: Final = 5.0
+"""How long an egress connection may take to send its token and destination."""
+STATUS_OF_CODE: Final = {
+    "not_found": 404,
+    "not_allowed": 403,
+    "not_recipient": 403,
+    "changed_meanwhile": 412,
+    "busy": 429,
+    "too_long": 413,
+    "not_ready": 503,
+    "volume_unavailable": 503,
+    "quota_reached": 507,
+    "no_capacity": 507,
+}
+
+B = TypeVar("B", bound=ProtocolStruct)
+WorkloadHandler = Callable[[web.Request, ReplicaId, ServiceId], Awaitable[web.StreamResponse]]
+
+
+def build_workload_access(run_directory: Path, token: str = "") -> WorkloadApiAccess:
+    """Return the socket paths and the token that a replica needs to reach the group.
+
+    Args:
+        run_directory: The node's runtime directory for environments and replicas.
+    """
+    directory = choose_socket_directory(run_directory / SOCKET_DIRECTORY, len(API_SOCKET))
+    return WorkloadApiAccess(
+        socket=str(directory / API_SOCKET), token=token, egress_socket=str(directory / EGRESS_SOCKET)
+    )
+
+
+class WorkloadApiServer:
+    """Serves the workload API on `group.sock`."""
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        replicas: ReplicaManager,
+        core_client: CoreClient,
+        node_events: NodeEventLog,
+        files: ObjectService,
+        resolver: Resolver,
+        volumes: VolumeManager,
+    ) -> None:
+        self._core = core
+        self._replicas = replicas
+        self._submit = core_client.submit
+        self._node_events = node_events
+        self._files = files
+        self._resolver = resolver
+        self._volumes = volumes
+        self._server: web.AppRunner | None = None
+        self._active_requests = 0
+        self._report_times: dict[ReplicaId, deque[float]] = {}
+
+    async def open(self) -> None:
+        """Start listening on the socket."""
+        application = web.Application(
+            client_max_size=protocol.CONTENT_BYTES_MAX, middlewares=[self._error_middleware]
+        )
+        for call in protocol.WORKLOAD_API_CALLS.values():
+            path = call.path.replace("{key}", "{key:.+}")
+            application.router.add_route(
+                call.method, path, self._wrap_handler(getattr(self, f"_{call.name}"))
+            )
+        self._server = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+        await self._server.setup()
+        socket = Path(build_workload_access(self._replicas.directory).socket)
+        make_private_directory(socket.parent)
+        await web.SockSite(self._server, listen_on(socket)).start()
+
+    async def close(self) -> None:
+        """Stop listening on the socket."""
+        serving, self._server = self._server, None
+        if serving is not None:
+            await serving.cleanup()
+
+    # -- authentication and errors --------------------------------------------------------------------------
+
+    def _wrap_handler(
+        self, endpoint: WorkloadHandler
+    ) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+        async def handle(request: web.Request) -> web.StreamResponse:
+            found = self._replicas.find_by_token(request.headers.get(protocol.TOKEN_HEADER, ""))
+            if found is None:
+                raise CollaError(
+                    "not_allowed",
+                    "The token is missing or does not belong to a replica running on this node.",
+                )
+            if self._active_requests >= REQUESTS_MAX:
+                raise CollaError("busy", "Too many concurrent requests.", "Try again soon.")
+            self._active_requests += 1
+            try:
+                if request.method != "GET" and self._volumes.has_hosted_replica(found[1]):
+                    # Output gate: a key or event could reveal volume writes that are not replicated yet.
+                    await request.read()
+                    await self._volumes.wait_replicated(found[1], found[0])
+                return await endpoint(request, *found)
+            finally:
+                self._active_requests -= 1
+
+        return handle
+
+    @web.middleware
+    async def _error_middleware(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        try:
+            response: web.StreamResponse = await handler(request)
+            return response
+        except CollaError as error:
+            problem = ProtocolErrorResponse(code=error.code, message=error.message, hint=error.hint)
+            return _json_response(problem, STATUS_OF_CODE.get(error.code, 400))
+        except DECODE_ERRORS as error:
+            return _json_response(
+                ProtocolErrorResponse(code="bad_request", message=f"Invalid request: {error}."), 400
+            )
+        except web.HTTPRequestEntityTooLarge:
+            return _json_response(
+                ProtocolErrorResponse(code="too_long", message="The request body is too large."), 413
+            )
+        except web.HTTPException as error:
+            return _json_response(
+                ProtocolErrorResponse(code="call_unknown", message=error.reason), error.status
+            )
+
+    # -- handlers, which `open` finds by name ---------------------------------------------------------------
+
+    async def _group_self(self, request: web.Request, replica: ReplicaId, service: ServiceId) -> web.Response:
+        core = self._core()
+        known = core.catalog.service(service)
+        return _json_response(
+            protocol.WorkloadIdentity(
+                service=core.display_name(known) if known is not None else "",
+                replica=replica.hex(),
+                node=core.node_name(core.identity.node),
+                group=core.membership.group_name,
+            )
+        )
+
+    async def _group_report(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        text = await self._read_report(request, replica)
+        notice = NodeEventInfo(
+            time.time(), "replica_reported", f"{self._service_name(service)}: {text}", service.hex()
+        )
+        self._node_events.add(notice)
+        return _json_response(EmptyProtocolResponse())
+
+    async def _group_log(self, request: web.Request, replica: ReplicaId, service: ServiceId) -> web.Response:
+        log.info("%s logged: %s", self._service_name(service), await self._read_report(request, replica))
+        return _json_response(EmptyProtocolResponse())
+
+    async def _group_locate(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        name = request.match_info["name"]
+        located = await self._resolver.locate_fresh(name, LOCATE_TIMEOUT_S)
+        if located is None:
+            raise CollaError("not_found", f"There is no service named {name!r}.")
+        replicas = tuple(
+            protocol.ServiceReplica(replica=one.replica.hex(), node=one.node_name)
+            for one in located.locations
+        )
+        return _json_response(
+            protocol.ServiceLocation(service=located.name, active=located.active, replicas=replicas)
+        )
+
+    async def _group_names(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        prefix = _key_path(service, "")
+        after = request.query.get("start_after", "")
+        found: list[protocol.WorkloadKeyInfo] = []
+        for entry in self._core().names.entries(prefix + request.query.get("prefix", "")):
+            name, named = entry.path.removeprefix(prefix), entry.current.binding
+            if named is None or name <= after or name.startswith(SNAPSHOTS_DIRECTORY):
+                continue
+            if len(found) == KEYS_PER_PAGE_MAX:
+                return _json_response(protocol.WorkloadKeysResponse(keys=tuple(found), more=True))
+            found.append(
+                protocol.WorkloadKeyInfo(
+                    key=name,
+                    object=named.object.hex(),
+                    size_bytes=named.size_bytes,
+                    written_at=entry.current.written_s,
+                )
+            )
+        return _json_response(protocol.WorkloadKeysResponse(keys=tuple(found)))
+
+    async def _group_read(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.StreamResponse:
+        name = _key_path(service, request.match_info["key"])
+        version = self._files.get_version(name)
+        tag = {"ETag": f'"{version.object.hex()}"', "Content-Type": "application/octet-stream"}
+        if request.headers.get("If-None-Match") == tag["ETag"]:
+            return web.Response(status=304, headers=tag)
+        chunks = self._files.read(name, version.object)
+        # Read the first chunk before sending headers, so that unavailable data yields an error instead of a
+        # truncated body.
+        first = await anext(chunks, b"")
+        response = web.StreamResponse(headers=tag)
+        await response.prepare(request)
+        await response.write(first)
+        async for chunk in chunks:
+            await response.write(chunk)
+        await response.write_eof()
+        return response
+
+    async def _group_write(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        name = _key_path(service, request.match_info["key"])
+        expected = _parse_precondition(request)
+        content = await request.read()
+        with tempfile.TemporaryDirectory(prefix="name-", dir=self._replicas.directory) as directory:
+            path = Path(directory) / "content"
+            await asyncio.to_thread(path.write_bytes, content)
+            order = PutOptions(path, name=name, replace=True, expected=expected)
+            done = await self._files.put(order)
+        key = request.match_info["key"]
+        return _json_response(
+            protocol.WorkloadWriteResponse(
+                key=key, object=done.stored.object.hex(), durable_nodes=done.durable_nodes
+            )
+        )
+
+    async def _group_remove(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        name = request.match_info["key"]
+        done = await self._files.remove(
+            _key_path(service, name), replace=True, expected=_parse_precondition(request)
+        )
+        return _json_response(protocol.WorkloadWriteResponse(key=name, object="", durable_nodes=done.copies))
+
+    async def _group_publish(
+        self, request: web.Request, replica: ReplicaId, service: ServiceId
+    ) -> web.Response:
+        body = await _decode_body(request, protocol.WorkloadPublishRequest)
+        data = msgspec.json.encode(body.data)
+        published: EventPublished = await self._submit(PublishEvent(body.topic, data, service))
+        return _json_response(
+            protocol.WorkloadPublishResponse(event=published.event.hex(), durable_nodes=published.copies)
+        )
+
+    # -- helpers --------------------------------------------------------------------------------------------
+
+    def _service_name(self, service: ServiceId) -> str:
+        core = self._core()
+        known = core.catalog.service(service)
+        return core.display_name(known) if known is not None else service.hex()[:8]
+
+    async def _read_report(self, request: web.Request, replica: ReplicaId) -> str:
+        """Return the sanitized text of a report. Raises `busy` if the replica exceeds its rate limit."""
+        body = await _decode_body(request, protocol.WorkloadReportRequest)
+        now = time.monotonic()
+        for old in [one for one, timestamps in self._report_times.items() if now - timestamps[-1] > 60.0]:
+            del self._report_times[old]
+        timestamps = self._report_times.setdefault(replica, deque(maxlen=REPORTS_PER_MINUTE_MAX))
+        if len(timestamps) == REPORTS_PER_MINUTE_MAX and now - timestamps[0] < 60.0:
+            raise CollaError(
+                "busy",
+                f"The limit of {REPORTS_PER_MINUTE_MAX} reports per minute is exceeded.",
+                "Send reports less often.",
+            )
+        timestamps.append(now)
+        return escape_controls(body.text[: protocol.TEXT_CHARS_MAX].replace("\n", " "))
+
+
+def _key_path(service: ServiceId, name: str) -> str:
+    """Return the object path of a service's key.
+
+    The snapshot prefix is rejected, so that a compromised workload cannot touch its snapshots.
+    """
+    if name.startswith(SNAPSHOTS_DIRECTORY):
+        raise CollaError(
+            "bad_name",
+            f"Keys that start with {SNAPSHOTS_DIRECTORY} are reserved for colla.",
+            "Choose another key.",
+        )
+    return f"{SERVICES_DIRECTORY}{service.hex()}/{name}"
+
+
+def _parse_precondition(request: web.Request) -> ObjectId | None:
+    """Return the object that the key must refer to: `NOTHING` if it must be absent, None for any."""
+    if request.headers.get("If-None-Match") == "*":
+        return NO_OBJECT
+    tag = request.headers.get("If-Match")
+    if tag is None:
+        return None
+    with contextlib.suppress(ValueError):
+        return ObjectId(parse_hex(tag.strip('"'), KEY_BYTES, "object id"))
+    raise CollaError("bad_request", "If-Match must be the key's current object id in double quotes.")
+
+
+async def _decode_body(request: web.Request, kind: type[B]) -> B:
+    raw = await request.read()
+    if len(raw) > BODY_BYTES_MAX:
+        raise CollaError("too_long", "The request body is too large.")
+    return msgspec.json.decode(raw or b"{}", type=kind)
+
+
+def _json_response(value: ProtocolStruct, status: int = 200) -> web.Response:
+    return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
+
+
+class EgressServer:
+    """Forwards outbound connections of workloads, which arrive on `ways.sock`.
+
+    The workload or its shim sends one line with its token and the destination, followed by raw bytes. The
+    server closes the connection if the specification or the node's owner does not allow that destination.
+    """
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        replicas: ReplicaManager,
+        connect: Callable[[str, CallerClaim], Awaitable[ByteStream]],
+        own_hosts: Callable[[], Sequence[str]],
+        volumes: VolumeManager,
+    ) -> None:
+        """Create the server.
+
+        Args:
+            connect: Opens a stream to a replica of the named service, or raises `TunnelError`.
+            own_hosts: Returns the addresses and host names of this node.
+        """
+        self._core = core
+        self._replicas = replicas
+        self._connect = connect
+        self._own_hosts = own_hosts
+        self._volumes = volumes
+        self._connections = ConnectionLimiter(self._route_connection, CONNECTIONS_MAX, "an egress connection")
+        self._server: asyncio.Server | None = None
+
+    async def open(self) -> None:
+        """Start listening on the socket."""
+        socket = Path(build_workload_access(self._replicas.directory).egress_socket)
+        make_private_directory(socket.parent)
+        limit = max(HEAD_BYTES_MAX, BUFFER_BYTES // 2)
+        self._server = await asyncio.start_unix_server(
+            self._connections.accept, sock=listen_on(socket), limit=limit
+        )
+
+    async def close(self) -> None:
+        """Stop listening and close all connections."""
+        if self._server is not None:
+            self._server.close()
+        await self._connections.close()
+
+    async def _route_connection(self, workload: SocketStream) -> None:
+        try:
+            async with asyncio.timeout(PREAMBLE_TIMEOUT_S):
+                line = await workload.reader.readline()
+        except (TimeoutError, ValueError):
+            raise TunnelError("malformed", "the client sent no destination") from None
+        token, _, destination = line.decode("utf-8", "replace").strip().partition(" ")
+        found = self._replicas.find_by_token(token)
+        if found is None or (service := self._core().catalog.service(found[1])) is None:
+            return
+        specification = service.specification
+        if destination == EGRESS_USE:
+            if specification.needs_egress and self._core().contribution.allows_egress:
+                await serve_egress(workload.reader, workload.writer, self._own_hosts())
+        elif destination in specification.services_used:
+            await pump(
+                wrap_in_output_gate(self._volumes, service.id, found[0], workload),
+                await self._connect(destination, ServiceCaller(service.id)),
+            )

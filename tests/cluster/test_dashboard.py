@@ -1,0 +1,300 @@
+"""Every dashboard page and action in Chromium, against one real group of three.
+
+The last test ends the group.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+from dashboard_group import (
+    CHROMIUM,
+    MEMBERS,
+    PAGES,
+    SCREENS,
+    SITES,
+    DashboardGroup,
+    dashboard_group,
+    make_site,
+)
+from msgspec.structs import replace
+from playwright.async_api import ConsoleMessage, Locator, Page
+from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
+from waiting import eventually
+
+from colla.model.contribution import Contribution
+
+AXE = Path(sys.prefix) / "axe.min.js"
+SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: false})).violations
+    .filter(one => ['serious', 'critical'].includes(one.impact)).map(one => [one.id, one.nodes.map(node => node.html)])"""
+REFUSED = re.compile(
+    r"Failed to load resource: .* status of (4\d\d|503) "
+    r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|connect-back|leave)"
+)
+"""Expected console errors: rejections that tests provoke, and requests that race with a service's removal."""
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def club(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[DashboardGroup]:
+    async with dashboard_group(tmp_path_factory.mktemp("club")) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def tab(club: DashboardGroup, request: pytest.FixtureRequest) -> AsyncIterator[Page]:
+    """Yield the browser tab, and assert afterward that it logged no errors and made no external requests."""
+    errors: list[str] = []
+    asked: set[str | None] = set()
+
+    def logged(message: ConsoleMessage) -> None:
+        text = f"{message.text} {message.location['url']}"
+        # After leaving the group, the node rejects requests and then exits.
+        left = request.node.name.endswith("leaves") and text.startswith("Failed to load resource")
+        if message.type == "error" and not left and not REFUSED.fullmatch(text):
+            errors.append(text)
+
+    club.tab.on("console", logged)
+    club.tab.on("pageerror", lambda error: errors.append(str(error)))
+    club.tab.on("request", lambda one: asked.add(urlsplit(one.url).hostname))
+    await club.set_screen(*SCREENS[0])
+    yield club.tab
+    assert not errors
+    assert asked == {"localhost"}
+
+
+def button(tab: Page, name: str) -> Locator:
+    return tab.get_by_role("button", name=name, exact=True)
+
+
+async def wait_for_text(tab: Page, text: str) -> None:
+    await tab.get_by_text(text).first.wait_for()
+
+
+async def confirm(tab: Page, name: str) -> None:
+    """Press a button and confirm by keyboard. The confirmation initially focuses "No"."""
+    await tab.get_by_role("button", name=name, exact=True, disabled=False).press("Enter")
+    await tab.locator("button:focus", has_text="No").wait_for()
+    await tab.keyboard.press("Shift+Tab")
+    await tab.keyboard.press("Enter")
+
+
+async def wait_for_contribution(club: DashboardGroup, holds: Callable[[Contribution], Any]) -> None:
+    async def probe() -> Any:
+        return holds((await club.nodes["attic"].ask(lambda client: client.get_node())).contribution)
+
+    await eventually(probe, "the node gives what the page was told")
+
+
+async def wait_for_response(club: DashboardGroup, service: str, text: str) -> None:
+    async def probe() -> bool:
+        return text in (await fetch_front_page(club.nodes["attic"], service) or "")
+
+    await eventually(probe, f"{service} answers {text}")
+
+
+@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not there: `make a11y-setup` fetches it")
+async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None:
+    found = []
+    for name, place in PAGES.items():
+        await club.visit(place)
+        if name == "home":
+            await button(
+                tab, f"{min(await get_replica_locations(club.nodes['attic'], 'books'))}: What if it died now?"
+            ).click()
+            await tab.locator(".forecast").wait_for()
+        elif name == "people":
+            await button(tab, "Make an invitation").click()
+            await wait_for_text(tab, "Open invitations")
+        await tab.emulate_media(reduced_motion="reduce")
+        await tab.evaluate(AXE.read_text("utf-8") + ";0")
+        for theme, width in SCREENS[1:]:
+            await club.set_screen(theme, width)
+            found += [(name, theme, one) for one in await tab.evaluate(SERIOUS)]
+            assert await tab.evaluate("document.documentElement.scrollWidth") <= width, name
+    await tab.emulate_media(reduced_motion="no-preference")
+    assert not found
+
+
+@pytest.mark.nightly
+async def test_invites_are_created_copied_and_revoked(club: DashboardGroup, tab: Page) -> None:
+    await club.visit("")
+    await tab.get_by_role("link", name="Invite somebody").click()
+    await wait_for_text(tab, "Three people, three computers.")
+    await tab.get_by_label("Another computer of mine").check()
+    await button(tab, "Make an invitation").click()
+    await tab.get_by_role("img", name="The invitation as a picture").wait_for()
+    await button(tab, "Copy").click()
+    await wait_for_text(tab, "Copied")
+    assert (
+        await tab.evaluate("navigator.clipboard.readText()")
+        == await tab.locator(".invitation code").first.inner_text()
+    )
+    await tab.get_by_label("Paste it here").fill("no such line")
+    await button(tab, "Connect").click()
+    await tab.get_by_role("alert").wait_for()
+    line = tab.get_by_role("listitem").filter(has_text="For a computer of anna")
+    await line.get_by_role("button", name="Take back").click()
+    await line.wait_for(state="detached")
+    join_tokens = await club.nodes["attic"].ask(lambda client: client.list_invites())
+    assert [one.status for one in join_tokens if one.member == "anna"] == ["revoked"]
+
+
+@pytest.mark.nightly
+async def test_dropped_site_is_deployed_updated_and_removed(
+    club: DashboardGroup, tab: Page, tmp_path: Path
+) -> None:
+    await club.visit("")
+    await tab.get_by_role("link", name="Add something").click()
+    box = await tab.locator(".drop").bounding_box()
+    hand = await tab.context.new_cdp_session(tab)
+    held = {"items": [], "files": [str(make_site(tmp_path, "Notes"))], "dragOperationsMask": 1}
+    for step in ("dragEnter", "dragOver", "drop"):
+        await hand.send(
+            "Input.dispatchDragEvent", {"type": step, "x": box["x"] + 50, "y": box["y"] + 50, "data": held}
+        )
+    await button(tab, "Bring it").click()
+    await wait_for_response(club, "notes", "Notes")
+
+    await button(tab, "Add something else").click()
+    (tmp_path / "notes.html").write_text("one file")
+    for label, path in (("Choose a folder", "Notes"), ("Choose files", "notes.html")):
+        async with tab.expect_file_chooser() as choosing:
+            await button(tab, label).click()
+        await (await choosing.value).set_files(tmp_path / path)
+        await button(tab, "Something else" if path == "Notes" else "Bring it").click()
+    await button(tab, "Put it in the place of notes").click()
+    await tab.get_by_role("link", name="Look at it").click()
+    await wait_for_response(club, "notes", "one file")
+    assert (
+        urlsplit(await tab.get_by_role("link", name="Open it").get_attribute("href")).hostname
+        == "notes.localhost"
+    )
+
+    await confirm(tab, "Stop it")
+    await button(tab, "Start it").click()
+    await wait_for_text(tab, "It answers, from")
+    await confirm(tab, "Remove it")
+    await wait_for_text(tab, "There is nothing called notes")
+
+
+@pytest.mark.nightly
+async def test_missing_replicas_and_secrets_can_be_fixed(
+    club: DashboardGroup, tab: Page, tmp_path: Path
+) -> None:
+    attic = club.nodes["attic"]
+    await club.visit("mine")
+    await button(tab, "Pause").click()
+    await wait_for_text(tab, "attic rests.")
+    await club.visit("service/books")
+    await wait_for_text(tab, "it is paused")
+    await button(tab, "One computer more").click()
+    await button(tab, "Two computers are enough").click()
+    await wait_for_text(tab, "It should run on two computers.")
+    await button(tab, "One computer more").click()
+    await button(tab, "Let this computer work again").click()
+    await club.wait_for_placement("books", 3)
+    await button(tab, "One computer fewer").click()
+    await club.wait_for_placement("books", 2)
+
+    await deploy(
+        attic,
+        make_site(tmp_path, "bot"),
+        "bot",
+        1,
+        environment="process",
+        command=("true",),
+        secrets=("TOKEN",),
+    )
+    await club.visit("service/bot")
+    await tab.get_by_label("TOKEN").fill("sesame")
+    await button(tab, "Save").click()
+    await wait_for_text(tab, "its owner lets no programs of this kind run there")
+    assert not (await attic.ask(lambda client: client.get_service("bot"))).secrets_missing
+    await confirm(tab, "Remove it")
+    await wait_for_text(tab, "There is nothing called bot")
+
+
+@pytest.mark.nightly
+async def test_contribution_is_editable_by_keyboard(club: DashboardGroup, tab: Page) -> None:
+    attic = club.nodes["attic"]
+    await club.visit("mine")
+    await tab.get_by_role("slider", name="Memory").focus()
+    for quarters in (3, 2):
+        await tab.keyboard.press("ArrowLeft")
+        await wait_for_contribution(club, lambda now, quarters=quarters: now.memory_bytes == quarters * 2**28)
+    await tab.get_by_role("slider", name="Processor").press("Home")
+    await tab.get_by_role("slider", name="Disk").press("ArrowRight")
+    await tab.get_by_label("Only what is mine").press("Space")
+    await tab.get_by_label("Web sites").press("Space")
+    await wait_for_contribution(
+        club, lambda now: (now.cpus, now.disk_bytes, now.own_only, now.environments) == (0.5, 2**31, True, ())
+    )
+    await button(tab, "Pause").press("Enter")
+    await wait_for_text(tab, "attic rests.")
+    await tab.keyboard.press("Enter")
+    await wait_for_contribution(club, lambda now: not now.paused)
+    await attic.ask(lambda client: client.contribute(replace(everything(), cpus=0.0)))
+    await button(tab, "Give something").click()
+    await wait_for_contribution(club, lambda now: now.cpus)
+    await attic.ask(lambda client: client.contribute(everything()))
+
+
+async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
+    attic, victim = club.nodes["attic"], "kitchen-pi"
+
+    async def everywhere(*places: str) -> bool:
+        return all([set(await get_replica_locations(attic, name)) == set(places) for name in SITES])
+
+    # Everything runs on the other two nodes, and this one has no capacity at first.
+    await attic.ask(lambda client: client.contribute(replace(everything(), paused=True)))
+    await eventually(lambda: everywhere("cellar", victim))
+    await club.visit("")
+    await button(tab, f"{victim}: What if it died now?").press("Enter")
+    await wait_for_text(tab, "books goes on answering from cellar. No other computer can take it.")
+    await attic.ask(lambda client: client.contribute(everything()))
+    for name in SITES:
+        await wait_for_text(tab, f"{name} goes on answering from cellar. A new copy starts on attic.")
+    here = tab.get_by_role("article", name="attic")
+    assert await here.locator(".coming").all_inner_texts() == [f"{name} takes over" for name in SITES]
+
+    at_s = club.nodes[victim].cut_power()
+
+    async def came_true() -> bool:
+        assert await fetch_front_page(attic, "books") == "books"
+        return await everywhere("attic", "cellar")
+
+    await eventually(came_true)
+    print(f"it came true after {time.monotonic() - at_s:.1f} s")
+    await wait_for_text(tab, f"{victim} went dark.")
+    for name in SITES:
+        await here.get_by_role("link", name=name).wait_for()
+    await tab.locator(".forecast").wait_for(state="detached")
+
+
+@pytest.mark.nightly
+async def test_admin_takes_over_orphaned_service_and_leaves(club: DashboardGroup, tab: Page) -> None:
+    attic = club.nodes["attic"]
+    await attic.ask(lambda client: client.remove_member(MEMBERS["kitchen-pi"]))
+    await club.visit("service/recipes")
+    await button(tab, "Take it over").click()
+    await tab.get_by_role("definition").filter(has_text="anna").wait_for()
+    await club.visit("mine")
+    # Without pausing, leaving would wait for a third node to take over the replicas.
+    await button(tab, "Pause").click()
+    await confirm(tab, "Leave the group")
+    await confirm(tab, "Leave all the same")
+    await wait_for_text(tab, "This computer has left the group.")

@@ -1,0 +1,73 @@
+"""A user creates a group interactively and deploys a site, on a machine that blocks bubblewrap like
+Ubuntu.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pty
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page
+from waiting import eventually
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+]
+
+FORBIDDEN = '#!/bin/sh\necho "bwrap: setting up uid map: Permission denied" >&2\nexit 1\n'
+
+
+def colla(node: RealNode, *words: str) -> str:
+    """Run a command on a terminal, press Enter at every prompt, and return its standard error."""
+    base = node.home.parent
+    env = {
+        "PATH": f"{base}:{os.environ['PATH']}",
+        "HOME": str(base),
+        "FORCE_COLOR": "1",
+        NODE_MARKER_ENV: str(node.home),
+    }
+    keys, terminal = pty.openpty()
+    with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
+        typing.write(b"\n\n")
+        command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+        done = subprocess.run(command, stdin=stdin, env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path) -> None:
+    (bwrap := tmp_path / "bwrap").write_text(FORBIDDEN)
+    bwrap.chmod(0o755)
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("hello")
+    attic = RealNode(tmp_path, "attic")
+    attic.directory = attic.home / "choir"
+
+    async def runs_programs() -> bool:
+        reports = await attic.ask(lambda client: client.list_environments())
+        return any(one.isolation == "bubblewrap" for one in reports)
+
+    try:
+        output = await asyncio.to_thread(
+            colla, attic, "group", "create", "choir", "--no-lan", "--gateway-port", "0"
+        )
+        assert (
+            "What should this node contribute" in output
+            and "sudo sh -c" in output
+            and "apparmor_parser" in output
+        )
+        assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
+        bwrap.unlink()
+        assert "warning" not in await asyncio.to_thread(colla, attic, "deploy", str(site))
+        assert await fetch_front_page(attic, "site") == "hello"
+        assert "warning" not in await asyncio.to_thread(colla, attic, "status")
+        await eventually(runs_programs)
+    finally:
+        attic.cut_power()

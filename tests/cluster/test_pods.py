@@ -1,0 +1,298 @@
+"""Compose apps with databases lose their node during writes, without losing a confirmed post."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import itertools
+import json
+import re
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import aiohttp
+import oci
+import pytest
+import registry
+from container_cluster import PHONE, ContainerCluster, ContainerNode, container_cluster, problem
+from real_nodes import get_replica_locations
+from waiting import eventually
+
+from colla.model.errors import CollaError
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(bool(problem()), reason=problem() or "all is there"),
+]
+
+BLOG = b"""
+services:
+  wordpress:
+    image: wordpress:6
+    restart: always
+    ports: ["8080:80"]
+    environment:
+      WORDPRESS_DB_HOST: db
+      WORDPRESS_DB_USER: blog
+      WORDPRESS_DB_PASSWORD: ${DB_PASSWORD}
+      WORDPRESS_DB_NAME: blog
+    volumes: [wordpress:/var/www/html]
+  db:
+    image: mariadb:11
+    restart: always
+    environment:
+      MYSQL_DATABASE: blog
+      MYSQL_USER: blog
+      MYSQL_PASSWORD: ${DB_PASSWORD}
+      MYSQL_ROOT_PASSWORD: ${SERVICE_PASSWORD_ROOT}
+    volumes: [db:/var/lib/mysql]
+volumes: {wordpress: , db: }
+"""
+BOARD = b"""
+services:
+  proxy:
+    image: nginx
+    ports: ["80:80"]
+    volumes: [./site.conf:/etc/nginx/conf.d/default.conf:ro]
+    depends_on: [app]
+  app:
+    build: .
+    ports: ["7007:7/udp"]
+    environment:
+      DATABASE_URL: postgresql://board:${SERVICE_PASSWORD_DB}@db:5432/board
+    depends_on:
+      db: {condition: service_healthy}
+      redis: {condition: service_started}
+  db:
+    image: postgres:16
+    environment: [POSTGRES_USER=board, "POSTGRES_PASSWORD=${SERVICE_PASSWORD_DB}"]
+    volumes: [rows:/var/lib/postgresql/data, ./schema.sql:/docker-entrypoint-initdb.d/schema.sql]
+    healthcheck: {test: pg_isready -U board, interval: 5s}
+  redis:
+    image: redis:7
+    command: redis-server --appendonly yes
+    ports: ["6379:6379"]
+volumes: {rows: }
+"""
+APP = b"""
+import contextlib, http.server, json, os, socket, threading, psycopg2, redis
+cache = redis.Redis("redis", decode_responses=True)
+class Board(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        with contextlib.closing(psycopg2.connect(os.environ["DATABASE_URL"])) as db, db, db.cursor() as rows:
+            if self.command == "POST":
+                rows.execute("INSERT INTO posts VALUES (%s)", [self.path[1:]])
+                cache.rpush("posts", self.path[1:])
+            rows.execute("SELECT * FROM posts")
+            both = [[text for text, in rows], cache.lrange("posts", 0, -1)]
+        self.send_response(200); self.end_headers(); self.wfile.write(json.dumps(both).encode())
+    do_POST = do_GET
+threading.Thread(target=http.server.ThreadingHTTPServer(("", 8000), Board).serve_forever).start()
+echo = socket.socket(type=socket.SOCK_DGRAM); echo.bind(("", 7))
+while True:
+    data, sender = echo.recvfrom(9000); echo.sendto(data.upper(), sender)
+"""
+
+
+async def get_until_ok(browser: aiohttp.ClientSession, url: str) -> str:
+    """Repeat a GET request until the status is 200, and return the body."""
+
+    async def there() -> str:
+        async with browser.get(url, headers={"Accept": "text/html,*/*"}) as answer:
+            if answer.status != 200:
+                raise CollaError("not_yet", f"{answer.status} {(await answer.text())[-400:]}")
+            return await answer.text()
+
+    return await eventually(there, f"{url} answers")
+
+
+async def wait_for_primary_and_standby(
+    cluster: ContainerCluster, service: str
+) -> tuple[ContainerNode, ContainerNode]:
+    """Wait until all three nodes have the volume and the images. Return the primary and one standby."""
+
+    async def has_three_voters() -> bool:
+        report = await cluster.nodes[0].ask(lambda client: client.get_volume(service))
+        return (
+            sum(
+                volume_replica.role == "voter" and volume_replica.has_data
+                for volume_replica in report.replicas
+            )
+            == 3
+        )
+
+    await eventually(has_three_voters, "three computers keep the data")
+    (name,) = await get_replica_locations(cluster.nodes[0], service)
+    writer, other, third = sorted(cluster.nodes, key=lambda home: home.name != name)
+    await eventually(
+        lambda: all(f"{service} is prepared" in home.log_tail(1000) for home in (other, third)),
+        "their engines have the images",
+    )
+    return writer, other
+
+
+async def post_through_failover(writer: ContainerNode, *people: Callable[[str], Awaitable[bool]]) -> set[str]:
+    """Kill the primary after ten posts per client, wait for three more each, and return the confirmed
+    posts.
+    """
+    confirmed: list[list[str]] = [[] for _ in people]
+    waited_s: list[float] = []
+
+    async def person(number: int) -> None:
+        for text in (f"post-{number}-{count}" for count in itertools.count()):
+            began_s = time.monotonic()
+            try:
+                if await people[number](text):
+                    confirmed[number].append(text)
+                    waited_s.append(time.monotonic() - began_s)
+            except aiohttp.ClientError as error:
+                print(text, repr(error))
+            await asyncio.sleep(0.1)
+
+    async def more(count: int) -> None:
+        enough = [len(own) + count for own in confirmed]
+        await eventually(
+            lambda: all(len(own) >= least for own, least in zip(confirmed, enough, strict=True)),
+            "posts are confirmed",
+        )
+
+    async with asyncio.TaskGroup() as group:
+        posting = [group.create_task(person(number)) for number in range(len(people))]
+        await more(10)
+        died_s = time.monotonic()
+        await asyncio.to_thread(writer.cut_power)
+        await more(3)
+        for one in posting:
+            one.cancel()
+    print(
+        f"a post took {sorted(waited_s)[len(waited_s) // 2]:.2f} s; {time.monotonic() - died_s:.0f} s from "
+        f"the death of user {writer.user}'s computer to three more each"
+    )
+    return {text for own in confirmed for text in own}
+
+
+async def assert_uid_is_remapped(
+    cluster: ContainerCluster, service: str, dead: ContainerNode, other: ContainerNode, file: str
+) -> None:
+    """Assert that container user 999 owns the file on both nodes, although its host uid differs."""
+    (name,) = await get_replica_locations(other, service)
+    (successor,) = (home for home in cluster.nodes if home.name == name)
+    assert successor.first_id != dead.first_id
+    for home in (dead, successor):
+        assert [path.stat().st_uid for path in home.home.rglob(file)] == [home.first_id + 999]
+
+
+async def test_python_with_postgresql_and_redis() -> None:
+    for name in ("nginx", "python", "postgres", "redis"):
+        registry.manifest(name)
+    files = {
+        "compose.yaml": BOARD,
+        "app.py": APP,
+        "Dockerfile": (
+            b'FROM python:3-slim\nCOPY app.py /\nUSER 1000\nEXPOSE 8000\nCMD ["python3", "/app.py"]\n'
+        ),
+        "schema.sql": b"CREATE TABLE posts (text text);",
+        "site.conf": (
+            b"server { listen 80; resolver 127.0.0.11; location / { set $to app; proxy_pass "
+            b"http://$to:8000; } }"
+        ),
+    }
+    async with container_cluster(7001, 7002, 7003) as cluster:
+        await cluster.colla(
+            cluster.nodes[0],
+            "deploy",
+            str(oci.write_directory(cluster.nodes[0].user_directory / "board", files)),
+            "--timeout=900",
+        )
+        writer, other = await wait_for_primary_and_standby(cluster, "board")
+        url = await other.url("board")
+        async with other.browser() as browser:
+
+            async def post(text: str) -> bool:
+                async with browser.post(f"{url}/{text}") as answer:
+                    return answer.status == 200
+
+            confirmed = await post_through_failover(writer, post, post)
+            rows, cached = json.loads(await get_until_ok(browser, url))
+        assert confirmed <= set(rows) <= set(cached), "one cut through both"
+        assert len(rows) == len(set(rows))
+        await assert_uid_is_remapped(cluster, "board", writer, other, "pg_control")
+        output = await cluster.colla(other, "logs", "board", "--container", "db")
+        assert "automatic recovery in progress" in output and "redis |" not in output
+        loop = asyncio.get_running_loop()
+        for to, kind, answer in (
+            ("redis", socket.SOCK_STREAM, b"+PONG\r\n"),
+            ("7007/udp", socket.SOCK_DGRAM, b"PING\r\n"),
+        ):
+            forward = await other.ask(lambda client, to=to: client.open_port_forward("board", to=to))
+            with other.socket(kind) as asking:
+                await loop.sock_connect(asking, ("127.0.0.1", forward.port))
+                await loop.sock_sendall(asking, b"ping\r\n")
+                assert await loop.sock_recv(asking, 100) == answer
+        (name,) = await get_replica_locations(other, "board")
+        (last,) = (home for home in cluster.nodes if home.name == name)
+        await cluster.colla(last, "group", "leave", "--now", "--force", "--delete", "--yes")
+        assert not list(last.home.rglob("pg_control"))
+
+
+async def log_in(browser: aiohttp.ClientSession, url: str) -> Callable[[str], Awaitable[bool]]:
+    """Log in through the WordPress form, and return a function that publishes a post as the editor does."""
+    (action,) = re.findall(
+        r'id="loginform" action="([^"]+)"', await get_until_ok(browser, f"{url}/wp-login.php")
+    )
+    assert action.startswith(url)
+    async with browser.post(
+        action, data={"log": "anna", "pwd": "secret", "testcookie": "1"}, headers={"Origin": url}
+    ) as answer:
+        assert (answer.status, str(answer.url)) == (200, f"{url}/wp-admin/")
+    headers = {
+        "Origin": url,
+        "X-WP-Nonce": await get_until_ok(browser, f"{url}/wp-admin/admin-ajax.php?action=rest-nonce"),
+    }
+
+    async def post(text: str) -> bool:
+        async with browser.post(
+            f"{url}/?rest_route=/wp/v2/posts", json={"title": text, "status": "publish"}, headers=headers
+        ) as answer:
+            return answer.status == 201
+
+    return post
+
+
+async def test_wordpress_with_mariadb(tmp_path: Path) -> None:
+    for name in ("wordpress", "mariadb"):
+        registry.manifest(name)
+    directory = oci.write_directory(
+        tmp_path / "blog", {"compose.yaml": BLOG, ".env": b"DB_PASSWORD=hush-hush\n"}
+    )
+    async with container_cluster(0, 7004, 7005) as cluster:
+        await cluster.colla(cluster.nodes[0], "deploy", str(directory), "--timeout=900")
+        writer, other = await wait_for_primary_and_standby(cluster, "blog")
+        given = json.loads(await cluster.colla(other, "token", "create", "phone", "blog", "--json"))
+        url, lan_url = await other.url("blog"), given["addresses"]["blog"].rstrip("/")
+        phone = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(local_addr=(PHONE, 0)),
+            cookie_jar=aiohttp.CookieJar(unsafe=True),
+            headers={
+                "Authorization": "Basic " + base64.b64encode(f"me:{given['password']}".encode()).decode()
+            },
+        )
+        async with other.browser() as desk, phone:
+            assert "Installation" in await get_until_ok(desk, url)
+            form = {"weblog_title": "Ours", "user_name": "anna", "admin_email": "anna@example.org"}
+            form |= {"admin_password": "secret", "admin_password2": "secret"}
+            async with desk.post(f"{url}/wp-admin/install.php?step=2", data=form) as answer:
+                assert "Success!" in await answer.text()
+            people = [await log_in(desk, url), await log_in(phone, lan_url)]
+            confirmed = await post_through_failover(writer, *people)
+            for browser, address in ((desk, url), (phone, lan_url)):
+                posts = json.loads(
+                    await get_until_ok(browser, f"{address}/?rest_route=/wp/v2/posts&per_page=100")
+                )
+                assert confirmed <= {post["slug"] for post in posts}
+                assert f'href="{address}/' in await get_until_ok(browser, address)
+        await assert_uid_is_remapped(cluster, "blog", writer, other, "ibdata1")

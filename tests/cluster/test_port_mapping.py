@@ -1,0 +1,241 @@
+"""Nodes behind home routers connect without manual setup, as in docs/explanation/nat-traversal.md.
+
+A site is described by keywords: its router's protocols (see `routers.py`), `symmetric`, `ipv6`, and `shared`
+for carrier-grade NAT.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from namespaces import INTERNET, Network
+from real_nodes import NODE_MARKER_ENV, RealNode, everything, sees_nodes
+from waiting import eventually
+
+from colla.api import types
+from colla.model.errors import CollaError
+from colla.node.settings import SettingsStore
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nat]
+
+DEFAULT_CONTRIBUTION = everything(())
+SHY = "NAT-PMP shy"
+RELAY_FOR_ANYBODY = """
+import asyncio
+from colla.node.links.relays import Relay
+async def main():
+    await Relay(lambda node: True).start("0.0.0.0", 3340)
+    print("listening", flush=True)
+    await asyncio.Event().wait()
+asyncio.run(main())
+"""
+
+
+def always(*row: str) -> object:
+    """Mark a fast case as a `partition` test, which CI must never skip."""
+    return pytest.param(*row, marks=pytest.mark.partition)
+
+
+def slow(*row: str) -> object:
+    return pytest.param(*row, marks=pytest.mark.nightly)
+
+
+class BackgroundProgram:
+    """A Python program that runs in a node's namespace, with its output captured in a file."""
+
+    def __init__(self, node: RealNode, stack: ExitStack, *words: str, typed: str = "") -> None:
+        self._output = node.home.with_suffix(".said")
+        env = os.environ | {"COLLA_HOME": str(node.home), NODE_MARKER_ENV: str(node.home)}
+        with self._output.open("w") as output:
+            command = [*node.prefix, sys.executable, *words]
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=env
+            )
+        stack.enter_context(self.process)
+        stack.callback(self.process.kill)
+        assert self.process.stdin
+        with self.process.stdin as keys:
+            keys.write(typed.encode())
+
+    async def wait_for_output(self, pattern: str) -> str:
+        async def found() -> re.Match[str] | None:
+            ended, output = self.process.poll() is not None, self._output.read_text()
+            assert re.search(pattern, output) or not ended, output
+            return re.search(pattern, output)
+
+        return (await eventually(found, f"{self._output} has {pattern}"))[0]
+
+
+class NatNetwork:
+    """A network of NAT sites with one node each."""
+
+    def __init__(self, base: Path, stack: ExitStack) -> None:
+        self.base, self.stack = base, stack
+        self.network = stack.enter_context(Network(INTERNET))
+        self.request_counters: dict[str, Callable[[], int]] = {}
+
+    def add_node(self, name: str, words: str, switch: str = "on") -> RealNode:
+        home = self.network.add_nat_site(f"home-{name}", symmetric="symmetric" in words)
+        prefix, number = home.add(name), len(self.network.sites)
+        if "ipv6" in words:
+            home.enable_ipv6(prefix, number, 3 - number)
+        outside = "100.64.0.7" if "shared" in words else self.network.addresses[f"home-{name}"]
+        self.request_counters[name] = home.start_port_mapper(outside, *words.split())
+        node = RealNode(self.base, name, [*prefix, "env", f"COLLA_PORT_MAPPING={switch}"])
+        node.directory = node.home / "circle"
+        self.stack.callback(node.cut_power)
+        return node
+
+    async def founder(self, words: str, switch: str = "on") -> RealNode:
+        a = self.add_node("a", words, switch)
+        a.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
+        SettingsStore(a.directory).update(port_mapping=True)
+        await a.up()
+        return a
+
+    def colla(self, node: RealNode, *words: str, typed: str = "") -> BackgroundProgram:
+        return BackgroundProgram(node, self.stack, "-m", "colla", *words, typed=typed)
+
+    def join(self, node: RealNode, invited: types.InviteResponse, *words: str) -> BackgroundProgram:
+        names = ("--member", node.name, "--node-name", node.name, "--contribute", "nothing")
+        return self.colla(node, "join", *names, *words, typed=invited.join_token)
+
+
+@pytest.fixture
+def nat(tmp_path: Path) -> Iterator[NatNetwork]:
+    with ExitStack() as stack:
+        yield NatNetwork(tmp_path, stack)
+
+
+async def invite(node: RealNode, external_relay: str = "") -> types.InviteResponse:
+    return await node.ask(
+        lambda client: client.create_invite(types.InviteRequest(external_relay=external_relay))
+    )
+
+
+async def doctor(node: RealNode, subject: str, text: str) -> None:
+    async def wait_for_output() -> bool:
+        lines = await node.ask(lambda client: client.run_diagnostics())
+        return any(line.subject == subject and text in line.text for line in lines)
+
+    await eventually(wait_for_output, f"the doctor of {node.name} says {text!r}")
+
+
+@pytest.mark.parametrize(
+    ("inviter", "joiner"), [always("UPnP", "symmetric"), slow("PCP", ""), slow("NAT-PMP", "")]
+)
+async def test_join_through_port_mapped_on_inviters_router(
+    nat: NatNetwork, inviter: str, joiner: str
+) -> None:
+    a = await nat.founder(inviter)
+    await doctor(a, "reachable", f"({inviter}): others reach it at {INTERNET}.1:")
+    invited = await invite(a)
+    assert not invited.connectivity_warning
+    await nat.join(nat.add_node("b", joiner), invited).wait_for_output("is running in the group circle")
+    assert nat.network.sites["home-a"].count_forwarded_ports() == 1
+    await a.stop()
+
+    async def closed() -> bool:
+        return not nat.network.sites["home-a"].count_forwarded_ports()
+
+    await eventually(closed, "the port is taken back")
+
+
+@pytest.mark.nightly
+async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
+    invited = await invite(await nat.founder("ipv6 PCP6"))
+    assert "Who has IPv6 gets in" in invited.connectivity_warning
+    await nat.join(nat.add_node("b", "ipv6"), invited).wait_for_output("is running in the group circle")
+
+
+@pytest.mark.parametrize(
+    ("inviter", "joiner", "why"),
+    [
+        always(SHY, "UPnP shy", "router opens no port"),
+        slow("symmetric", "PCP", "only addresses inside the inviter's home"),
+        slow("ipv6", "ipv6", "router opens no port"),
+    ],
+)
+async def test_join_with_connect_back_code(nat: NatNetwork, inviter: str, joiner: str, why: str) -> None:
+    a = await nat.founder(inviter)
+    invited = await invite(a)
+    assert "a line to send back" in invited.connectivity_warning
+    joining = nat.join(nat.add_node("b", joiner), invited)
+    line = await joining.wait_for_output(rf"{why}\.\n.*\ncolla node connect \S+\n")
+    await nat.colla(a, "node", "connect", line.split()[-1].strip("'")).wait_for_output("b has joined")
+    await joining.wait_for_output("is running in the group circle")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("inviter", "joiner", "warned", "why"),
+    [
+        (SHY, f"{SHY} symmetric", "opens no port", "opens no port"),
+        ("ipv6", SHY, "or they have IPv6", "only by IPv6.*will not do"),
+        (f"{SHY} shared", "", "100.64.0.7", "inside the inviter's home.*will not do"),
+    ],
+)
+async def test_both_sides_are_warned_when_connect_back_cannot_work(
+    nat: NatNetwork, inviter: str, joiner: str, warned: str, why: str
+) -> None:
+    a = await nat.founder(inviter)
+    invited = await invite(a)
+    assert warned in invited.connectivity_warning
+    joining = nat.join(nat.add_node("b", joiner), invited)
+    await joining.wait_for_output(why)
+    line = await joining.wait_for_output(r"colla node connect \S+\n")
+    with pytest.raises(CollaError, match=r"Nobody answered.*--external-relay"):
+        await a.ask(lambda client: client.connect_back(line))
+    assert joining.process.poll() is None
+
+
+@pytest.mark.nightly
+async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -> None:
+    a = await nat.founder("PCP")
+    await a.ask(
+        lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, relay=f"http://{INTERNET}.1:3340"))
+    )
+    b, c = nat.add_node("b", "symmetric"), nat.add_node("c", "symmetric")
+    for inviter, joiner in ((a, b), (b, c)):
+        invited = await invite(inviter)
+        assert not invited.connectivity_warning
+        joiner.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, joiner.name)
+        await joiner.up()
+        await doctor(joiner, "reachable", "others get in at: a")
+    await doctor(b, "links", "not directly: c")
+
+
+@pytest.mark.nightly
+async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNetwork) -> None:
+    a, b = await nat.founder("symmetric"), nat.add_node("b", "symmetric")
+    company = RealNode(nat.base, "company", nat.network.add("company"))
+    await BackgroundProgram(company, nat.stack, "-c", RELAY_FOR_ANYBODY).wait_for_output("listening")
+    with pytest.raises(CollaError, match="no URL of a place of the Internet"):
+        await invite(a, "http://10.1.0.1")
+    invited = await invite(a, f"http://{nat.network.addresses['company']}:3340")
+    assert "never what" in invited.connectivity_warning
+    await nat.join(b, invited, "--timeout", "8").wait_for_output(
+        "responded within 8 s.\n.*colla join --external-relay"
+    )
+    await nat.join(b, invited, "--external-relay").wait_for_output("is running in the group circle")
+    await a.stop()
+    await a.up()
+    await eventually(lambda: sees_nodes(a, 2), "they meet again")
+    await doctor(a, "introducer", "1 of 1")
+    assert "a line to send back" in (await invite(a, "none")).connectivity_warning
+
+
+@pytest.mark.partition
+async def test_disabled_port_mapping_sends_nothing_to_router(nat: NatNetwork) -> None:
+    a = await nat.founder("PCP NAT-PMP UPnP", os.environ["COLLA_PORT_MAPPING"])
+    await doctor(a, "reachable", "told not to ask")
+    await a.stop()
+    assert nat.request_counters["a"]() == 0

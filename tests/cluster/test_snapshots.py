@@ -1,0 +1,343 @@
+"""Rollback, export and restore of volumes on real nodes, through the CLI and the dashboard.
+
+Anna's wiki runs on `attic` or on her friends' nodes. She works on `laptop`, which contributes nothing and so
+never stores the volume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+import sqlite3
+import sys
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+
+import aiohttp
+import pytest
+from dashboard_group import CHROMIUM, DashboardGroup
+from playwright.async_api import async_playwright
+from real_nodes import RealNode, everything, sees_nodes
+from typer.testing import CliRunner
+from waiting import eventually
+
+from colla.api import types
+from colla.cli.app import program
+from colla.model.contribution import NO_CONTRIBUTION
+from demo import wiki
+
+pytestmark = pytest.mark.cluster
+DEFAULT_CONTRIBUTION = everything(("process",))
+AXE = Path(sys.prefix) / "axe.min.js"
+
+
+class SnapshotCluster:
+    def __init__(self, base: Path) -> None:
+        self.base, self.directory = base, base / "wiki"
+        self.nodes = {name: RealNode(base, name) for name in ("attic", "laptop")}
+        self.attic, self.laptop = self.nodes.values()
+        self.directory.mkdir()
+        shutil.copy(wiki.__file__, self.directory / "app.py")
+
+    async def join(self, name: str, member: str, contribution=DEFAULT_CONTRIBUTION) -> RealNode:
+        node = self.nodes.setdefault(name, RealNode(self.base, name))
+        invited = await self.attic.ask(
+            lambda client: client.create_invite(types.InviteRequest(own_node=member == "anna"))
+        )
+        node.prepare_to_join(invited.join_token, contribution, member)
+        await node.up()
+        for one in self.nodes.values():
+            await eventually(lambda one=one: sees_nodes(one, len(self.nodes)))
+        return node
+
+    async def colla(self, line: str, at: str = "laptop", code: int = 0, typed: str = "") -> str:
+        words = [*line.split(), "--home", str(self.nodes[at].home)]
+        result = await asyncio.to_thread(CliRunner().invoke, program(words[0]), words, typed)
+        print(f"$ colla {line}\n{result.output}")
+        assert result.exit_code == code, result.output
+        return result.output
+
+    async def deploy(self, more: str = "") -> None:
+        await self.colla(f"deploy {self.directory} {more}")
+
+    async def get_volume(self) -> types.VolumeStatusResponse:
+        return await self.laptop.ask(lambda client: client.get_volume("wiki"))
+
+    async def until(self, holds) -> types.VolumeStatusResponse:
+        async def probe():
+            return report if holds(report := await self.get_volume()) else None
+
+        return await eventually(probe)
+
+    async def wait_for_voters(self, count: int) -> types.VolumeStatusResponse:
+        return await self.until(
+            lambda now: sum(one.has_data and one.role == "voter" for one in now.replicas) == count
+        )
+
+    async def _ask(self, method: str, name: str, text: str | None = None) -> list[str] | None:
+        gateway = (await self.laptop.ask(lambda client: client.get_node())).gateway
+        async with aiohttp.request(
+            method, f"http://{gateway}/sentences", headers={"Host": f"{name}.localhost"}, data=text
+        ) as answer:
+            return [await answer.text()] if answer.status == 200 else None
+
+    async def read(self, name: str = "wiki") -> list[str]:
+        return (await eventually(lambda: self._ask("GET", name), f"{name} answers"))[0].split()
+
+    async def write(self, *words: str) -> None:
+        await self.read()
+        for word in words:
+            assert await self._ask("POST", "wiki", word)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[SnapshotCluster]:
+    made = SnapshotCluster(tmp_path)
+    try:
+        made.attic.create_group("book-club", "hashing", DEFAULT_CONTRIBUTION)
+        await made.attic.up()
+        await made.join("laptop", "anna", NO_CONTRIBUTION)
+        yield made
+    finally:
+        for node in made.nodes.values():
+            node.cut_power()
+            print(node.log_tail(20))
+
+
+def read_export(archive: Path) -> tuple[list[str], dict[str, str]]:
+    """Return the sentences and the secrets in an exported archive, read without colla."""
+    database = archive.with_suffix(".db")
+    with tarfile.open(archive) as tar:
+        for name in tar.getnames():
+            if name.startswith("data/wiki.db"):
+                Path(f"{database}{name.removeprefix('data/wiki.db')}").write_bytes(
+                    tar.extractfile(name).read()
+                )
+        secrets = (
+            json.load(tar.extractfile("colla-secrets.json")) if "colla-secrets.json" in tar.getnames() else {}
+        )
+    with contextlib.closing(sqlite3.connect(database)) as opened:
+        return [text for (text,) in opened.execute("SELECT text FROM sentences")], secrets
+
+
+async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster: SnapshotCluster) -> None:
+    await cluster.deploy("--volume /data")
+    assert "never updated" in await cluster.colla("rollback wiki", code=1)
+    await cluster.write("one")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("two", "three")
+    assert "The later changes (about" in await cluster.colla("rollback wiki --with-volume", code=1)
+    branch = (await cluster.colla("rollback wiki --with-volume --yes")).split("@")[-1].partition("`")[0]
+    assert await cluster.read() == ["one"]
+    assert "NEW" not in await cluster.colla("inspect wiki --json")
+    shown = await cluster.colla("volume inspect wiki") + await cluster.colla("snapshot ls wiki")
+    assert all(
+        text in shown
+        for text in (branch, "voter\tprimary", "before an update", "on one disk only", "change capture")
+    )
+    await cluster.colla(f"snapshot restore wiki@{branch} --yes")
+    await cluster.colla(f"volume export wiki {cluster.base}/now.tar")
+    assert read_export(cluster.base / "now.tar")[0] == await cluster.read() == ["one", "two", "three"]
+    await cluster.colla(f"snapshot rm wiki@{branch} --yes")
+    await cluster.until(lambda now: branch not in [one.name for one in now.branches])
+
+
+async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCluster) -> None:
+    await cluster.deploy("--volume /data")
+    await cluster.write("one")
+    snapshot = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
+    assert re.search(f"{snapshot}.*manual", await cluster.colla("snapshot ls wiki"))
+    await cluster.write("two")
+    before = await cluster.laptop.ask(lambda client: client.get_service("wiki"))
+    await cluster.colla("restart wiki")
+    after = await cluster.laptop.ask(lambda client: client.get_service("wiki"))
+    assert after.locations[0].replica != before.locations[0].replica
+    assert after.specification == before.specification and await cluster.read() == ["one", "two"]
+    assert "never updated" in await cluster.colla("rollback wiki", code=1)
+    assert (await cluster.colla("volume ls")).startswith("wiki\tattic\t1/1")
+    await cluster.colla(f"snapshot restore wiki@{snapshot} --yes")
+    assert await cluster.read() == ["one"]
+
+
+@pytest.mark.nightly
+async def test_secrets_accompany_volume_through_export_and_trash(cluster: SnapshotCluster) -> None:
+    async def key(name: str = "wiki") -> str:
+        return (await cluster.laptop.ask(lambda client: client.get_secret_values(name)))["KEY"]
+
+    tar = cluster.base / "wiki.tar"
+    await cluster.deploy("--volume /data")
+    await cluster.colla("secret set wiki KEY", typed="first")
+    await cluster.write("one")
+    await cluster.colla("rm wiki --yes")
+    assert "wiki" in await cluster.colla("trash ls") and "wiki" not in await cluster.colla("ls")
+    assert "in the bin" in await cluster.colla(f"deploy {cluster.directory}", code=1)
+    await cluster.colla(f"volume export wiki {tar}")
+    assert read_export(tar) == (["one"], {"KEY": "first"})
+    await cluster.colla("trash restore wiki")
+    assert (await cluster.read(), await key()) == (["one"], "first")
+    (volume_replica,) = cluster.attic.directory.glob(
+        f"seats/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
+    )
+    await cluster.colla("rm wiki --purge --yes")
+    await eventually(lambda: not volume_replica.exists(), "the seat is erased")
+
+    await cluster.deploy("--volume /data")
+    await cluster.colla("secret set wiki KEY", typed="second")
+    await cluster.write("other")
+    undo = (await cluster.colla(f"volume restore wiki --from {tar} --yes")).split("@")[-1].partition("`")[0]
+    assert (await cluster.read(), await key()) == (["one"], "first")
+    await cluster.colla(f"snapshot clone wiki@{undo}")
+    assert (await cluster.read("wiki-old"), await key("wiki-old"), await cluster.read()) == (
+        ["other"],
+        "second",
+        ["one"],
+    )
+    await cluster.colla(f"snapshot restore wiki --at {undo} --yes")
+    assert (await cluster.read(), await key()) == (["other"], "second")
+
+
+@pytest.mark.nightly
+async def test_update_that_corrupts_volume_is_rolled_back(cluster: SnapshotCluster) -> None:
+    await cluster.deploy("--volume /data")
+    await cluster.write("one")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("two")
+    await cluster.colla("rollback wiki")
+    assert await cluster.read() == ["one", "two"]
+    (cluster.directory / "app.py").write_text(
+        "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('spoilt' * 9999); 1 / 0"
+    )
+    assert "colla rollback wiki --with-volume" in await cluster.colla(f"deploy {cluster.directory}", code=1)
+    await cluster.until(lambda now: now.size_bytes > 50_000)
+    await cluster.colla("rollback wiki --with-volume --yes")
+    assert await cluster.read() == ["one", "two"]
+
+
+@pytest.mark.nightly
+async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: SnapshotCluster) -> None:
+    film = Random(1).randbytes(20 << 20)
+    (cluster.base / "film").write_bytes(film)
+    with tarfile.open(cluster.base / "in.tar", "w") as tar:
+        tar.add(cluster.base / "film", "data/film")
+    await cluster.deploy("--volume /data --inactive")
+    await cluster.colla(f"volume restore wiki --from {cluster.base}/in.tar --yes")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("one")
+    await cluster.deploy("--env NEW=2")
+    report = await cluster.until(lambda now: sum(one.trigger == "update" for one in now.history) == 2)
+    assert len(film) < report.snapshots_bytes < 1.01 * len(film)
+    for name, state in (("now", "wiki"), ("cut", "wiki@0s")):
+        await cluster.colla(f"volume export {state} {cluster.base}/{name}.tar")
+        with tarfile.open(cluster.base / f"{name}.tar") as tar:
+            assert tar.extractfile("data/film").read() == film
+
+
+@pytest.mark.nightly
+async def test_forced_failover_and_export_after_losing_all_volume_replicas(cluster: SnapshotCluster) -> None:
+    await cluster.join("cellar", "ben")
+    shed = await cluster.join("shed", "eve")
+    await cluster.deploy("--volume /data --consistency consistent --replicas 2 --allow node:cellar")
+    await cluster.write("my-diary")
+    writer = (await cluster.laptop.ask(lambda client: client.get_service("wiki"))).locations[0].node
+    await cluster.deploy("--env NEW=1")
+    await cluster.until(lambda now: now.history)
+    for at in ("cellar", "shed"):
+        for line in (
+            f"volume export wiki {cluster.base}",
+            "snapshot restore wiki --at 0s --yes",
+            "snapshot clone wiki",
+            "snapshot create wiki",
+            "snapshot rm wiki@0s --yes",
+            "rollback wiki",
+            "volume failover wiki --force --yes",
+        ):
+            await cluster.colla(line, at, code=1)
+    assert "nothing to take over" in await cluster.colla("volume failover wiki --force", code=1)
+    await cluster.until(lambda now: sorted(one.role for one in now.replicas) == ["voter", "voter", "witness"])
+    loft = await cluster.join("loft", "anna")
+    await cluster.colla("volume scale wiki 3")
+    await cluster.wait_for_voters(3)
+    await cluster.until(lambda now: len(now.replicas) == 3 and not now.error)
+    await asyncio.gather(*(asyncio.to_thread(cluster.nodes[one].cut_power) for one in ("attic", "cellar")))
+    await cluster.until(lambda now: "take-over" in now.error)
+    output = await cluster.colla("volume failover wiki --force --yes")
+    assert "loft has the writes up to" in output and "attic" in output and "will be missing" in output
+    assert await cluster.read() == ["my-diary"]
+    assert [
+        one.blocked_by for one in await cluster.laptop.ask(lambda client: client.forecast_failure("loft"))
+    ] == ["data"]
+    loft.cut_power()
+    await eventually(lambda: sees_nodes(cluster.laptop, 2))
+    await cluster.colla(f"volume export wiki {cluster.base}/last.tar --at 0s")
+    assert read_export(cluster.base / "last.tar")[0] == ["my-diary"]
+    service = (await shed.ask(lambda client: client.get_service("wiki"))).id
+    name = f".services/{service}/.history/{writer[:16]}/0"
+    assert "is sealed for" in await cluster.colla(f"object get {name} {cluster.base}/stolen", "shed", code=1)
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: SnapshotCluster) -> None:
+    await cluster.join("cellar", "ben")
+    await cluster.join("kitchen-pi", "cleo")
+    await cluster.deploy("--volume /data")
+    await cluster.write("one")
+    await cluster.until(lambda now: now.history and now.history[0].trigger == "hourly")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("two")
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(
+            executable_path=CHROMIUM, args=["--no-sandbox", "--no-proxy-server", "--disable-gpu"]
+        )
+        tab, errors = await browser.new_page(locale="en-GB", viewport={"width": 1040, "height": 900}), []
+        tab.set_default_timeout(0)
+        tab.on("pageerror", lambda error: errors.append(str(error)))
+        club = DashboardGroup(cluster.nodes, tab)
+
+        async def press(name: str, then: str, *, sure: bool = False) -> None:
+            await tab.get_by_role("button", name=name).first.click()
+            if sure:
+                await tab.locator(".danger").click()
+            await tab.get_by_text(then).first.wait_for()
+
+        await club.visit("service/wiki", "laptop")
+        await press("Go back", "It is as it was", sure=True)
+        assert await cluster.read() == ["one"]
+        await tab.get_by_role("list", name="Put aside").wait_for()
+        await tab.get_by_text("It answers, from").wait_for()
+        await tab.get_by_text("has everything").nth(1).wait_for()
+        await tab.screenshot(path=cluster.base / "data.png", full_page=True)
+        if AXE.exists():
+            await tab.evaluate(AXE.read_text("utf-8") + ";0")
+            assert not await tab.evaluate(
+                "async () => (await axe.run({preload: false})).violations.filter(one => ['serious', "
+                "'critical'].includes(one.impact)).map(one => one.id)"
+            )
+        await press("Undo", "That is undone.")
+        assert await cluster.read() == ["one", "two"]
+        await club.set_screen("dark", 375)
+        await press("Look into it", "It runs beside")
+        assert await tab.evaluate("document.documentElement.scrollWidth") <= 375
+        await tab.screenshot(path=cluster.base / "phone.png", full_page=True)
+        assert await cluster.read("wiki-old") == ["one"]
+        await club.set_screen("light", 1040)
+        await club.visit("service/wiki-old", "laptop")
+        await press("Remove it", "There is nothing called", sure=True)
+
+        holder = (await cluster.wait_for_voters(3)).primary
+        await club.visit("", "laptop")
+        await tab.get_by_text("Any one of these computers may go.").wait_for()
+        await press(f"{holder}: What if", "Nothing that was saved is lost.")
+        forecast = await tab.locator(".forecast li").inner_text()
+        await tab.screenshot(path=cluster.base / "home.png", full_page=True, animations="disabled")
+        cluster.nodes[holder].cut_power()
+        assert await cluster.read() == ["one", "two"]
+        assert (await cluster.until(lambda now: now.primary)).primary in forecast
+        await press("Bring it back", "started wiki-old")
+        await browser.close()
+    assert not errors

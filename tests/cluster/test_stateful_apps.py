@@ -1,0 +1,235 @@
+"""Unmodified third-party apps are deployed with one command, and lose their primary twice during writes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from real_nodes import RealNode
+from waiting import eventually
+from wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
+
+POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+EVENT = (
+    "BEGIN:VCALENDAR\nVERSION:2.0\nBEGIN:VEVENT\nUID:{0}\nDTSTART:20270101T100000Z\nSUMMARY:{0}\n"
+    "END:VEVENT\nEND:VCALENDAR\n"
+)
+BESIDE_POSTGRESQL = """
+set -e
+export PATH="$PATH:{programs}" PGDATA="$COLLA_DATA/pg"
+[ -d "$PGDATA" ] || initdb --username app
+rm -f "$PGDATA/postmaster.pid"
+pg_ctl start -o "-k /tmp"
+exec python3 app.py
+"""
+USES_POSTGRESQL = """
+import os, pg8000.native, wsgiref.simple_server
+database = pg8000.native.Connection("app", host="127.0.0.1", database="postgres")
+database.run("CREATE TABLE IF NOT EXISTS notes (note text)")
+def app(request, respond):
+    if request["REQUEST_METHOD"] == "POST":
+        database.run("INSERT INTO notes VALUES (:note)", note=request["PATH_INFO"])
+    respond("200 OK", [])
+    return [str(database.run("SELECT * FROM notes")).encode()]
+wsgiref.simple_server.make_server("127.0.0.1", int(os.environ["PORT"]), app).serve_forever()
+"""
+
+
+def needs(program: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(not shutil.which(program), reason=f"{program} is not installed")
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    (tmp_path / "wiki").mkdir()
+    return tmp_path / "wiki"
+
+
+async def run(directory: Path, *command: str | Path) -> None:
+    await asyncio.to_thread(subprocess.run, command, cwd=directory, check=True, stdin=subprocess.DEVNULL)
+
+
+@asynccontextmanager
+async def deploy_to_cluster(directory: Path, *words: str) -> AsyncIterator[WikiCluster]:
+    async with wiki_cluster(directory.parent, 3) as cluster:
+        await run(
+            directory,
+            sys.executable,
+            "-m",
+            "colla",
+            "deploy",
+            ".",
+            *words,
+            "--timeout",
+            "600",
+            "--home",
+            cluster.running_nodes[0].home,
+        )
+        yield cluster
+
+
+async def assert_survives_failovers(
+    cluster: WikiCluster,
+    write: Callable[[RealNode, str], Awaitable[GatewayResponse | None]],
+    good: int,
+    listed: str,
+    **more: object,
+) -> None:
+    """Destroy the primary twice during writes, and check that the page `listed` has every confirmed note.
+
+    `write` confirms a note with the status `good`. It returns None if it cannot tell whether the note was
+    saved.
+    """
+    confirmed, numbers = [], itertools.count(1000)
+
+    async def written(at: RealNode, enough: float) -> bool:
+        note = f"note{next(numbers)}"
+        answer = await write(at, note)
+        if answer is not None and answer.status == good:
+            confirmed.append(note)
+        elif answer is not None:
+            assert answer.status in (502, 503, 504), answer
+        return len(confirmed) >= enough
+
+    for _ in range(2):
+        writer = await cluster.wait_for_primary(3)
+        at, enough = cluster.running_except(writer)[0], len(confirmed) + 15
+        await eventually(lambda at=at, enough=enough: written(at, enough), "notes are confirmed")
+        death = asyncio.create_task(fail_power(writer, destroyed=writer))
+        while not death.done():
+            await written(at, 0)
+        await death
+        there = (await cluster.get_until_ok(at, listed, **more)).text
+        assert not [note for note in confirmed if note not in there]
+        await writer.up()
+    await eventually(lambda: written(at, len(confirmed) + 1), "writing goes on")
+    print(f"{len(confirmed)} confirmed, captured by {(await cluster.wait_for_volume(at, bool)).capture_mode}")
+
+
+async def test_djangos_admin_with_sqlite(directory: Path) -> None:
+    script = f"""{sys.executable} -m venv .venv; . .venv/bin/activate; pip install -q django
+        django-admin startproject club .; python manage.py migrate -v 0
+        DJANGO_SUPERUSER_PASSWORD=secret python manage.py createsuperuser --no-input --username anna --email a@example.org"""
+    await run(directory, "sh", "-ec", script)
+    async with deploy_to_cluster(directory, "--volume", ".") as cluster:
+        headers = {"Cookie": f"csrftoken={'a' * 32}", "X-CSRFToken": "a" * 32}
+        entered = await cluster.ask(
+            cluster.running_nodes[0],
+            "POST",
+            "/admin/login/",
+            headers=headers,
+            data={"username": "anna", "password": "secret"},
+        )
+        headers["Cookie"] += "; " + re.findall(r"sessionid=\w+", str(entered.headers))[0]
+        await assert_survives_failovers(
+            cluster,
+            lambda at, note: cluster.ask(
+                at, "POST", "/admin/auth/group/add/", headers=headers, data={"name": note}
+            ),
+            302,
+            "/admin/auth/group/?all=",
+            headers=headers,
+        )
+
+
+async def test_radicale_with_its_own_storage(directory: Path) -> None:
+    (directory / "requirements.txt").write_text("radicale\n")
+    command = "python3 -m radicale --auth-type none --storage-filesystem-folder /data"
+    async with deploy_to_cluster(directory, "--command", command, "--volume", "/data") as cluster:
+        anna = {"Authorization": "Basic YW5uYTp4"}
+        assert (
+            await cluster.ask(cluster.running_nodes[0], "MKCALENDAR", "/anna/club/", headers=anna)
+        ).status == 201
+        await assert_survives_failovers(
+            cluster,
+            lambda at, note: cluster.ask(
+                at, "PUT", f"/anna/club/{note}.ics", headers=anna, data=EVENT.format(note)
+            ),
+            201,
+            "/anna/club/",
+            headers=anna,
+        )
+
+
+@needs("fossil")
+async def test_fossils_wiki(directory: Path) -> None:
+    script = """export USER=anna FOSSIL_HOME=..; cp "$(command -v fossil)" .
+        fossil init club.fossil"""
+    await run(directory, "sh", "-ec", script)
+    async with deploy_to_cluster(
+        directory, "--command", "./fossil server --nojail --localauth club.fossil", "--volume", "."
+    ) as cluster:
+
+        def save(at: RealNode, note: str) -> Awaitable[GatewayResponse]:
+            page = {"page": note, "content": note, "mimetype": "text/plain", "isnew": "1"}
+            return cluster.ask(
+                at, "POST", "/wikiajax/save", headers={"Referer": "http://wiki.localhost/wikiedit"}, data=page
+            )
+
+        await assert_survives_failovers(cluster, save, 200, "/wcontent")
+
+
+@needs("npm")
+async def test_tiddlywiki(directory: Path) -> None:
+    await run(
+        directory,
+        "sh",
+        "-ec",
+        "npm install --silent --prefix . tiddlywiki; npx tiddlywiki pages --init server",
+    )
+    # TiddlyWiki responds before it writes a note to disk, so its response promises nothing. It serves the
+    # directory `files` straight from disk, and this link lets the test see when a note has been written.
+    (directory / "pages/tiddlers").mkdir(exist_ok=True)
+    (directory / "pages/tiddlers/first.tid").write_text("title: first\n\nfirst")
+    (directory / "pages/files").symlink_to("tiddlers")
+    async with deploy_to_cluster(
+        directory, "--command", "tiddlywiki pages --listen", "--volume", "pages"
+    ) as cluster:
+
+        async def save(at: RealNode, note: str) -> GatewayResponse | None:
+            path, headers = f"/recipes/default/tiddlers/{note}", {"X-Requested-With": "TiddlyWiki"}
+            put = await cluster.ask(at, "PUT", path, headers=headers, json={"title": note, "text": note})
+            if put.status != 204:
+                return put
+            # The attempts are bounded because the file never appears if the primary died before writing it.
+            for _ in range(20):
+                file = await cluster.ask(at, "GET", f"/files/{note}.tid")
+                if file.status not in (200, 404) or (file.status == 200 and note in file.text):
+                    return file
+            return None
+
+        await assert_survives_failovers(cluster, save, 200, "/recipes/default/tiddlers.json")
+
+
+@needs("npm")
+async def test_node_red(directory: Path) -> None:
+    await run(directory, "npm", "install", "--silent", "--prefix", ".", "node-red")
+    async with deploy_to_cluster(directory, "--volume", "~") as cluster:
+        await assert_survives_failovers(
+            cluster,
+            lambda at, note: cluster.ask(at, "POST", "/flow", json={"label": note, "nodes": []}),
+            200,
+            "/flows",
+        )
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not POSTGRESQL, reason="PostgreSQL is not installed")
+async def test_postgresql_and_a_program_that_uses_it(directory: Path) -> None:
+    (directory / "requirements.txt").write_text("pg8000\n")
+    (directory / "start.sh").write_text(BESIDE_POSTGRESQL.format(programs=POSTGRESQL.parent))
+    (directory / "app.py").write_text(USES_POSTGRESQL)
+    async with deploy_to_cluster(directory, "--command", "sh start.sh", "--volume", "/data") as cluster:
+        await assert_survives_failovers(
+            cluster, lambda at, note: cluster.ask(at, "POST", f"/{note}"), 200, "/"
+        )

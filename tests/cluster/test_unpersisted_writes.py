@@ -1,0 +1,30 @@
+"""If a service writes outside any volume, its owner is shown the setting to add."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from real_nodes import deploy, eventually
+from wiki_cluster import wiki_cluster
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed")
+async def test_status_suggests_a_volume_until_the_next_deploy(tmp_path):
+    (directory := tmp_path / "diary").mkdir()
+    async with wiki_cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.running_nodes
+
+        async def offer(first: str) -> None:
+            (directory / "run").write_text(f"{first}; exec python3 -m http.server $PORT")
+            await deploy(node, directory, "diary", 1, environment="process", command=("sh", "run"))
+
+        async def warned(wanted: bool) -> bool:
+            status = await node.ask(lambda client: client.get_status())
+            return any('data = "~/.diary"' in warning for warning in status.warnings) == wanted
+
+        await offer("mkdir ~/.diary; date > ~/.diary/today")
+        await eventually(lambda: warned(True), "the owner is warned")
+        await offer("true")
+        await eventually(lambda: warned(False), "the warning is gone")

@@ -1,0 +1,341 @@
+"""Every failure mode of a stateful service, on real nodes. See docs/explanation/failure-modes.md."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sqlite3
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from hardware_faults import record_low_uptime
+from msgspec.structs import replace
+from real_nodes import RealNode, get_replica_locations
+from waiting import eventually
+from wiki_cluster import (
+    DEFAULT_CONTRIBUTION,
+    WikiCluster,
+    destroy_primary,
+    fail_power,
+    signal_all,
+    wiki_cluster,
+)
+
+from colla.model.service import VolumeSpec
+from colla.model.volume import Consistency
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(300)]
+both_modes = pytest.mark.parametrize("writes", ["consistent", "available"])
+
+
+@asynccontextmanager
+async def wiki(
+    base: Path, writes: Consistency, count: int = 3, **more: Any
+) -> AsyncIterator[tuple[WikiCluster, RealNode]]:
+    """Yield a cluster whose wiki has one note, and its primary.
+
+    On exit, assert that every running node can write and that no confirmed note is missing.
+    """
+    async with wiki_cluster(base, count) as cluster:
+        await cluster.deploy_wiki(VolumeSpec(consistency=writes), **more)
+        await cluster.write_until_confirmed(cluster.running_nodes[-1])
+        yield cluster, await cluster.wait_for_primary(min(count, 3))
+        for node in cluster.running_nodes:
+            await cluster.write_until_confirmed(node)
+            assert not await cluster.find_lost_notes(node)
+        assert not [one.name for one in cluster.nodes if "Traceback" in one.log_tail(10_000)]
+
+
+@asynccontextmanager
+async def writes_during(cluster: WikiCluster, at: RealNode, what: str) -> AsyncIterator[None]:
+    """Write through `at` before, during and after the block, and print the longest wait (see it with
+    `-s`).
+    """
+    before = len(cluster.confirmed)
+    async with cluster.background_writes([at], 0.1):
+        await cluster.wait_for_more_notes(2)
+        yield
+        await cluster.wait_for_more_notes(3)
+    times = list(cluster.confirmed.values())[before:]
+    print(f"{what}: {max(map(float.__sub__, times[1:], times)):.1f} s between two confirmations at most")
+
+
+async def wait_for_503(cluster: WikiCluster, at: RealNode, words: str) -> None:
+    """Wait until the gateway responds 503 with this text, asserting that it confirms no write until then."""
+
+    async def is_rejected() -> bool:
+        answer = await cluster.ask(at, "POST", "/", data=f"never confirmed {time.monotonic()}")
+        assert answer.status != 200
+        return answer.status == 503 and words in answer.text
+
+    await eventually(is_rejected, f"{at.name} answers 503: {words}")
+
+
+async def wait_for_new_replica(at: RealNode, before: dict[str, str]) -> None:
+    async def other() -> bool:
+        return await get_replica_locations(at, "wiki") not in ({}, before)
+
+    await eventually(other, "another replica runs")
+
+
+async def deploy_update(cluster: WikiCluster, writes: Consistency) -> None:
+    before = await get_replica_locations(cluster.running_nodes[0], "wiki")
+    await cluster.deploy_wiki(VolumeSpec(consistency=writes), env={"VERSION": "2"})
+    await wait_for_new_replica(cluster.running_nodes[0], before)
+
+
+def program_of(node: RealNode) -> psutil.Process:
+    return next(one for one in node.find_processes() if one.cmdline()[1:] == ["wiki.py"])
+
+
+def sidecar_of(node: RealNode) -> psutil.Process:
+    program = program_of(node)
+    return next(one for one in program.parent().children() if one != program)
+
+
+@both_modes
+@pytest.mark.parametrize("journal", ["WAL", "DELETE"])
+async def test_primary_crash_loses_no_writes(tmp_path: Path, writes: Consistency, journal: str) -> None:
+    async with wiki(tmp_path, writes, env={"JOURNAL": journal}) as (cluster, _):
+        death = await destroy_primary(cluster, 20, with_standbys=False)
+        print(death)
+        assert not death.lost_s
+
+
+@pytest.mark.extended
+@both_modes
+async def test_writes_continue_through_update_drain_and_shutdowns(
+    tmp_path: Path, writes: Consistency
+) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        async with writes_during(cluster, writer, "update"):
+            await deploy_update(cluster, writes)
+        drained, before = await cluster.wait_for_primary(3), await get_replica_locations(writer, "wiki")
+        async with writes_during(cluster, drained, "drain"):
+            await drained.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, draining=True)))
+            await wait_for_new_replica(drained, before)
+        await drained.stop()
+        writer = await cluster.wait_for_primary(2)
+        async with writes_during(cluster, cluster.running_except(writer)[0], "down"):
+            await writer.stop()
+
+
+@both_modes
+async def test_writes_continue_when_both_non_voters_vanish(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes, 1) as (cluster, writer):
+        laptops = [await record_low_uptime(await cluster.add()) for _ in range(2)]
+        await asyncio.gather(*(one.up() for one in laptops))
+        await cluster.wait_for_volume(
+            writer,
+            lambda data: (
+                [one.role for one in data.replicas if one.has_data] == ["voter", "non_voter", "non_voter"]
+            ),
+        )
+        program = program_of(writer)
+        async with writes_during(cluster, writer, "lids"):
+            await fail_power(*laptops)
+            await cluster.wait_until_connected()
+        assert program.is_running()
+
+
+@both_modes
+async def test_dead_standby_is_replaced(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes, 4) as (cluster, writer), writes_during(cluster, writer, "a seat dies"):
+        volume_replicas = (await cluster.wait_for_volume(writer, bool)).replicas
+        await fail_power(
+            next(
+                cluster.named(one.node)
+                for one in volume_replicas
+                if one.role == "voter" and one.node != writer.name
+            )
+        )
+        assert await cluster.wait_for_primary(3) is writer
+
+
+@pytest.mark.extended
+async def test_partitioned_primary_rejects_requests(tmp_path: Path) -> None:
+    async with wiki(tmp_path, "consistent") as (cluster, writer):
+        cluster.network.partition([writer.name])
+        await asyncio.gather(
+            wait_for_503(cluster, writer, "cut off, the others go on"),
+            cluster.write_until_confirmed(cluster.running_except(writer)[0]),
+        )
+        assert (await cluster.ask(writer, "GET", "/")).status == 503
+        cluster.network.heal()
+        assert "never confirmed" not in (await cluster.get_until_ok(writer, "/")).text
+
+
+async def test_writes_on_both_sides_of_partition_create_a_branch(tmp_path: Path) -> None:
+    async with wiki(tmp_path, "available") as (cluster, writer):
+        other = cluster.running_except(writer)[0]
+        cluster.network.partition([writer.name])
+        lonely = await cluster.write_until_confirmed(writer)
+        for _ in range(5):
+            await cluster.write_until_confirmed(other)
+        cluster.network.heal()
+        branch = (await cluster.wait_for_volume(other, lambda data: data.branches)).branches[0]
+        await cluster.wait_for_primary(3)
+        assert await cluster.find_lost_notes(writer) == [lonely]
+        await other.ask(lambda client: client.clone_volume("wiki", branch.name, "aside"))
+        assert lonely in (await cluster.get_until_ok(other, "/", "aside")).text
+        del cluster.confirmed[lonely]
+
+
+@both_modes
+async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes, 2) as (cluster, first):
+        (other,) = cluster.running_except(first)
+        assert (await cluster.wait_for_volume(first, bool)).replicas[0].node == first.name
+        async with writes_during(cluster, first, "the other one dies"):
+            await fail_power(other)
+            await cluster.wait_until_connected()
+        await other.up()
+        await cluster.wait_for_primary(2)
+        await cluster.wait_for_volume(
+            first, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+        )
+        await fail_power(first, destroyed=first)
+        if writes == "consistent":
+            await wait_for_503(cluster, other, "waits for a person")
+            await other.ask(lambda client: client.force_failover("wiki", other.name))
+
+
+async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path) -> None:
+    async with wiki(tmp_path, "consistent", 2) as (cluster, first):
+        witness = await cluster.add(replace(DEFAULT_CONTRIBUTION, disk_bytes=0, environments=()))
+        await witness.up()
+        await cluster.wait_for_volume(first, lambda data: any(one.role == "witness" for one in data.replicas))
+        async with writes_during(cluster, witness, "the first one dies"):
+            await fail_power(first, destroyed=first)
+        await cluster.wait_for_volume(witness, lambda data: "on one disk only" in "".join(data.advice))
+
+
+@both_modes
+async def test_stale_node_returning_first_waits_for_newer_data(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        behind, other = cluster.running_except(writer)
+        await fail_power(behind)
+        await cluster.write_until_confirmed(writer)
+        await fail_power(writer, other)
+        await behind.up()
+        await wait_for_503(
+            cluster, behind, "cut off" if writes == "consistent" else "where newer data may be"
+        )
+        await other.up()
+        began_s = time.monotonic()
+        assert not await cluster.find_lost_notes(behind)
+        print(f"it answers {time.monotonic() - began_s:.1f} s after the second one is back")
+        await writer.up()
+
+
+@both_modes
+async def test_resumed_primary_serves_no_stale_data(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        await cluster.get_until_ok(writer, "/")
+        program, processes = program_of(writer), writer.find_processes()
+        signal_all(processes, signal.SIGSTOP)
+        waiting = asyncio.create_task(cluster.ask(writer, "GET", "/"))
+        newer = await cluster.write_until_confirmed(cluster.running_except(writer)[0])
+        signal_all(processes, signal.SIGCONT)
+        answer = await waiting
+        assert answer.status != 200 or newer in answer.text
+        await eventually(lambda: not program.is_running(), "its program is stopped")
+
+
+@both_modes
+async def test_slow_replication_delays_only_consistent_writes(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        await writer.ask(
+            lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, upload_bytes_per_s=20_000))
+        )
+        photo = os.urandom(500_000).hex()
+        posting = asyncio.create_task(cluster.ask(writer, "POST", "/", data=photo))
+        if writes == "available":
+            await posting
+        await cluster.wait_for_volume(writer, lambda data: sum(one.lag_s > 3 for one in data.replicas) == 2)
+        assert posting.done() == (writes == "available")
+        await writer.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
+        assert (await posting).status == 200
+        cluster.confirmed[photo] = time.monotonic()
+        await cluster.wait_for_volume(
+            writer, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+        )
+        await fail_power(writer, destroyed=writer)
+
+
+@both_modes
+async def test_program_and_sidecar_survive_agent_crash(tmp_path: Path, writes: Consistency) -> None:
+    """There is only one node, because a slow restart would otherwise trigger a failover."""
+    async with wiki(tmp_path, writes, 1) as (cluster, writer):
+        before = program_of(writer), sidecar_of(writer)
+        async with writes_during(cluster, writer, "the agent crashes"):
+            assert writer.process is not None
+            writer.process.kill()
+            writer.process.wait()
+            await writer.up()
+        assert (program_of(writer), sidecar_of(writer)) == before
+
+
+@both_modes
+async def test_corrupt_page_is_fetched_from_another_node(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        damaged, other = cluster.running_except(writer)
+        await other.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, environments=())))
+        await cluster.wait_for_volume(
+            writer, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+        )
+        await fail_power(damaged)
+        with closing(sqlite3.connect(next(damaged.directory.glob("seats/*/seat.db")))) as disk, disk:
+            assert disk.execute("UPDATE contents SET data = randomblob(length(data))").rowcount
+        await damaged.up()
+        await cluster.wait_for_primary(3)
+        await fail_power(writer, destroyed=writer)
+        assert not await cluster.find_lost_notes(other)
+        assert program_of(damaged)
+
+
+@both_modes
+async def test_rollback_with_volume_can_be_undone(tmp_path: Path, writes: Consistency) -> None:
+    async with wiki(tmp_path, writes) as (cluster, writer):
+        await deploy_update(cluster, writes)
+        other = cluster.running_except(writer)[0]
+        later = await cluster.write_until_confirmed(other)
+        back = await other.ask(lambda client: client.rollback("wiki", restore_volume=True))
+        assert await cluster.find_lost_notes(other) == [later]
+        await other.ask(lambda client: client.restore_volume("wiki", back.branch))
+
+
+@both_modes
+async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, writes: Consistency) -> None:
+    async with (
+        wiki(tmp_path, writes, env={"JOURNAL": "DELETE"}) as (cluster, writer),
+        cluster.background_writes([writer]),
+    ):
+        program, sidecar = program_of(writer), sidecar_of(writer)
+
+        def frozen() -> bool:
+            waits_in = Path(f"/proc/{program.pid}/wchan").read_text()
+            return any(word in waits_in for word in ("refrigerator", "freezer", "signal"))
+
+        def caught() -> bool:
+            if any(frozen() for _ in range(5000)):
+                sidecar.suspend()
+                time.sleep(0.2)  # Longer than a normal freeze, but shorter than the watchdog's timeout.
+                if frozen():
+                    return True
+                sidecar.resume()
+            return False
+
+        await eventually(lambda: asyncio.to_thread(caught), "the follower hangs in a cut")
+        began_s = time.monotonic()
+        await eventually(lambda: not frozen(), "the program goes on")
+        print(f"thawed after {time.monotonic() - began_s + 0.2:.1f} s")
+        signal_all([sidecar], signal.SIGCONT)
+        await cluster.wait_for_more_notes(3)
+        await fail_power(writer, destroyed=writer)

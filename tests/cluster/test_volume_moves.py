@@ -1,0 +1,93 @@
+"""A wiki keeps its notes through an update, an agent crash, a node failure and a drain."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+from real_nodes import RealNode, get_replica_locations
+from waiting import eventually
+from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
+
+from colla.model.service import VolumeSpec
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
+
+
+async def wait_until_serving(cluster: WikiCluster, but: str = "") -> tuple[RealNode, str]:
+    """Wait for a replica other than `but`, check that it accepts notes and lost none, and return
+    (node, id).
+    """
+
+    async def found() -> tuple[RealNode, str] | None:
+        places = await get_replica_locations(cluster.running_nodes[-1], "wiki")
+        return next(
+            ((one, places[one.name]) for one in cluster.running_nodes if places.get(one.name, but) != but),
+            None,
+        )
+
+    node, replica = await eventually(found, "the wiki runs")
+    await cluster.write_until_confirmed(node)
+    await cluster.wait_for_more_notes(10)
+    assert not await cluster.find_lost_notes(node)
+    return node, replica
+
+
+async def test_no_write_is_lost_across_update_crash_failover_and_drain(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 3) as cluster, cluster.background_writes(cluster.nodes, 0.2):
+        await cluster.deploy_wiki(VolumeSpec())
+        _, replica = await wait_until_serving(cluster)
+
+        await cluster.deploy_wiki(VolumeSpec(), env={"VERSION": "2"})
+        writer, replica = await wait_until_serving(cluster, but=replica)
+
+        assert writer.process is not None
+        writer.process.kill()
+        writer.process.wait()
+        await writer.up()
+        await cluster.write_until_confirmed(writer)
+        writer, replica = await wait_until_serving(cluster)
+
+        writer.cut_power()
+        shutil.rmtree(writer.directory)
+        writer, replica = await wait_until_serving(cluster, but=replica)
+
+        await writer.ask(
+            lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
+        )
+        assert (await wait_until_serving(cluster, but=replica))[0] is not writer
+        assert not [one.name for one in cluster.nodes if "Traceback" in one.log_tail(10_000)]
+
+
+async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "wiki" / "data").mkdir(parents=True)
+    (tmp_path / "wiki" / "data" / "film").write_bytes(film := os.urandom(4096) * 9000)
+    async with wiki_cluster(tmp_path, 1) as cluster, cluster.background_writes(cluster.nodes, 0.2):
+        await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
+        first, replica = await wait_until_serving(cluster)
+        assert first.process is not None
+        first.process.kill()
+        first.process.wait()
+        await first.up()
+        assert await wait_until_serving(cluster) == (first, replica)
+
+        second = await cluster.add()
+        await second.up()
+        (inode,) = await eventually(
+            lambda: [
+                one.stat().st_ino
+                for one in second.directory.glob("seats/*/standby/*/*")
+                if one.stat().st_size == len(film)
+            ]
+        )
+        await first.ask(
+            lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
+        )
+        assert (await wait_until_serving(cluster, but=replica))[0] is second
+        (materialized,) = second.directory.glob("seats/*/live/data/film")
+        assert materialized.stat().st_ino == inode and materialized.read_bytes() == film

@@ -1,0 +1,123 @@
+"""Without cgroups, a node contains fork bombs and memory hogs by other means, or refuses to run them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
+from unprivileged_user import AS_NOBODY, NOBODY, unprivileged_user
+from waiting import eventually
+
+from colla.api import types
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.service import ResourceLimits
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cluster,
+    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+    pytest.mark.skipif(os.getuid() != 0, reason="only root can take control groups away from a node"),
+]
+
+FORKS = """
+import http.server, os
+for forks in range(60):
+    try:
+        os.fork() or os._exit(0)
+    except OSError:
+        break
+os.chdir("/tmp")
+with open("index.html", "w") as file:
+    file.write(str(forks))
+http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), http.server.SimpleHTTPRequestHandler).serve_forever()
+"""
+EATS = """
+import os, signal
+piece = b"x" * (1 << 20)
+heap, shared, nameless = piece * 40, os.open("/dev/shm/x", os.O_CREAT | os.O_WRONLY), os.memfd_create("x")
+for file in (shared, nameless) * 40:
+    os.write(file, piece)
+signal.pause()
+"""
+"""This program exceeds its limit only if heap, /dev/shm and memfd memory are all counted."""
+ASKS = """
+import sys, urllib.request as web
+print(web.urlopen(web.Request(f"http://{sys.argv[1]}/", headers={"Host": "forks.localhost"})).read().decode())
+"""
+LIMITS = ResourceLimits(memory_bytes=118 << 20, processes=20)
+HIDDEN = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o ro none /sys/fs/cgroup && exec "$@"', "sh")
+
+
+async def run(node: RealNode, name: str, program: str) -> None:
+    (directory := node.home / name).mkdir()
+    (directory / "app.py").write_text(program)
+    await deploy(
+        node, directory, name, 1, environment="process", command=("python3", "app.py"), limits=LIMITS
+    )
+
+
+async def test_unprivileged_node_limits_processes_and_memory() -> None:
+    with unprivileged_user() as nobody:
+        node = RealNode(nobody.directory, "attic", AS_NOBODY[: AS_NOBODY.index("env")])
+        node.python = nobody.program()[0]
+        node.create_group("choir", "hashing", everything(("process",)))
+        await asyncio.to_thread(subprocess.run, ["chown", "-R", f"{NOBODY}:{NOBODY}", node.home], check=True)
+        try:
+            await node.up()
+            await run(node, "forks", FORKS)
+            await eventually(lambda: get_replica_locations(node, "forks"))
+            # The gateway admits no other user, not even root.
+            gateway = (await node.ask(lambda client: client.get_node())).gateway
+            assert 10 < int(await eventually(lambda: nobody.python("-c", ASKS, gateway).stdout)) < 20
+            await run(node, "eats", EATS)
+            await eventually(lambda: "more memory than it may have" in node.log_tail())
+            (report,) = await node.ask(lambda client: client.list_environments())
+            assert report.limits_enforced == ("memory_bytes", "processes") and not report.not_contained
+        finally:
+            node.cut_power()
+
+
+async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Path) -> None:
+    """The kernel does not enforce the process limit for root."""
+    attic, other = RealNode(tmp_path, "attic", HIDDEN), RealNode(tmp_path, "other")
+    attic.create_group("choir", "hashing", everything(()))
+
+    async def refused() -> bool:
+        assert not (await attic.ask(lambda client: client.get_node())).replicas
+        return "nothing there bounds" in str(
+            await other.ask(lambda client: client.explain_placement("forks"))
+        )
+
+    try:
+        await attic.up()
+        command = [
+            sys.executable,
+            "-m",
+            "colla",
+            "node",
+            "contribute",
+            "--contribute",
+            "all",
+            "--home",
+            str(attic.home),
+        ]
+        given = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        other.prepare_to_join(
+            (await attic.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token,
+            NO_CONTRIBUTION,
+        )
+        await other.up()
+        await run(other, "forks", FORKS)
+        await eventually(refused)
+        assert "only static and wasm" in given.stderr
+        await run(attic, "own", FORKS)
+        await eventually(lambda: fetch_front_page(attic, "own"))
+    finally:
+        attic.cut_power()
+        other.cut_power()

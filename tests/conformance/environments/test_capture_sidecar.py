@@ -1,0 +1,448 @@
+"""The capture sidecar sends all writes of real programs to the node and restores them for a successor."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sqlite3
+import sys
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+import msgspec
+import pytest
+from captured_program import CapturedProgram
+
+from colla.capture.protocol import SYMLINK, ConsistencyPoint
+from colla.environments.cgroups import CgroupManager
+from colla.environments.process import ProcessDriver
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, remove_tree
+from colla.model.service import VolumeSpec
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
+for_each_isolation = pytest.mark.parametrize("followed", ["bubblewrap", "landlock", "none"], indirect=True)
+POSTGRES = sorted(Path("/usr/lib/postgresql").glob("*/bin/pgbench"))
+
+
+def rounds(few: int, many: int):
+    return pytest.mark.parametrize("count", [few, pytest.param(many, marks=pytest.mark.nightly)])
+
+
+@pytest.fixture(scope="module")
+def driver_of(tmp_path_factory):
+    @cache
+    def make(isolation: str) -> ProcessDriver:
+        driver = ProcessDriver("instance", RuntimeDirectory(tmp_path_factory.mktemp(isolation)), isolation)
+        if isolation == "none":
+            driver._groups = CgroupManager({}, 0)  # Freeze with signals.
+        return driver
+
+    return make
+
+
+@pytest.fixture
+def followed(request, driver_of, bubblewrap, tmp_path):
+    try:
+        made = CapturedProgram(
+            driver_of(getattr(request, "param", "none" if bubblewrap else "bubblewrap")), tmp_path
+        )
+    except EnvironmentCallError as error:
+        pytest.skip(error.message)
+    yield made
+    made.die()
+
+
+def database_with(notes: int) -> bytes:
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+        db.execute("create table notes(id integer primary key, body)")
+        db.executemany("insert into notes(body) values (?)", [("old",)] * notes)
+        return db.serialize()
+
+
+# -- files
+# ----------------------------------------------------------------------------------------------------
+
+
+@for_each_isolation
+def test_successor_gets_all_file_types_unchanged(followed):
+    look = """
+        answer = sorted(
+            (str(p.relative_to(data)), p.lstat().st_mode, os.readlink(p) if p.is_symlink() else p.is_file() and (p.stat().st_mtime_ns, p.read_bytes().hex()))
+            for p in data.rglob("*") if not p.is_fifo()
+        )
+    """
+    followed.start()
+    followed.confirm(r"""
+        (data / "a/empty").mkdir(parents=True)
+        (data / "a/file").write_bytes(os.urandom(150_000))
+        (data / "\udcff\n").write_text("any name")
+        (data / "out").symlink_to("/usr/bin")
+        (data / "turns").write_text("into a folder")
+        (data / "mapped").write_bytes(bytes(70_000))
+        with open(data / "mapped", "r+b") as file:
+            mapped = mmap.mmap(file.fileno(), 0)
+        mapped[0] = 1
+        os.link(data / "a/file", data / "twin")
+        os.mkfifo(data / "pipe")
+    """)
+    followed.confirm('(data / "a").rename(data / "b"); (data / "turns").unlink(); (data / "turns").mkdir()')
+    followed.confirm('os.truncate(data / "b/file", 70_000); os.fchmod(os.open(data / "b", 0), 0o500)')
+    followed.confirm('os.fchmod(os.open(data / "twin", 0), 0o400)')
+    followed.confirm("mapped[0] = 2")
+    assert followed.node.entries[b"data/out"].kind == SYMLINK
+    assert len(followed.files) == 4
+    before = followed.do(look)
+    followed.die()
+    followed.start()
+    sent = followed.node.pages_bytes
+    assert followed.confirm(look) == before
+    assert followed.node.pages_bytes == sent
+
+
+def test_restart_undoes_uncommitted_changes_without_following_links(followed, tmp_path):
+    (outside := tmp_path / "outside").mkdir()
+    followed.start(paths=("/var/db", "/data"))
+    followed.confirm('(data / "in").mkdir(); (data / "in/note").write_text("right")')
+    followed.stop()
+    (followed.volume_root / "var/db/in").rename(followed.volume_root / "var/db/stray")
+    (followed.volume_root / "var/db/in").symlink_to(outside)
+    (followed.volume_root / "data").rmdir()
+    (followed.volume_root / "data").symlink_to(outside)
+    followed.start(paths=("/data", "/var/db"))
+    followed.confirm('(data / "new").write_text("inside")')
+    assert followed.files == {"var/db/in/note": b"right", "data/new": b"inside"}
+    assert not list(outside.iterdir())
+
+
+def test_only_changed_pages_are_sent(followed):
+    followed.start(exclude=("logs", "*.tmp"))
+    followed.confirm("""
+        (data / "deep/logs").mkdir(parents=True); (data / "deep/logs/mine").touch()
+        file = open(data / "large", "w+b", buffering=0); file.write(os.urandom(5 << 20))
+        mapped = mmap.mmap(file.fileno(), 0)
+    """)
+    cuts, sent = len(followed.node.consistency_points), followed.node.pages_bytes
+    followed.confirm('(data / "logs").mkdir(); (data / "logs/today").touch(); (data / "deep/x.tmp").touch()')
+    assert len(followed.node.consistency_points) == cuts
+    for number in range(3):
+        # The sleep makes the mtime old enough to be trusted at the next write.
+        followed.confirm(f"mapped[:8] = b'round {number}.'; time.sleep(0.15)")
+        assert followed.files["data/large"][:8] == b"round %d." % number
+    assert followed.node.pages_bytes - sent == 3 * 65536
+    assert set(followed.files) == {"data/large", "data/deep/logs/mine"}
+
+
+def test_capture_survives_inotify_overflow(followed):
+    events = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
+    followed.start()
+    followed.confirm(
+        '(data / "old").write_text("before"); two = [os.open(data / n, os.O_CREAT | 1) for n in "ab"]'
+    )
+    followed.sidecar().suspend()
+    followed.do(f"""
+        for number in range({events + 10}):
+            os.pwrite(two[number % 2], b"x", 0)
+        (data / "old").write_text("behind"); (data / "new").mkdir(); (data / "new/file").touch()
+    """)
+    followed.sidecar().resume()
+    followed.confirm()
+    assert followed.files == {"data/a": b"x", "data/b": b"x", "data/old": b"behind", "data/new/file": b""}
+
+
+def test_writes_over_the_size_limit_are_not_acknowledged(followed):
+    followed.start(max_size_bytes=100_000)
+    followed.confirm('(data / "z").write_bytes(os.urandom(60_000))')
+    followed.confirm('(data / "z").rename(data / "a")')
+    followed.do('(data / "b").write_bytes(os.urandom(60_000))')
+    assert "bytes_max" in followed.node.flush()
+    assert "bytes_max" in followed.node.status.error
+    followed.confirm('(data / "a").unlink()')
+    assert {path: len(data) for path, data in followed.files.items()} == {"data/b": 60_000}
+    assert not followed.node.status.error
+
+
+@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
+def test_unreadable_file_is_reported(followed):
+    followed.start()
+    followed.confirm('os.write(os.open(data / "closed", os.O_CREAT | 1, 0), b"word")')
+    assert "/data/closed is not saved" in followed.node.status.error
+    followed.confirm('(data / "closed").chmod(0o600)')
+    assert (followed.files, followed.node.status.error) == ({"data/closed": b"word"}, "")
+
+
+@rounds(4, 150)
+@pytest.mark.parametrize(
+    ("followed", "mode"), [("bubblewrap", "wal"), ("none", "delete")], indirect=["followed"]
+)
+def test_consistency_points_span_files_and_databases(followed, mode, count):
+    def check_consistent():
+        files, first, second = followed.files, followed.notes(), followed.notes("data/other")
+        uploads = [int(data) for path, data in files.items() if "/up" in path]
+        assert first in uploads and len(uploads) <= 2
+        assert first >= second >= int(files["data/count"]) >= first - 1
+
+    followed.start()
+    followed.confirm(f"""
+        count, dbs, n = os.open(data / "count", os.O_CREAT | 1), [], 0
+        def step():
+            global n
+            dbs[:] = dbs or [connect(name, "{mode}") for name in ("db", "other")]
+            n += 1
+            (data / "new").mkdir(); (data / "new/file").write_text(str(n)); (data / "new").rename(data / f"up{{n}}")
+            note(dbs[0], 10); note(dbs[1], 10); os.pwrite(count, b"%9d" % n, 0)
+            if n > 1:
+                (data / f"up{{n - 1}}/file").unlink(); (data / f"up{{n - 1}}").rmdir()
+            time.sleep(0.0005)
+        for_ever(step)
+        while not (data / "count").read_text(): time.sleep(0.01)
+    """)
+    followed.node.on_consistency_point = check_consistent
+    while len(followed.node.consistency_points) < count:
+        written = followed.confirm('answer = int((data / "count").read_text())')
+        assert int(followed.files["data/count"]) >= written
+
+
+# -- the app directory and the home directory --
+
+
+@for_each_isolation
+def test_deploy_updates_code_and_preserves_program_writes(followed):
+    first = dict.fromkeys(("code", "old/code", "edited", "deleted"), b"1") | {"db": database_with(1)}
+    followed.start(first, paths=("/app", "/home/.flows"))
+    followed.confirm("""
+        Path("edited").write_text("mine"); Path("made").write_text("mine"); Path("deleted").unlink()
+        Path.home().joinpath(".flows/flow").write_text("mine"); Path.home().joinpath("elsewhere").touch()
+        db = connect(mode=""); note(db)
+    """)
+    assert followed.node.status.mode == "sqlite", "its journal was not switched"
+    followed.die()
+    second = dict.fromkeys(("code", "new/code", "edited", "deleted", "made", "db-wal"), b"2")
+    followed.start(second | {"db": database_with(7)}, paths=("/app", "/home/.flows"))
+    assert followed.confirm('answer = Path("code").read_text()') == "2"
+    assert followed.notes("app/db") == 2
+    mine = dict.fromkeys(("app/edited", "app/made", "home/.flows/flow"), b"mine")
+    assert followed.files | {"app/db": b""} == mine | {"app/code": b"2", "app/new/code": b"2", "app/db": b""}
+    assert b"app/old" not in followed.node.entries
+    assert "not as deployed: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason
+
+
+def test_seed_data_is_deployed_only_once(followed):
+    directories = ("/data", "/app/media")
+    followed.start(dict.fromkeys(("code", "data/seed", "media/photo"), b"1"), paths=directories)
+    followed.confirm()
+    followed.confirm('Path("code").write_text("spoilt"); Path("stray").touch()')
+    assert "/app/code, which is not kept" in followed.node.status.error
+    followed.stop()
+    followed.start({"code": b"1", "data/seed": b"2"}, paths=directories)
+    assert followed.confirm('answer = Path("code").read_text(), Path("stray").exists()') == ["1", False]
+    followed.stop()
+    followed.start(paths=("/other",))
+    followed.confirm()
+    assert followed.files == {"data/seed": b"1", "app/media/photo": b"1"}
+
+
+def test_system_directories_and_volumes_in_use_are_rejected(followed):
+    followed.start()
+    said = msgspec.structs.replace(followed.spec.specification, volume=VolumeSpec(paths=("/tmp/x",)))
+    with pytest.raises(EnvironmentCallError, match="belongs to the computer"):
+        followed.driver.check(msgspec.structs.replace(followed.spec, specification=said), True)
+    second = msgspec.structs.replace(followed.spec, replica=followed.spec.replica[::-1])
+    place = followed._runtime.replica_paths(second.replica_id)
+    place.create(ReplicaRecord(spec=second, started_at=0.0))
+    with pytest.raises(EnvironmentCallError, match="still runs"):
+        asyncio.run(followed.driver.launch(second, place))
+    place.delete()
+
+
+# -- SQLite
+# ---------------------------------------------------------------------------------------------------
+
+
+def test_wal_commits_are_streamed_without_freezing(followed):
+    followed.start()
+    followed.confirm("db = connect(); note(db, 1 << 20)")
+    followed.node.consistency_points.clear()
+    sent = followed.node.pages_bytes
+    for _ in range(5):
+        assert followed.confirm("answer = note(db)") == followed.notes()
+    assert followed.node.pages_bytes - sent < 65536
+    followed.do("note(db)")
+    followed.node.receive_until(ConsistencyPoint)
+    assert followed.notes() == 7
+    for _ in range(12):
+        followed.confirm("db.execute('update notes set body = randomblob(1 << 20) where id = 1')")
+    assert (followed.volume_root / "data/db-wal").stat().st_size < 7 << 20, "its WAL never starts anew"
+    assert followed.notes() == 7
+    assert set(followed.node.consistency_points) == {ConsistencyPoint(pause_us=0)}
+
+
+def test_capture_is_transparent_to_database_operations(followed):
+    followed.start()
+    followed.confirm("db = connect(); note(db)")
+    followed.confirm(
+        "note(db); db.close(); assert os.listdir(data) == ['db']; saved = (data / 'db').read_bytes()"
+    )
+    followed.confirm("db = connect(); note(db)")
+    assert (followed.notes(), followed.node.status.mode) == (3, "sqlite")
+    followed.confirm(
+        "db.close(); (data / 'new').write_bytes(saved); (data / 'new').rename(data / 'db'); db = connect()"
+    )
+    assert followed.notes() == 2
+    followed.confirm("note(db)")
+    followed.confirm("assert db.execute('pragma journal_mode=delete').fetchone() == ('delete',); note(db)")
+    assert (followed.notes(), followed.node.status.mode) == (4, "cuts")
+    assert "/data/db has a rollback journal" in followed.node.status.reason
+    followed.stop()
+    followed.start()
+    followed.confirm("db = connect(mode='delete'); note(db)")
+    followed.confirm(
+        "db.execute('pragma locking_mode=exclusive'); db.execute('pragma journal_mode=wal'); note(db)"
+    )
+    assert followed.notes() == 6
+    followed.confirm("db.close(); db = connect(); note(db)")
+    followed.confirm("for path in data.iterdir(): path.unlink()")
+    assert not followed.files
+
+
+@for_each_isolation
+def test_uploaded_database_is_not_modified(followed):
+    upload = database_with(1)
+    followed.start()
+    followed.confirm()
+    followed.do(f"(data / 'upload').write_bytes({upload!r}); note(connect(mode='delete'))")
+    followed.stop()
+    followed.start()
+    followed.confirm("db = connect(mode=''); note(db)")
+    assert followed.files["data/upload"] == upload and followed.node.status.mode == "sqlite"
+
+
+WRITERS = {
+    "steady": "def step(): write(db()); time.sleep(0.005)\nfor_ever(step)",
+    "restless": "for_ever(lambda: write(db()))",
+    "rude": """
+def step():
+    own, dice = connect(mode="", timeout=600), random.random()
+    if dice < 0.06:
+        own.execute(f"pragma wal_checkpoint({random.choice(['truncate', 'restart', 'full'])})").fetchall()
+    elif dice < 0.08:
+        own.execute("begin"); own.execute("select count(*) from notes").fetchall(); time.sleep(0.1)
+    elif dice < 0.1:
+        own.execute("vacuum")
+    elif dice < 0.14:
+        own.execute("pragma cache_size=2"); own.execute("begin immediate"); note(own, 200_000); own.execute("rollback")
+    else:
+        write(own)
+    own.close()
+    time.sleep(0.003)
+for _ in range(3): for_ever(step)
+""",
+}
+WRITING = """
+import functools
+db, told = functools.cache(lambda: connect(mode="", timeout=600)), memoryview(mmap.mmap(-1, 8)).cast("Q")
+def write(db):
+    db.execute("begin immediate")
+    number = note(db, random.randrange(6000))
+    db.execute("delete from notes where id <= ?", (number - 300,))
+    db.execute("commit")
+    told[0] = number
+first = connect(); first.execute("create index if not exists bodies on notes(substr(body, -8))"); write(first); first.close()
+"""
+
+
+@rounds(1, 15)
+@pytest.mark.parametrize(
+    "writer", [pytest.param(name, marks=pytest.mark.nightly) for name in ("steady", "restless")] + ["rude"]
+)
+def test_crashes_lose_no_acknowledged_write(followed, writer, count):
+    confirmed, rng = 0, random.Random(count)
+
+    def check_no_loss():
+        with followed.database() as copy:
+            notes, newest = copy.execute("select count(*), max(id) from notes").fetchone()
+        assert newest >= confirmed and notes == min(newest, 300)
+
+    for _ in range(count):
+        followed.start()
+        assert followed.confirm(WRITING + "answer = told[0]") > confirmed
+        followed.node.on_consistency_point = check_no_loss
+        followed.do(WRITERS[writer])
+        for fault in rng.sample(["follower", "agent", *"......"], 8):
+            if fault == "follower":
+                followed.sidecar().kill()
+                with pytest.raises(ConnectionError):
+                    followed.node.receive_until(type(None))
+            if fault != ".":
+                followed.reconnect()
+            confirmed = followed.confirm(f"time.sleep({rng.random() / 10}); answer = told[0]")
+            check_no_loss()
+        followed.die()
+
+
+@pytest.mark.nightly
+def test_wal_is_reset_under_continuous_writes(followed):
+    followed.start()
+    followed.confirm(WRITING)
+    followed.do("db = functools.cache(connect); for_ever(lambda: write(db()))")
+    while (written := followed.confirm("time.sleep(0.005); answer = told[0]")) < 20_000:
+        assert followed.notes() >= min(written, 300)
+    assert (followed.volume_root / "data/db-wal").stat().st_size < 100 << 20
+
+
+# -- shutdown --
+
+
+def test_deleting_the_data_directory_is_not_replicated(followed):
+    followed.start()
+    followed.confirm('(data / "note").write_text("stays")')
+    followed.sidecar().suspend()
+    remove_tree(followed.volume_root)
+    followed.sidecar().resume()
+    with pytest.raises(ConnectionError):
+        followed.node.flush()
+    assert followed.files == {"data/note": b"stays"} and "was deleted" in followed.wait_for_exit().message
+
+
+def test_final_batch_is_sent_even_after_the_grace_period(followed):
+    followed.start()
+    followed.do("signal.signal(15, lambda *_: ((data / 'last').write_text('words'), os._exit(0)))")
+    followed.stop()
+    assert followed.files == {"data/last": b"words"}
+    followed.start()
+    followed.confirm("signal.signal(15, signal.SIG_IGN); db = connect()")
+    followed.do("note(db); (data / 'last').unlink()")
+    followed.stop(grace_s=0.0)
+    assert followed.notes() == 1 and "data/last" not in followed.files
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not POSTGRES, reason="PostgreSQL is not installed")
+@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
+def test_postgresql_recovers_from_each_consistency_point(followed):
+    begin = f"""
+        import subprocess
+        os.environ |= dict(PATH="{POSTGRES[-1].parent}:/bin", PGDATA=str(data), PGHOST="/tmp", PGDATABASE="postgres")
+        run = lambda *words: subprocess.check_output(words, text=True)
+        ask = lambda what: int(run("psql", "-Atc", "select " + what))
+        if new := not os.listdir(data):
+            run("initdb", "-A", "trust", "--no-sync")
+        subprocess.Popen(["postgres", "-k", "/tmp"])
+        while subprocess.call(["pg_isready", "-q"]): time.sleep(0.2)
+        if new:
+            run("pgbench", "-iq")
+        sums = dict(accounts="abalance", branches="bbalance", tellers="tbalance", history="delta")
+        assert len({{ask(f"coalesce(sum({{sums[table]}}), 0) from pgbench_{{table}}") for table in sums}}) == 1
+        answer = ask("count(*) from pgbench_history")
+        subprocess.Popen(["pgbench", "-n", "-c", "3", "-R", "50", "-T", "600"])
+    """
+    confirmed = 0
+    for _ in range(5):
+        followed.start()
+        found = followed.do(begin)
+        assert found >= confirmed
+        while confirmed < found + 100:
+            confirmed = followed.confirm('time.sleep(0.3); answer = ask("count(*) from pgbench_history")')
+        followed.die()
+    print("pauses, ms:", sorted(cut.pause_us // 1000 for cut in followed.node.consistency_points))

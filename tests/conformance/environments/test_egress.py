@@ -1,0 +1,87 @@
+"""Egress ports on a program's loopback lead to the agent's sockets and nowhere else."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+from colla.capture.landlock import ABI_MIN, get_landlock_abi
+from colla.environments.protocol import WorkloadApiAccess
+from colla.environments.runtime import make_private_directory
+from colla.model.service import EGRESS_USE
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+PROGRAM = """
+    import json, os, urllib.request
+    told = {}
+    for name in ("COLLA_USES_OUR_API", "COLLA_USES_BACK__ANA", "COLLA_GROUP_URL"):
+        if name in os.environ:
+            told[name] = urllib.request.urlopen(os.environ[name] + "/x").read().decode()
+    told["proxy"] = urllib.request.urlopen("http://example.org/y").read().decode()
+    print(json.dumps(told))
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def workload_api() -> AsyncIterator[WorkloadApiAccess]:
+    """Serve fake agent sockets that echo the shim's preamble, if any, and the request line."""
+    # Socket paths are limited to about 100 bytes, and pytest's directories are deep.
+    base = Path(tempfile.mkdtemp(prefix="colla-test-", dir="/tmp"))
+    directory = make_private_directory(base / "group")
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        lines = [
+            line.strip()
+            for line in head.splitlines()[:2]
+            if ":" not in line or "://" in line or line.startswith("tok ")
+        ]
+        body = " | ".join(lines).encode()
+        writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        writer.close()
+
+    ways = await asyncio.start_unix_server(answer, directory / "ways.sock")
+    group = await asyncio.start_unix_server(answer, directory / "group.sock")
+    async with ways, group:
+        yield WorkloadApiAccess(
+            socket=str(directory / "group.sock"), token="tok", egress_socket=str(directory / "ways.sock")
+        )
+    shutil.rmtree(base)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["process-bubblewrap", "process-landlock", pytest.param("process-none", marks=pytest.mark.extended)],
+)
+async def test_each_egress_port_reaches_its_target(
+    tmp_path, kind, workload_api, launcher_of_module, bench_of_module
+):
+    if kind == "process-bubblewrap" and not shutil.which("bwrap"):
+        pytest.skip("bubblewrap is not installed")
+    if kind == "process-landlock" and get_landlock_abi() < ABI_MIN:
+        pytest.skip("the kernel's Landlock is too old")
+    benches = bench_of_module(await launcher_of_module(kind, tmp_path / "runtime"), kind, tmp_path)
+    async for bench in benches:
+        spec = bench.make_spec(
+            bench.artifact(app_py=PROGRAM),
+            listen="port",
+            workload_api=workload_api,
+            uses=("our-api", "back--ana", EGRESS_USE),
+        )
+        await bench.client.start(spec)
+        exit = (await bench.exited(spec)).exit
+        assert exit.code == 0, exit
+        told = json.loads(exit.last_lines[-1])
+        assert told.pop("proxy") == "tok network:internet | GET http://example.org/y HTTP/1.1"
+        assert told.pop("COLLA_USES_OUR_API") == "tok our-api | GET /x HTTP/1.1"
+        assert told.pop("COLLA_USES_BACK__ANA") == "tok back--ana | GET /x HTTP/1.1"
+        # Landlock forbids Unix sockets, so the workload API gets a port too.
+        assert told == ({"COLLA_GROUP_URL": "GET /x HTTP/1.1"} if kind == "process-landlock" else {})

@@ -1,0 +1,218 @@
+"""Pods: several containers that run as one replica. Uses Podman."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import oci
+import pytest
+import pytest_asyncio
+from container_harness import ContainerHarness, isolated_podman, run_in, shell
+from waiting import eventually
+
+from colla.environments.container.plan import get_secrets_dir
+from colla.environments.runtime import ReplicaPaths
+from colla.model.service import (
+    ContainerMount,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    ResourceLimits,
+    secret_placeholder,
+)
+
+pytestmark = [
+    pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+SERVE = (
+    "hostname > /www/index.html; trap 'echo leaving >/dev/stdout; exit 0' TERM USR1; httpd -f -p 80 "
+    "-h /www & wait"
+)
+SHARED = ContainerMount("volume", "/seeded", "shared")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ContainerHarness]:
+    directory = tmp_path_factory.mktemp("podman")
+    with isolated_podman(directory):
+        made = ContainerHarness(directory)
+        yield made
+        await made.close()
+
+
+def image() -> dict[str, bytes]:
+    """Return an image with a directory of another user and a symlink that escapes if the runner
+    follows it.
+    """
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as archive:
+        for name, kind in (
+            ("seeded", tarfile.DIRTYPE),
+            ("seeded/first", tarfile.REGTYPE),
+            ("out", tarfile.SYMTYPE),
+        ):
+            about = tarfile.TarInfo(name)
+            about.type, about.mode, about.uid, about.gid = kind, 0o750, 70, 71
+            about.linkname = "/usr/share/containers" if about.issym() else ""
+            archive.addfile(about)
+    return oci.with_layer(oci.image(["/bin/sh", "-c", SERVE], port=80), data.getvalue())
+
+
+async def page(path: Path, first: bytes = b"") -> str:
+    reader, writer = await asyncio.open_unix_connection(path)
+    writer.write(first + b"GET / HTTP/1.0\r\n\r\n")
+    answer = await reader.read()
+    writer.close()
+    return answer.decode().partition("\r\n\r\n")[2].strip()
+
+
+def lines(bench: ContainerHarness, place: ReplicaPaths) -> list[str]:
+    return [line.text for line in bench.driver.logs(place, 0)]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def home(bench: ContainerHarness) -> tuple[Any, ReplicaPaths]:
+    """Start a pod: two containers on the same port, a one-off job between them, and one on another
+    network.
+    """
+    password = secret_placeholder("PASSWORD")
+    mounts = (
+        ContainerMount("volume", "/shared", "shared", read_only=True),
+        ContainerMount("volume", "/out", "linked"),
+        ContainerMount("volume", "/begun", "beside/data", seed="files"),
+        ContainerMount(
+            "content", "/etc/app.conf", "files/app.conf", has_secrets=True, mode=0o400, owner=(5, 6)
+        ),
+        ContainerMount("tmpfs", "/cache", size_bytes=1 << 20),
+    )
+    check = HealthCheck(command=("wget", "-qO-", "http://localhost"), timeout_s=60.0)
+    migrate = "{ wget -qO- http://database; id -u; pwd; grep CapEff /proc/self/status; } > /seeded/migrated"
+    programs = (
+        ContainerSpec(
+            "web",
+            depends_on={"migrate": "completed"},
+            mounts=mounts,
+            env={"URL": f"db://{password}@db"},
+            networks=("default", "front"),
+        ),
+        ContainerSpec(
+            "migrate",
+            entrypoint=shell(migrate),
+            user="70",
+            workdir="/new",
+            mounts=(SHARED,),
+            depends_on={"db": "healthy"},
+            restart="no",
+        ),
+        ContainerSpec(
+            "db", aliases=("database",), healthcheck=check, mounts=(SHARED,), stop_signal="SIGUSR1"
+        ),
+        ContainerSpec("proxy", networks=("front",), tty=True),
+    )
+    ports = (ContainerPort("web"), ContainerPort("db", 80, "tcp"), ContainerPort("web", 80, "tcp"))
+    files = {"files/app.conf": f"password={password}".encode()}
+    return await bench.start_until_ready(
+        bench.pod_spec(image() | files, *programs, ports=ports, secrets={"PASSWORD": "hush-hush"})
+    )
+
+
+async def test_containers_resolve_names_within_their_networks(home: tuple[Any, ReplicaPaths]) -> None:
+    replica, place = home
+    assert await page(place.endpoint) == "web"
+    asking = b'{"program":"%s","number":80,"protocol":"tcp"}\n'
+    reached = [await page(place.ports, asking % name) for name in (b"db", b"proxy", b"web")]
+    assert reached == ["db", "", ""], "neither what is no way in, nor past who says who asks"
+    said = await run_in(replica, "web", "wget -qO- http://db http://proxy; nslookup -type=a DB | grep 172.29")
+    assert said.split()[:2] == ["db", "proxy"]
+    trying = f"for to in web db {said.split()[-1]}; do wget -qO- http://$to 2>/dev/null || echo no; done"
+    assert (await run_in(replica, "proxy", trying)).split() == ["web", "no", "no"]
+
+
+async def test_start_order_mounts_and_secrets(home: tuple[Any, ReplicaPaths]) -> None:
+    replica, place = home
+    script = """
+      echo $(cat /shared/migrated); stat -c '%u:%g %a' /shared /shared/first /etc/app.conf
+      touch /shared/x 2>/dev/null || echo read-only; echo $(cat /etc/app.conf) $URL; echo "$PASSWORD"
+      echo out $(ls /out/) begun $(ls /begun); head -c 2000000 /dev/zero 2>/dev/null >/cache/x; stat -c %s /cache/x
+    """
+    assert (await run_in(replica, "web", script)).splitlines() == [
+        "db 70 /new CapEff: 0000000000000000", "70:71 750", "70:71 750", "5:6 400", "read-only",
+        "password=hush-hush db://hush-hush@db", "", "out begun app.conf", str(1 << 20),
+    ]  # fmt: skip
+    assert not [
+        path for path in place.path.rglob("*") if path.is_file() and b"hush-hush" in path.read_bytes()
+    ]
+
+
+async def test_containers_stop_in_reverse_order_and_are_removed(
+    bench: ContainerHarness, home: tuple[Any, ReplicaPaths]
+) -> None:
+    replica, place = home
+    await replica.stop("SIGTERM", 60.0)
+    assert (await replica.wait_for_exit()).reason == "stopped"
+    said = lines(bench, place)
+    assert said.index("web | leaving") < said.index("db | leaving") and "proxy | leaving" in said
+    assert bench.driver._engine.list_containers(place.path.name) == []
+    assert not get_secrets_dir(place.path.name).exists()
+
+
+@pytest.mark.nightly
+async def test_failing_container_is_restarted_and_then_reported(bench: ContainerHarness) -> None:
+    """It keeps its root file system and its address. A third container shares the first one's loopback."""
+    flaky = (
+        f"test -e /again || {{ touch /again; exit 3; }}; test -e /broken && echo no table && exit 4; "
+        f"{SERVE}; exit 5"
+    )
+    programs = (
+        ContainerSpec("web"),
+        ContainerSpec("api", command=shell(flaky)),
+        ContainerSpec("side", command=("sleep", "600"), network_of="web"),
+    )
+    replica, place = await bench.start_until_ready(
+        bench.pod_spec(image(), *programs, ports=(ContainerPort("api"),), stop_grace_s=1.0)
+    )
+    assert (await run_in(replica, "side", "wget -qO- http://api http://localhost")).split() == ["api", "web"]
+    await run_in(replica, "api", "touch /broken; killall httpd")
+    exit = await replica.wait_for_exit()
+    assert (exit.code, exit.message) == (4, 'The container api ended with code 4. Its last line: "no table".')
+    assert "The container api ended with code 3. It is started again." in lines(bench, place)
+
+
+@pytest.mark.nightly
+async def test_pod_reports_why_it_is_not_ready(bench: ContainerHarness) -> None:
+    check = HealthCheck(command=shell("test -e /well || { echo no socket; exit 1; }"), timeout_s=60.0)
+    programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
+    replica, _ = await bench.launch(bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 3000),)))
+    sick = "the container db is not healthy: the command that checks it ended with 1 (no socket)"
+    await eventually(lambda: replica.explain_not_listening() == sick)
+    await run_in(replica, "db", "touch /well")
+    await eventually(
+        lambda: (
+            replica.explain_not_listening()
+            == "nothing in the container web listens on port 3000, only on 172.29.0.3:80"
+        )
+    )
+    replica, _ = await bench.launch(bench.pod_spec(image(), ContainerSpec("web", entrypoint=("nothing",))))
+    exit = await replica.wait_for_exit()
+    assert exit.reason == "not_started" and "web: " in exit.message and '"nothing"' in exit.message
+
+
+@pytest.mark.nightly
+async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
+    if "memory_bytes" not in bench.driver.info.limits_enforced:
+        pytest.skip("this engine does not bound memory here, and says so")
+    taking = shell("head -c 40000000 /dev/zero > /dev/shm/x; sleep 600")
+    programs = (ContainerSpec(name, command=taking) for name in ("one", "two"))
+    replica, _ = await bench.launch(
+        bench.pod_spec(image(), *programs, limits=ResourceLimits(0, 64 << 20, 64))
+    )
+    assert (
+        await replica.wait_for_exit()
+    ).message == "Its containers needed more memory than they may have together."

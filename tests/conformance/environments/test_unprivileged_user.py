@@ -1,0 +1,92 @@
+"""The built-in environments conform when an unprivileged user starts them. The tests run as root.
+
+An environment must not claim a limit that it cannot enforce.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import container_cluster
+import oci
+import pytest
+from real_nodes import NODE_MARKER_ENV
+from samples import container_sample, wasm_sample
+from unprivileged_user import NOBODY, UnprivilegedUser, unprivileged_user
+
+
+@pytest.fixture(scope="module")
+def nobody() -> Iterator[UnprivilegedUser]:
+    with unprivileged_user() as made:
+        yield made
+
+
+def assert_conforms(nobody: UnprivilegedUser, *words: str, artifact: Path | None = None) -> None:
+    """Run the conformance suite on an environment that this user starts."""
+    options = [] if artifact is None else ["--artifact", str(artifact)]
+    program = nobody.program("-P", "-m", "colla.environments", *words)
+    done = nobody.python("-m", "colla.environments.conformance", *options, *program)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert " 0 do not" in done.stdout
+
+
+def test_static(nobody: UnprivilegedUser) -> None:
+    assert_conforms(nobody, "static")
+
+
+@pytest.mark.nightly  # About 15 seconds each.
+@pytest.mark.parametrize("isolation", ["auto", "none"])
+def test_process(nobody: UnprivilegedUser, isolation: str) -> None:
+    assert_conforms(nobody, "process", "--isolation", isolation)
+
+
+@pytest.mark.nightly
+def test_wasm(nobody: UnprivilegedUser) -> None:
+    pytest.importorskip("wasmtime", reason="wasmtime is not installed")
+    assert_conforms(nobody, "wasm", artifact=wasm_sample(nobody.directory / "wasm").directory)
+
+
+@pytest.mark.nightly  # Two minutes.
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+def test_container(nobody: UnprivilegedUser) -> None:
+    """With rootless Podman, the proxy first enters the container's user namespace."""
+    nobody.settings = oci.podman_settings(nobody.directory / "podman")
+    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", str(nobody.directory / "podman")], check=True)
+    tried = nobody.run("podman", "info")
+    if tried.returncode != 0:
+        pytest.skip(f"Podman does not work without root here: {tried.stderr.strip()[-200:]}")
+    try:
+        assert_conforms(
+            nobody, "container", artifact=container_sample(nobody.directory / "container").directory
+        )
+    finally:
+        nobody.run("podman", "system", "migrate")  # This ends the process that holds the user namespace.
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(bool(container_cluster.problem()), reason=container_cluster.problem() or "all is there")
+def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
+    """Run the pod and escape tests as a user with subordinate ids."""
+    home, here = container_cluster.ContainerNode(nobody.directory, "other", 7009), Path(__file__).parent
+    subprocess.run(["chown", "-R", "7009:7009", home.user_directory], check=True)
+    tests = [here / "test_households.py", here.parent / "escape/test_container.py"]
+    words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
+    try:
+        subprocess.run([*home.prefix, f"{NODE_MARKER_ENV}={home.home}", *words, *tests], check=True)
+    finally:
+        home.clear()
+
+
+def test_container_without_an_engine(nobody: UnprivilegedUser) -> None:
+    hidden = (
+        f"import os; os.environ['PATH'] = '{nobody.directory}'; import colla.environments.__main__ "
+        "as program; "
+    )
+    run = f"raise SystemExit(program.main(['container', '--runtime', '{nobody.directory}/bare']))"
+    done = nobody.python("-c", hidden + run)
+    assert done.returncode == 1
+    assert done.stderr.strip() == "There is no container engine here. Install Podman."

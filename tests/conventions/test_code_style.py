@@ -1,0 +1,206 @@
+"""The coding conventions of CONTRIBUTING.md that can be checked automatically."""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+FILE_LINES_MAX = 1500
+FUNCTION_LINES_MAX = 70
+# The markers are split so that this file does not match itself.
+UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")
+INSTALL_FROM_INDEX = re.compile(
+    r"""\b((pip[3x]?|uv|tool) (install|add|run)|uvx)( +-\S+)* +['"]?colla\b|\bcolla\["""
+)
+TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
+# These words are too vague to appear in any name.
+WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "managers", "worker", "workers"})
+# These words are too broad to be a whole name.
+WORDS_NEVER_ALONE = WORDS_NEVER | {"state", "task", "host", "server", "misc", "common"}
+# Several modules may share these names, because each covers the same concept in a different layer.
+SHARED_MODULE_NAMES = frozenset({
+    "__init__", "__main__", "computer", "environment", "members", "messages", "mounts",
+    "objects", "page", "passes", "replicas", "requests", "seat", "services",
+})  # fmt: skip
+DIRECTORIES = ("src", "tests", "benchmarks", "tools", "docs")
+
+
+def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield node
+
+
+def words(name: str) -> list[str]:
+    """Split a name into lowercase words: `ReplicaReady` and `on_replica_ready` become ["replica",
+    "ready"].
+    """
+    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
+
+
+def is_vague_name(name: str) -> bool:
+    return bool(WORDS_NEVER & set(words(name))) or name.lower().strip("_") in WORDS_NEVER_ALONE
+
+
+def find_non_exhaustive_matches(tree: ast.Module) -> Iterator[int]:
+    """Yield the lines of `match` statements that have class patterns but no default case."""
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Match):
+            continue
+        last = node.cases[-1]
+        closed = last.guard is None and isinstance(last.pattern, ast.MatchAs) and last.pattern.pattern is None
+        if not closed and any(is_class_pattern(case.pattern) for case in node.cases):
+            yield node.lineno
+
+
+def is_class_pattern(pattern: ast.pattern) -> bool:
+    match pattern:
+        case ast.MatchClass(cls=ast.Name(id=name)):
+            return (
+                not name.islower()
+                # Patterns such as `str()` select built-in types, and other values are handled after the
+                # statement.
+            )
+        case ast.MatchClass():
+            return True
+        case ast.MatchOr(patterns=patterns):
+            return any(is_class_pattern(each) for each in patterns)
+        case ast.MatchAs(pattern=inner):
+            return inner is not None and is_class_pattern(inner)
+        case _:
+            return False
+
+
+def test_files_are_within_line_limit(all_sources: list[Any]) -> None:
+    long = {s.path: lines for s in all_sources if (lines := s.text.count("\n")) > FILE_LINES_MAX}
+    assert not long
+
+
+def test_functions_are_short(all_sources: list[Any]) -> None:
+    long = {
+        f"{source.path}:{function.lineno} {function.name}": lines
+        for source in all_sources
+        for function in functions(source.tree)
+        if (lines := (function.end_lineno or 0) - function.lineno + 1) >= FUNCTION_LINES_MAX
+    }
+    assert not long
+
+
+def test_every_module_has_a_docstring(all_sources: list[Any]) -> None:
+    silent = [
+        source.path for source in all_sources if source.text.strip() and not ast.get_docstring(source.tree)
+    ]
+    assert not silent
+
+
+def test_there_are_no_unfinished_work_markers(root: Path) -> None:
+    texts = sorted(
+        path
+        for directory in DIRECTORIES
+        for path in (root / directory).rglob("*")
+        if path.suffix in TEXT_SUFFIXES
+    )
+    assert texts
+    found = [
+        f"{path.relative_to(root)}:{number}: {line.strip()}"
+        for path in [*texts, *sorted(root.glob("*.md"))]
+        for number, line in enumerate(path.read_text("utf-8").splitlines(), 1)
+        if UNFINISHED.search(line)
+    ]
+    assert not found, "\n".join(found)
+
+
+def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
+    """The name `colla` on PyPI does not belong to this project."""
+    assert all(
+        INSTALL_FROM_INDEX.search(command.format("colla"))
+        for command in ("pip install -U {}", "{}[wasm]", "uvx {}")
+    )
+    below = [
+        path for directory in (*DIRECTORIES, "examples", "lab") for path in (root / directory).rglob("*")
+    ]
+    texts = [path for path in (*below, *root.glob("*")) if path.suffix in TEXT_SUFFIXES and path.is_file()]
+    found = [path for path in texts if INSTALL_FROM_INDEX.search(" ".join(path.read_text("utf-8").split()))]
+    assert not found, "say how to install from a checkout"
+
+
+def test_no_module_or_class_has_a_vague_name(product_sources: list[Any]) -> None:
+    modules = [source.path for source in product_sources if is_vague_name(Path(source.path).stem)]
+    classes = [
+        f"{source.path}:{node.lineno} {node.name}"
+        for source in product_sources
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.ClassDef) and is_vague_name(node.name)
+    ]
+    assert not modules + classes
+
+
+def test_only_listed_module_names_are_shared(root: Path) -> None:
+    names = Counter(file.stem for file in (root / "src").rglob("*.py"))
+    shared = {name for name, count in names.items() if count > 1}
+    assert shared == SHARED_MODULE_NAMES, "give it another name, or add it if it means the same everywhere"
+
+
+def test_class_matches_are_exhaustive(product_sources: list[Any]) -> None:
+    found = [
+        f"{source.path}:{line}"
+        for source in product_sources
+        for line in find_non_exhaustive_matches(source.tree)
+    ]
+    assert not found, "end these with `case _: assert_never(...)` or say what happens to the rest"
+
+
+@pytest.mark.parametrize("name", ["ReplicaManager", "utils", "State", "string_helpers", "host", "Worker"])
+def test_vague_name_is_flagged(name: str) -> None:
+    assert is_vague_name(name)
+
+
+@pytest.mark.parametrize(
+    "name", ["StateOfReplica", "Hosting", "catalogue", "ServerSentEvents", "ReplicaReady"]
+)
+def test_specific_name_is_not_flagged(name: str) -> None:
+    assert not is_vague_name(name)
+
+
+@pytest.mark.parametrize(
+    ("code", "open_ended"),
+    [
+        ("match x:\n  case A(): pass\n  case B() | C(): pass", True),
+        ("match x:\n  case A() as a: pass\n  case _ if y: pass", True),
+        ("match x:\n  case A(): pass\n  case _: assert_never(x)", False),
+        ("match x:\n  case A(): pass\n  case other: assert_never(other)", False),
+        ("match x:\n  case None: pass\n  case str(): pass", False),
+        ("match x:\n  case 1: pass\n  case 2: pass", False),
+    ],
+)
+def test_non_exhaustive_match_is_flagged(code: str, *, open_ended: bool) -> None:
+    assert bool(list(find_non_exhaustive_matches(ast.parse(code)))) == open_ended
+
+
+def test_the_lock_names_every_dependency_with_hashes_and_no_registry(root: Path) -> None:
+    lock = (root / "requirements.lock").read_text("utf-8")
+    assert not re.search(r"https?://|file://|--(extra-)?index-url|--find-links|--trusted-host", lock)
+    entries = re.findall(
+        r"^([a-z0-9-]+)==\S+.*\\\n((?:    --hash=sha256:[0-9a-f]{64}.*\n)*)", lock, re.MULTILINE
+    )
+    assert len(entries) == len(re.findall(r"^[a-z0-9]", lock, re.MULTILINE)), "an entry without a hash"
+    assert all(hashes for _, hashes in entries)
+    project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
+    asked = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
+    asked += [each for group in project["dependency-groups"].values() for each in group]
+    names = {re.split(r"[<>=~!\[; ]", each)[0].lower() for each in asked}
+    assert not names - {name for name, _ in entries}, "run `make lock`"
+
+
+def test_every_dependency_has_a_reviewed_license(root: Path) -> None:
+    note = (root / "docs" / "decisions" / "0002-dependencies-and-licences.md").read_text("utf-8")
+    project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
+    names = {re.split(r"[<>=~!\[; ]", each)[0] for each in project["project"]["dependencies"]}
+    assert names == set(re.findall(r"^\| `([a-z0-9-]+)` \|", note, re.MULTILINE))

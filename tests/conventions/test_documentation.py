@@ -1,0 +1,158 @@
+"""Every shell block of the README and the tutorial runs, and every relative link resolves."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import documents
+import psutil
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+# The only commands allowed in a skipped block. They fetch and install the project, run all tests (including
+# these), or take minutes and are tested elsewhere.
+SKIPPABLE_COMMAND = re.compile(
+    r"(git clone .*|cd colla|export PATH=\S+/\.venv/bin:\S+|make( (bundle|demo|test|check|bench|clean)( "
+    r"\w+=\S+)*)?)\s*(#.*)?"
+)
+LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
+
+
+def pages() -> list[Path]:
+    return [ROOT / "README.md", *sorted((ROOT / "docs" / "tutorial").rglob("*.md"))]
+
+
+def blocks() -> Iterator[Any]:
+    for page in pages():
+        name = page.relative_to(ROOT).as_posix()
+        for block in documents.read_blocks(name, page.read_text("utf-8")):
+            skip = [pytest.mark.skip(reason=f"not run: {block.not_run}")] if block.not_run else []
+            yield pytest.param(name, block, marks=skip, id=f"{name}:{block.line}")
+
+
+@pytest.fixture(scope="module")
+def sessions() -> Iterator[dict[str, Any]]:
+    """Hold the open session of the current document, whose blocks share one shell."""
+    opened: dict[str, Any] = {}
+    yield opened
+    for session in opened.values():
+        session.close()
+
+
+# The documents start nodes, so they must not run in parallel with other cluster tests.
+@pytest.mark.cluster
+@pytest.mark.parametrize(("document", "block"), list(blocks()))
+def test_block_runs(document: str, block: Any, sessions: dict[str, Any]) -> None:
+    if document not in sessions:
+        while sessions:
+            sessions.popitem()[1].close()
+        sessions[document] = documents.ShellSession()
+    sessions[document].run(block)
+
+
+def test_only_permitted_commands_are_skipped() -> None:
+    left_out = [
+        f"{page.name}:{block.line}: {line}"
+        for page in pages()
+        for block in documents.read_blocks(page.name, page.read_text("utf-8"))
+        for line in block.commands.splitlines()
+        if block.not_run and line.strip() and not SKIPPABLE_COMMAND.fullmatch(line.strip())
+    ]
+    assert not left_out, "these commands may not be left out"
+
+
+def test_relative_links_resolve() -> None:
+    texts = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+    dead = [
+        f"{page.relative_to(ROOT)}: {target}"
+        for page in texts
+        for target in LINK.findall(page.read_text("utf-8"))
+        if not (page.parent / target).exists()
+    ]
+    assert not dead
+
+
+PAGE = """# A page
+```sh
+cd "$(mktemp -d)"
+NAME=colla
+```
+<!-- not run: takes an hour -->
+```sh
+make bench
+```
+Then:
+```console
+$ echo "$NAME" \\
+>   again
+colla again
+```
+```python
+not a shell block
+```
+<!--
+```sh
+a draft
+```
+-->
+  ```bash
+  true
+  ```
+"""
+
+
+def test_blocks_are_read_in_order() -> None:
+    found = list(documents.read_blocks("page.md", PAGE))
+    assert [(block.line, block.commands, block.not_run) for block in found] == [
+        (2, 'cd "$(mktemp -d)"\nNAME=colla', ""),
+        (7, "make bench", "takes an hour"),
+        (11, 'echo "$NAME" \\\n  again', ""),
+        (24, "true", ""),
+    ]
+
+
+def test_blocks_share_a_shell_and_begin_in_an_empty_home() -> None:
+    with documents.ShellSession() as session:
+        assert session.run(block("pwd; ls -A")).strip() == str(session.home)
+        session.run(block("mkdir site; cd site; NAME=colla"))
+        assert session.run(block('echo "$NAME in ${PWD##*/}"')) == "colla in site\n"
+        assert session.run(block("command -v pytest")).strip() == str(
+            Path(sys.executable).with_name("pytest")
+        )
+
+
+@pytest.mark.parametrize(
+    "commands", ["false\ntrue", "true | false | true", "no-such-program", "exit 3", "if"]
+)
+def test_failing_block_is_reported_with_its_output(commands: str) -> None:
+    with documents.ShellSession() as session:
+        with pytest.raises(documents.BlockFailedError, match=r"(?s)page\.md:1 failed.*said before"):
+            session.run(
+                block(f"echo said before\n{commands}" if commands != "if" else "echo said before; false")
+            )
+        with pytest.raises(documents.BlockFailedError, match="was not reached"):
+            session.run(block("true"))
+
+
+def test_hanging_block_times_out() -> None:
+    with documents.ShellSession() as session, pytest.raises(documents.BlockFailedError, match="took over"):
+        session.run(block("sleep 60"), timeout_s=0.3)
+
+
+def test_closing_session_ends_all_its_processes() -> None:
+    with documents.ShellSession() as session:
+        started = session.run(
+            block("sleep 300 & echo $!\nsetsid sleep 300 & echo $!\nenv -i sleep 300 & echo $!")
+        )
+        processes = [psutil.Process(int(pid)) for pid in started.split()]
+        assert all(process.is_running() for process in processes)
+    while alive := [p for p in processes if p.is_running() and p.status() != psutil.STATUS_ZOMBIE]:
+        psutil.wait_procs(alive, timeout=0.1)
+
+
+def block(commands: str) -> Any:
+    return documents.ShellBlock("page.md", 1, commands)

@@ -1,0 +1,69 @@
+"""The generated reference pages match the code, and the Python example of the how-to guides runs."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import documents
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+TOOL = ROOT / "tools" / "reference.py"
+EXAMPLE = ROOT / "docs" / "how-to" / "use-it-from-python.md"
+
+
+@pytest.fixture
+def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.syspath_prepend(str(TOOL.parent))
+    return importlib.import_module("reference")
+
+
+def test_the_reference_is_up_to_date() -> None:
+    result = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+
+
+def test_added_or_removed_event_kind_is_detected(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = "Before.\n<!-- generated: notices -->\nold\n<!-- end -->\nAfter.\n"
+    new = tool.renewed(page)
+    assert new.startswith("Before.\n") and new.endswith("After.\n") and "`master_elected`" in new
+    assert tool.renewed(new) == new
+    monkeypatch.setitem(tool.words.NOTICES, "no_such_kind", "Nothing.")
+    with pytest.raises(tool.Incomplete, match="exist no more: no_such_kind"):
+        tool.renewed(page)
+    monkeypatch.delitem(tool.words.NOTICES, "no_such_kind")
+    monkeypatch.delitem(tool.words.NOTICES, "master_elected")
+    with pytest.raises(tool.Incomplete, match="does not say what these mean: master_elected"):
+        tool.renewed(page)
+
+
+def test_unknown_generated_section_is_reported(tool: ModuleType) -> None:
+    with pytest.raises(tool.Incomplete, match="no part 'weather'"):
+        tool.renewed("<!-- generated: weather -->\n<!-- end -->")
+
+
+def test_every_command_has_a_section(tool: ModuleType) -> None:
+    names = [name for name, _ in tool.commands()]
+    assert "colla group create" in names and "colla service deploy" in names and len(names) == len(set(names))
+    text = tool.command_line()
+    assert all(f"### {name}\n" in text for name in names)
+
+
+# It starts a node, so it must not run in parallel with other cluster tests.
+@pytest.mark.cluster
+def test_the_python_example_runs(tmp_path: Path) -> None:
+    (example,) = re.findall(r"^```python\n(.*?)^```$", EXAMPLE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    script = tmp_path / "example.py"
+    script.write_text(example, "utf-8")
+    with documents.ShellSession() as session:
+        create = "colla group create our-club --node-name attic --contribute all --no-lan"
+        prepare = f"{create}\nmkdir site && echo '<h1>hello</h1>' > site/index.html"
+        session.run(documents.ShellBlock("example", 1, prepare))
+        printed = session.run(documents.ShellBlock("example", 2, f"python {script}"))
+    assert "attic is online" in printed and "hello runs on attic" in printed
+    assert re.search(r"replica_ready: .+", printed)

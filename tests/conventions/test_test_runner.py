@@ -1,0 +1,193 @@
+"""Tests for the test runner: tiers, nightly parts, and failing CI on unjustified skips."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from nightly import PARTS, PERMITTED_SKIPS
+
+SKIPPED_PARTITION = """
+import pytest
+
+@pytest.mark.partition
+def test_both_sides_keep_the_service():
+    pytest.skip("no patience")
+"""
+NIGHTLY = """
+import pytest
+
+@pytest.mark.nightly
+def test_long():
+    pass
+"""
+MIXED_TIERS = """
+import pytest
+
+extended, nightly = pytest.mark.extended, pytest.mark.nightly
+
+@pytest.mark.parametrize(
+    "case", ["plain", pytest.param("longer", marks=extended), pytest.param("both", marks=[extended, nightly])]
+)
+def test_cases(case):
+    pass
+"""
+NIGHTLY_MODULE = """
+import pytest
+
+pytestmark = pytest.mark.nightly
+
+def test_inherited():
+    pass
+
+@pytest.mark.extended
+def test_override():
+    pass
+"""
+NIGHTLY_SKIP = """
+import pytest
+
+@pytest.mark.nightly
+def test_skipped():
+    pytest.skip({!r})
+"""
+WITHOUT_THEIR_PROGRAMS = """
+import pytest
+
+@pytest.mark.partition
+def test_both_sides_keep_the_service():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.skipif(True, reason="cc is not installed")
+def test_the_power_fails():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.nightly
+def test_long():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.nightly
+@pytest.mark.skipif(True, reason="fossil is not installed")
+def test_a_wiki_goes_on():
+    pass
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path, root: Path) -> Path:
+    """Create a project with our conftest and settings, but no tests."""
+    shutil.copy(root / "tests" / "conftest.py", tmp_path)
+    shutil.copytree(root / "tests" / "support", tmp_path / "tests" / "support")
+    settings = (root / "pyproject.toml").read_text("utf-8")
+    (tmp_path / "pyproject.toml").write_text(settings.replace('testpaths = ["tests"]', ""), "utf-8")
+    return tmp_path
+
+
+def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> tuple[int, str]:
+    (project / "test_it.py").write_text(code, "utf-8")
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))
+    }
+    # With the default temporary directory, pytest would spend a minute deleting the files of earlier runs.
+    command = [sys.executable, "-m", "pytest", f"--basetemp={project / 'temporary'}", *arguments]
+    ended = subprocess.run(command, cwd=project, env=inherited | environment, capture_output=True, text=True)
+    return ended.returncode, ended.stdout + ended.stderr
+
+
+def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
+    """The check also works when the tests run in xdist workers."""
+    status, printed = run_tests(project, SKIPPED_PARTITION, "-n", "1", COLLA_REQUIRE_PARTITION="1")
+    assert status == 1
+    assert "partition tests were skipped" in printed.rpartition("SKIPPED")[2], "not above hundreds of skips"
+    assert "1 skipped" in printed.splitlines()[-1], "pytest's counts end the output"
+
+
+def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
+    for program in ("unshare", "ip"):  # Make the namespace probe succeed on any machine.
+        (project / program).symlink_to(shutil.which("true") or "true")
+    status, printed = run_tests(
+        project, WITHOUT_THEIR_PROGRAMS, COLLA_REQUIRE_PARTITION="1", PATH=str(project)
+    )
+    assert status == 0, printed
+    assert "cc is not installed" in printed and "1 passed, 3 skipped" in printed
+
+
+def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
+    status, printed = run_tests(project, NIGHTLY, "--tier=all", COLLA_REQUIRE_PARTITION="1")
+    assert status == 1
+    assert "no partition test ran" in printed and "1 passed" in printed
+
+
+def test_rerun_of_failures_needs_no_partition_test(project: Path) -> None:
+    status, printed = run_tests(project, NIGHTLY, "--tier=all", "--last-failed", COLLA_REQUIRE_PARTITION="1")
+    assert status == 0, printed
+
+
+def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
+    status, printed = run_tests(project, SKIPPED_PARTITION + NIGHTLY, PATH="/nonexistent")
+    assert status == 0
+    assert re.search(r"SKIPPED .*test_both_sides_keep_the_service.*`unshare` is not installed", printed)
+    assert re.search(r"SKIPPED .*test_long.*--tier nightly", printed)
+
+
+def test_the_readme_names_the_command_that_ci_runs(root: Path) -> None:
+    find = re.search(r"^test_command=\$\((.*)\)$", (root / ".ci" / "run").read_text("utf-8"), re.MULTILINE)
+    assert find is not None
+    found = subprocess.run(["bash", "-c", find[1]], cwd=root, capture_output=True, text=True)
+    assert found.stdout == "make test\n"
+
+
+def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
+    def collect(tier: str) -> list[str]:
+        _, printed = run_tests(project, MIXED_TIERS, "--collect-only", "-q", "--tier", tier)
+        return re.findall(r"::test_(\S+)", printed)
+
+    (project / "test_module.py").write_text(NIGHTLY_MODULE, "utf-8")
+    assert collect("standard") == ["cases[plain]"]
+    assert collect("extended") == ["cases[longer]", "override"]
+    assert collect("nightly") == ["cases[both]", "inherited"]
+
+
+@pytest.mark.extended
+def test_each_nightly_test_is_in_exactly_one_part(project: Path) -> None:
+    """Checks one file per listed path, and one file that no list names."""
+    prefixes = [prefix for prefixes in PARTS.values() for prefix in prefixes]
+    paths = [prefix if prefix.endswith(".py") else f"{prefix}test_new.py" for prefix in prefixes]
+    for path in paths:
+        (project / path).parent.mkdir(parents=True, exist_ok=True)
+        (project / path).write_text(NIGHTLY, "utf-8")
+    collected = []
+    for part in PARTS:
+        _, printed = run_tests(project, "", "--collect-only", "-q", "--part", part)
+        collected += re.findall(r"^(\S+)::test_", printed, re.MULTILINE)
+    assert sorted(collected) == sorted(paths)
+
+
+def test_the_paths_of_the_nightly_parts_exist(root: Path) -> None:
+    assert [path for paths in PARTS.values() for path in paths if not (root / path).exists()] == []
+
+
+def test_the_script_and_the_workflow_run_every_nightly_part(root: Path) -> None:
+    listed = subprocess.run([root / ".ci/nightly", "--list"], capture_output=True, text=True, check=True)
+    workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text("utf-8"))
+    assert listed.stdout.split() == [*PARTS, "coverage"]
+    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [*PARTS, "coverage"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"), [("fossil is not installed", 1), (next(iter(PERMITTED_SKIPS)), 0)]
+)
+def test_a_nightly_part_fails_on_a_skip_that_is_not_permitted(
+    project: Path, reason: str, expected: int
+) -> None:
+    status, printed = run_tests(project, NIGHTLY_SKIP.format(reason), "--part", "rest")
+    assert status == expected and "1 skipped" in printed, printed

@@ -1,0 +1,112 @@
+"""The project uses the field's standard terms (docs/reference/glossary.md), and each class name means one thing.
+
+Old words survive only where they are data: in wire tags, stored names and the tables that translate old keys.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+COINED_WORDS = re.compile(
+    r"(pen|seat|seating|charter|household|door|doorkeeper|doorstep|courier|escort|historian|errand|reign|parcel"
+    r"|happenings|bequest|confidant|introducer|follower|reception|entrance|heir|upheaval|chore|mend|ticket"
+    r"|catalogue|neighbour|materialiser)s?"
+    r"|shelf|shelves|seated|mended|mending|stirred|mastery|masteries|entrusted|oddity|oddities|hunt|hunted"
+)
+# These files explain or translate the old words, or hold bytes that an earlier version wrote.
+EXEMPT_PATHS = (
+    "CHANGELOG.md",
+    "docs/decisions/",
+    "docs/reference/glossary.md",
+    "fuzz/corpus/",
+    "src/colla/model/legacy_names.py",
+    "tests/conventions/test_vocabulary.py",
+    "tests/golden/0",
+)
+PINNED_TAG = re.compile(r'(\btag=|\bfield\(\s*name=)"[^"]*"')
+PINNED_LINE = "# pinned"
+"""Marks a line of Python whose string literals are stored or sent, or are an old key under test."""
+STRING_LITERAL = re.compile(r""""[^"]*"|'[^']*'""")
+STORED_PATHS = re.compile(r"`[^` ]*(seats/|seat\.db|\.shelf|pen/)[^` ]*`")
+"""The stored names that documentation may quote, in backticks."""
+DIRECTORIES = (
+    *(".ci", ".github", "benchmarks", "demo", "docs", "examples"),
+    *("fuzz", "lab", "sim", "src", "tests", "tools"),
+)
+GENERATED_DIRECTORIES = frozenset({"__pycache__", "node_modules", "vendor"})
+BINARY_SUFFIXES = frozenset({".gif", ".png", ".wasm", ".webp"})
+
+
+def find_coined_words(text: str) -> list[str]:
+    """Return the coined words in `text`, including those that are part of an identifier."""
+    words = (word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", text))
+    return [word for word in words if COINED_WORDS.fullmatch(word)]
+
+
+def find_violations(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the line number and the word for each coined word in `text` that is not a pinned name."""
+    for pattern in (PINNED_TAG, STORED_PATHS):
+        text = pattern.sub(lambda match: "\n" * match[0].count("\n"), text)
+    for number, line in enumerate(text.split("\n"), 1):
+        checked = STRING_LITERAL.sub("", line) if PINNED_LINE in line else line
+        yield from ((number, word) for word in find_coined_words(checked))
+
+
+def list_project_files(root: Path) -> Iterator[Path]:
+    yield from (path for path in sorted(root.iterdir()) if path.is_file() and path.name[0] != ".")
+    for top in DIRECTORIES:
+        for directory, children, names in os.walk(root / top):
+            children[:] = sorted(set(children) - GENERATED_DIRECTORIES)
+            yield from (Path(directory, name) for name in sorted(names))
+
+
+def test_no_file_uses_a_coined_word(root: Path) -> None:
+    found, checked = [], 0
+    for path in list_project_files(root):
+        name = path.relative_to(root).as_posix()
+        if name.startswith(EXEMPT_PATHS):
+            continue
+        checked += 1
+        found += [f"{name}: {word} (in the path)" for word in find_coined_words(name)]
+        if path.suffix not in BINARY_SUFFIXES:
+            text = path.read_text("utf-8", errors="replace")
+            found += [f"{name}:{number}: {word}" for number, word in find_violations(text)]
+    assert checked > 500
+    assert not found, "Use the terms of docs/reference/glossary.md instead of:\n" + "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("class PenBallot: ...", ["pen"]),
+        ("SEATS_MAX = open_door()", ["seats", "door"]),
+        ("The couriers mended it.", ["couriers", "mended"]),
+        ('error("none has taken the pen")', ["pen"]),
+        ('seat = "seat.db"  # pinned', ["seat"]),
+        ('class Prepare(Message, tag="PenAsk"): ...', []),
+        ('replicas: int = msgspec.field(\n    name="seats"\n)', []),
+        ("The file is `seats/ID/seat.db`.", []),
+        ("open, pending, amend, their", []),
+    ],
+)
+def test_coined_words_are_found_except_in_pinned_names(text: str, expected: list[str]) -> None:
+    assert [word for _, word in find_violations(text)] == expected
+
+
+def test_class_names_are_unique(all_sources: list[Any]) -> None:
+    paths = defaultdict(list)
+    for source in all_sources:
+        if source.path.startswith(("src/", "sim/", "lab/", "demo/")):
+            for node in source.tree.body:
+                if isinstance(node, ast.ClassDef):
+                    paths[node.name.lstrip("_")].append(source.path)
+    assert len(paths) > 1000
+    assert not {name: found for name, found in paths.items() if len(found) > 1}

@@ -1,0 +1,110 @@
+"""A member's Byzantine node attacks a service that is restricted to other nodes.
+
+It receives no secrets and no requests. The service is undisturbed, and recovers when one of its nodes dies.
+`make chaos-byzantine` runs a thousand seeds.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from byzantine_node import FORGED_TERM_MIN, ByzantineNode
+from msgspec.structs import replace
+
+from colla.core.contract.effects import Effect, SendToPeer
+from colla.core.contract.views import ElectionKind
+from colla.core.objects.requests import PlaceObject
+from colla.core.services.messages import KeysResponse, Offer
+from colla.core.services.requests import SetSecrets
+from colla.model.ids import ServiceId
+from colla.model.service import AllowedNodes, SecretText
+from sim.group import OBJECT_BYTES, SimGroup, populate_group
+from sim.host import HostObserver, SimHost
+
+SEEDS = int(os.environ.get("COLLA_BYZANTINE_SEEDS", "6"))
+TURN_S = 0.25
+REPAIRED_S = 30.0
+
+
+class ByzantineAttack(HostObserver):
+    """A group of the owner's node, two other allowed nodes, a client node, and the attacker."""
+
+    def __init__(self, seed: int) -> None:
+        replay = f"make chaos-byzantine ARGS='-k seed{seed:04}'"
+        self.group = group = SimGroup(seed, list(ElectionKind)[seed % 2], replay_command=replay)
+        populate_group(group, 5)
+        group.restart(*group.hosts)
+        group.run(3.0)
+        *self.honest, self.attacker = group.hosts
+        self.named = self.honest[:3]
+        self.shop = self._deploy()
+        for node in group.hosts:
+            node.core.user.watch(self.shop, node.clock.now())
+        group.run_until(self.is_healthy, REPAIRED_S, "it runs where it may")
+        self.rng = group.world.random("liar")
+        self.changed = ByzantineNode(
+            self.attacker.core, self.rng, self.attacker.core.catalog.service(self.shop)
+        )
+        group.observers.append(self)
+
+    def _deploy(self) -> ServiceId:
+        group, owner = self.group, self.named[0]
+        creation = group.make_create_request("shop", owner, replicas=2)
+        runs_on = AllowedNodes((group.get_owner(self.named[1]).id.hex(),), (self.named[2].node.hex(),))
+        specification = replace(creation.specification, secrets=("PASSWORD",), runs_on=runs_on)
+        owner.put_object(specification.object, OBJECT_BYTES)
+        group.call(owner, PlaceObject(specification.object, OBJECT_BYTES))
+        shop = group.call(owner, replace(creation, specification=specification)).service
+        group.services[shop] = "shop"
+        group.call(owner, SetSecrets(shop, (("PASSWORD", SecretText("one")),)))
+        return shop
+
+    def on_effect(self, host: SimHost, effect: Effect) -> None:
+        if isinstance(effect, SendToPeer) and isinstance(effect.message, KeysResponse | Offer):
+            among = host is self.attacker or effect.to in [one.node for one in self.named]
+            self.require(among, f"keys and replicas go to named computers only: {effect}")
+
+    def require(self, condition: bool, what: str) -> None:
+        if not condition:
+            self.group.fail(f"does not hold: {what}", self.honest)
+
+    def found_by(self, node: SimHost) -> set[bytes]:
+        return {item.node for item in node.core.user.locations(self.shop)}
+
+    def is_healthy(self) -> bool:
+        """Return whether two replicas serve and every honest node knows exactly their locations."""
+        serving = {one.node for one in self.named if one.is_serving(self.shop)}
+        return len(serving) == 2 and all(self.found_by(one) == serving for one in self.honest if one.is_up)
+
+    def turn(self) -> None:
+        """Send one round of forged messages, advance time, and check the safety invariants."""
+        if self.rng.random() < 0.05:
+            self.changed.forge_record(self.attacker.clock.now())
+        for send in self.changed.forge_messages(self.attacker.clock.now()):
+            self.attacker.perform(send)
+        self.group.run(TURN_S)
+        self.require(not self.attacker.core.keyring.decrypt_all(self.shop), "the liar reads no secret")
+        for one in (one for one in self.honest if one.is_up):
+            called, ballot = one.core.catalog.by_name("shop"), one.core.dispatcher.ballot_of(self.shop)
+            self.require(called is None or called.id == self.shop, "its name leads to no other")
+            full = one.core.catalog.by_name("shop--m0")
+            self.require(
+                (full.id, full.epoch) == (self.shop, 1), "its full name leads to it, as it was activated"
+            )
+            self.require(self.attacker.node not in self.found_by(one), "no request goes to the liar")
+            self.require(ballot is None or ballot.term < FORGED_TERM_MIN, "no term of the liar's counts")
+
+
+@pytest.mark.parametrize("number", range(SEEDS), ids="seed{:04}".format)
+def test_byzantine_node_cannot_access_or_disrupt_restricted_service(number: int) -> None:
+    attack = ByzantineAttack(number)
+    group = attack.group
+    while len(attack.changed.forged_counts) < len(attack.attacker.core.codec.types):
+        attack.turn()
+        attack.require(attack.is_healthy(), "the service is undisturbed")
+    group.crash(attack.rng.choice([one for one in attack.named if one.is_serving(attack.shop)]))
+    until_s = group.world.now_s + REPAIRED_S
+    while not attack.is_healthy():
+        attack.turn()
+        attack.require(group.world.now_s < until_s, "the service is repaired in time")

@@ -1,0 +1,116 @@
+"""Each member's share of a node's resources, and how new members are charged to their inviters."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from colla.core.contract.config import CoreConfig, QuotaConfig
+from colla.core.members.requests import RemoveMember
+from colla.core.node import SetContribution
+from colla.core.objects.names import ObjectNameBody
+from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.ids import ObjectId, ServiceId, digest
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
+
+SHORT = CoreConfig(quotas=QuotaConfig(newcomer_s=60.0, arrival_skew_max_s=20.0))
+MB = 1_000_000
+
+
+def trio() -> tuple[SimGroup, SimHost, SimHost, SimHost]:
+    """Return a group in which Anna grants one replica and 10 MB per share.
+
+    She invited Otto, who invited Twin.
+    """
+    group = SimGroup(0, config=SHORT)
+    group.call(
+        group[0],
+        SetContribution(
+            replace(DEFAULT_CONTRIBUTION, memory_bytes=1280 << 20, disk_bytes=100 * MB, share_percent=10)
+        ),
+    )
+    otto = group.join(NO_CONTRIBUTION)
+    twin = group.join(NO_CONTRIBUTION, otto)
+    group.run(2.0)
+    return group, group[0], otto, twin
+
+
+def put(
+    group: SimGroup,
+    at: SimHost,
+    name: str,
+    size: int,
+    declared_size: int = 0,
+    service: ServiceId | None = None,
+) -> bool:
+    """Upload an object, and return whether Anna's node stores it."""
+    wanted = ObjectId(digest(name.encode()))
+    at.put_object(wanted, size)
+    placed = group.call(at, PlaceObject(wanted, declared_size or size, service), 60.0)
+    assert isinstance(placed, ObjectPlaced)
+    return group[0].node in placed.holders
+
+
+def contributed_bytes(node: SimHost) -> int:
+    return node.core.repository._local_objects.bytes_given()
+
+
+def test_new_member_gets_own_share_later_and_reduction_applies_at_once() -> None:
+    group, anna, otto, twin = trio()
+    services = [group.deploy(f"s{nth}", 1, at, 1000) for nth, at in enumerate((anna, anna, otto, twin))]
+    group.run(20.0)
+    assert sum(map(group.count_serving, services)) == 3
+    group.run_until(lambda: sum(map(group.count_serving, services)) == 4, 120.0)
+    group.call(anna, SetContribution(replace(anna.core.contribution, share_percent=5)))
+    group.run_until(lambda: list(map(group.count_serving, services)) == [1, 1, 0, 0], 10.0)
+
+
+def test_disk_share_cannot_be_bypassed_by_false_size_or_local_program() -> None:
+    group, anna, otto, twin = trio()
+    service = group.deploy("web", 1, otto, 1000, active=False)
+    assert put(group, otto, "first", 6 * MB)
+    assert not put(group, twin, "second", 6 * MB)
+    assert not put(group, anna, "by his program", 6 * MB, service=service)
+    put(group, otto, "small, he says", 6 * MB, declared_size=1)
+    group.run_until(lambda: contributed_bytes(anna) < 7 * MB, 5.0)
+
+
+def test_copies_beyond_a_smaller_share_move_away() -> None:
+    group, anna, otto, _ = trio()
+    assert put(group, otto, "file", 2 * MB)
+    group.call(otto, NameObject(ObjectNameBody("file", ObjectId(digest(b"file")), 2 * MB, 1, 1, False)))
+    group.grow(6)
+    group.call(anna, SetContribution(replace(anna.core.contribution, share_percent=1)))
+    group.run_until(lambda: contributed_bytes(anna) == 0, 120.0)
+
+
+def test_member_counts_as_new_on_node_that_just_learned_of_it() -> None:
+    group, anna, otto, _ = trio()
+    group.call(otto, SetContribution(DEFAULT_CONTRIBUTION))
+    group.crash(anna)
+    hidden = group.get_owner(group.join(NO_CONTRIBUTION, otto)).id
+    group.run(75.0)
+    assert otto.core.membership.charged_member(hidden) == hidden
+    for _ in range(2):
+        group.restart(anna)
+        group.run_until(
+            lambda: anna.is_up and anna.core.membership.charged_member(hidden) == group.get_owner(otto).id,
+            30.0,
+        )
+        group.run(1.0)
+        group.crash(anna)
+
+
+def test_invitees_share_a_quota_and_are_found_through_removed_members() -> None:
+    group, anna, otto, twin = trio()
+    third = group.join(NO_CONTRIBUTION, twin)
+    group.run(2.0)
+    membership = anna.core.membership
+    assert set(membership.nodes_sharing_quota(third.node)) == {twin.node, third.node}
+    assert membership.nodes_sharing_quota(otto.node) == (otto.node,)
+    ids = [group.get_owner(one).id for one in (anna, otto, twin, third)]
+    assert membership.invited_by(ids[0], excluded=ids[2]) == [ids[1]]
+    group.call(anna, RemoveMember(ids[2]))
+    assert membership.invited_by(ids[1], excluded=ids[0]) == [ids[3]]
+    assert membership.nodes_sharing_quota(third.node) == (third.node,)

@@ -1,0 +1,36 @@
+"""Runs the saved scenario files with both election methods, checking safety and eventual consistency."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from sim.scenario import load_scenario, run_scenario
+
+pytestmark = pytest.mark.extended
+
+FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
+SEEDS = {
+    "a-clock-of-the-future-at-the-door": 9792,
+    "orders-for-what-is-eliminated": 7021,
+    "answers-that-wait-for-a-slow-disk": 8554,
+    "an-elimination-that-was-not-written-down": 18634,
+    "let-in-by-who-was-taken-out": 25092,
+    "promised-and-not-written-down-yet": 38188,
+    "counting-again-after-a-lost-disk": 35917,
+}
+"""The seeds that exposed the original bugs, for scenarios that depend on randomness."""
+
+
+@pytest.mark.parametrize(
+    ("file", "seed"), [pytest.param(file, SEEDS.get(file.stem, 1), id=file.stem) for file in FILES]
+)
+def test_scenario_file_passes(file, seed, election):
+    scenario = msgspec.structs.replace(load_scenario(file), election=election)
+    outcome = run_scenario(
+        scenario, seed, f"python -m lab run {file} --seed {seed} --election {election.value}"
+    )
+    assert not outcome.failed, outcome.report
+    assert sum(outcome.actions.values()) >= len(scenario.actions) / 2, "most acts must find something to do"

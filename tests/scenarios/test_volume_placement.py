@@ -1,0 +1,304 @@
+"""Volume bootstrap, the placement of volume replicas and votes, and the effects of changed contributions."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import pytest
+from byzantine_node import ByzantineNode
+from msgspec.structs import replace
+
+from colla.core.contract.config import CoreConfig, VolumeConfig
+from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.events import MessageReceived
+from colla.core.contract.views import ElectionKind
+from colla.core.services.requests import ModifyService, ServiceWritten, SetAllowedNodes, SetSecrets
+from colla.core.volumes.controller import VolumeProtocolMessage
+from colla.core.volumes.messages import BallotRange, LeaseRenew, Nack, Prepare, VolumeConfiguration, VoterSet
+from colla.core.volumes.requests import DescribeVolume, ForceFailover, HandOverVolumes, SuspendProgram
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.service import AllowedNodes, SecretText, VolumeSpec
+from colla.model.volume import NO_POSITION, Consistency, VolumeStatus
+from sim.checkers import SafetyChecker
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
+from sim.volume_clients import VolumeClients
+
+
+def group_of(nodes: int, **keeping: Any) -> SimGroup:
+    group = SimGroup(1, ElectionKind.HASHING, config=CoreConfig(volumes=VolumeConfig(**keeping)))
+    SafetyChecker(group)
+    group.grow(nodes)
+    group.run(4.0)
+    return group
+
+
+class StatefulService:
+    """A stateful service of the first node's member, with clients that write to it."""
+
+    def __init__(self, group: SimGroup, *, later: bool = False, **keeps: Any) -> None:
+        self.group = group
+        self.service = group.deploy("wiki", 3, volume=None if later else VolumeSpec(**keeps))
+        if later:
+            group.run_until(lambda: group.count_serving(self.service) == 3, 10.0)
+            self.modify(**keeps)
+        self.clients = VolumeClients(
+            group, self.service, consistent=self.status().consistency == "consistent"
+        )
+        self.author_of()
+
+    def modify(self, **keeps: Any) -> None:
+        specification = replace(
+            self.group.make_specification("wiki", self.group[0]), volume=VolumeSpec(**keeps)
+        )
+        assert isinstance(
+            self.group.call(self.group[0], ModifyService(self.service, specification)), ServiceWritten
+        )
+
+    def author_of(self, within_s: float = 9.0) -> SimHost:
+        """Wait for the next confirmed write, assert that no earlier one is lost, and return the confirming
+        node.
+        """
+        began_s, writes = self.group.world.now_s, self.clients.writes
+        self.group.run_until(
+            lambda: bool(writes) and writes[-1][0] > began_s, within_s, "a write is confirmed"
+        )
+        assert set(self.clients.confirmed_notes) <= set(writes[-1][2].volumes.get_state(self.service).notes)
+        return writes[-1][2]
+
+    def status(self) -> VolumeStatus:
+        status = self.group.call(self.group.get_first_up_host(), DescribeVolume(self.service))
+        assert isinstance(status, VolumeStatus)
+        return status
+
+    def nodes_with_role(self, role: str) -> set[SimHost]:
+        return {
+            self.group.get_host(volume_replica.node)
+            for volume_replica in self.status().replicas
+            if volume_replica.role == role
+        }
+
+    def describe_disks(self) -> set[SimHost]:
+        return {
+            one
+            for one in self.group.get_up_hosts()
+            if one.volumes.get_state(self.service).position != NO_POSITION
+        }
+
+
+def test_consistency_mode_is_chosen_once_and_a_change_is_suggested() -> None:
+    group = group_of(2)
+    wiki = StatefulService(group)
+    assert (wiki.status().consistency, wiki.status().advice) == ("available", ())
+    group.join()
+    wiki.modify()
+    group.run(4.0)
+    assert wiki.status().consistency == "available"
+    assert 'writes = "consistent"' in wiki.status().advice[0]
+    other = group.deploy("other", volume=VolumeSpec())
+    assert group.call(group[0], DescribeVolume(other)).consistency == "consistent"
+
+
+def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:
+    group = group_of(3)
+    wiki = StatefulService(group, writes="available")
+    group.partition(group.hosts[:2], [group[2]])
+    group.run(20.0)
+    wiki.modify(consistency="consistent")
+    group.run(4.0)
+    assert wiki.status().consistency == "consistent"
+    wiki.clients.write_interval_s = None
+    for _ in range(30):
+        assert wiki.clients.send_request(group[2])
+        group.run(0.05)
+    truth = group[0].volumes.get_state(wiki.service).notes
+    group.heal()
+    group.run_until(lambda: group[2].volumes.get_state(wiki.service).notes[: len(truth)] == truth, 60.0)
+    group.run(5.0)
+    assert wiki.status().consistency == "consistent"
+    assert group[2].volumes.get_state(wiki.service).branches
+
+
+def test_adding_a_volume_reduces_service_to_one_replica() -> None:
+    wiki = StatefulService(group_of(3), later=True)
+    assert wiki.group.count_serving(wiki.service) == 1
+    assert len(wiki.nodes_with_role("voter")) == 3
+
+
+def test_volume_near_size_limit_is_reported() -> None:
+    wiki = StatefulService(group_of(2), bytes_max=25_000)
+    wiki.group.run(2.0)
+    assert "% of what it may" in wiki.status().advice[-1]
+
+
+def test_deploying_node_without_contribution_becomes_witness() -> None:
+    group = group_of(3)
+    group[0].contribute(NO_CONTRIBUTION)
+    group.run(1.0)
+    wiki = StatefulService(group, writes="consistent")
+    assert wiki.nodes_with_role("witness") == {group[0]}
+    assert wiki.describe_disks() == {group[1], group[2]}
+    wiki.author_of().wipe()
+    wiki.author_of(12.0)
+    assert "on one disk only" in wiki.status().advice[0]
+
+
+def test_volume_is_bootstrapped_before_any_node_can_store_it() -> None:
+    group = group_of(1)
+    group[0].contribute(replace(DEFAULT_CONTRIBUTION, environments=(), disk_bytes=0))
+    service = group.deploy("wiki", volume=VolumeSpec(consistency="consistent"))
+    group.run(5.0)
+    other = group.join()
+    group.run_until(lambda: other.is_serving(service), 15.0)
+
+
+def test_writes_continue_when_both_non_voters_suspend() -> None:
+    group = group_of(3, downtime_allowance_s=10.0)
+    always, *laptops = group.hosts
+    laptops[0].suspend()
+    laptops[1].stop()
+    group.run(130.0)
+    laptops[0].resume()
+    laptops[1].start()
+    group.run(15.0)
+    wiki = StatefulService(group, writes="consistent")
+    assert (wiki.nodes_with_role("voter"), wiki.nodes_with_role("copy")) == ({always}, set(laptops))
+    assert len(wiki.describe_disks()) == 3
+    for laptop in laptops:
+        laptop.suspend()
+    for _ in range(20):
+        assert wiki.author_of(3.5) is always
+
+
+@pytest.mark.parametrize("writes", ["consistent", "available"])
+@pytest.mark.parametrize("how", ["pause", "lid"])
+def test_primary_of_two_hands_over_and_rejoins(how: str, writes: Consistency) -> None:
+    group = group_of(2)
+    wiki = StatefulService(group, writes=writes)
+    first = wiki.author_of()
+    if how == "pause":
+        first.contribute(replace(DEFAULT_CONTRIBUTION, paused=True))
+    else:
+        group.call(first, HandOverVolumes(), 1.0)
+        first.suspend()
+    assert wiki.author_of(2.0) is not first
+    first.resume()
+    first.submit(HandOverVolumes(leaving=False))
+    first.contribute(DEFAULT_CONTRIBUTION)
+    group.run(8.0)
+    assert len(wiki.nodes_with_role("voter")) == 2
+
+
+def test_the_only_volume_replica_moves_when_its_node_is_drained() -> None:
+    wiki = StatefulService(group_of(2), replicas=1, writes="consistent")
+    first = wiki.author_of()
+    first.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
+    wiki.group.run(2.0)
+    first.wipe()
+    assert wiki.author_of(2.0) is not first
+
+
+def test_new_primary_has_secrets_after_owners_node_dies() -> None:
+    group = group_of(3)
+    wiki = StatefulService(group)
+    group.call(group[0], SetSecrets(wiki.service, (("KEY", SecretText("value")),)))
+    group.run(3.0)
+    assert wiki.author_of() is group[0]
+    group[0].wipe()
+    wiki.author_of()
+
+
+def test_disallowed_node_gets_no_volume_replica_and_no_vote() -> None:
+    group = group_of(3)
+    wiki, outsider = StatefulService(group), group[2]
+    group.call(group[0], SetAllowedNodes(wiki.service, AllowedNodes(nodes=(group[1].node.hex(),))))
+    group.run(3.0)
+    assert outsider.node not in [volume_replica.node for volume_replica in wiki.status().replicas]
+    had, held = outsider.volumes.get_state(wiki.service).notes, wiki.status().confirmed.ballot
+    ballot = replace(held, term=held.term + 9, node=outsider.node)
+    configuration = VolumeConfiguration(ballot, 0, VoterSet((outsider.node,), "consistent"))
+    for message in (
+        Prepare(wiki.service, 1, ballot, True),
+        LeaseRenew(wiki.service, BallotRange(ballot, 999), 0, 0, 0, (), configuration),
+        Nack(wiki.service, held, True),
+    ):
+        for volume_replica in group.hosts[:2]:
+            volume_replica.post(MessageReceived(outsider.node, message))
+    assert isinstance(group.call(outsider, ForceFailover(wiki.service, group[1].node)), RequestRefusal)
+    assert isinstance(group.call(group[0], ForceFailover(wiki.service, outsider.node)), RequestRefusal)
+    wiki.author_of(2.0)
+    assert wiki.status().confirmed.ballot == held
+    assert outsider.volumes.get_state(wiki.service).notes == had
+
+
+def test_owner_recovers_service_from_byzantine_voter(seed: int) -> None:
+    group = SimGroup(seed, ElectionKind.HASHING)
+    group.grow(3)
+    group.run(4.0)
+    owner, friend, attacker = group.hosts
+    service = group.deploy("wiki", volume=VolumeSpec(consistency="available" if seed % 2 else "consistent"))
+    group.run(3.0)
+    known = attacker.core.catalog.service(service)
+    changed = ByzantineNode(attacker.core, group.world.random("liar"), known, get_args(VolumeProtocolMessage))
+    for _ in range(40):
+        for send in changed.forge_messages(attacker.clock.now()):
+            attacker.perform(send)
+        owner.submit(DescribeVolume(service))
+        group.run(0.3)
+    attacker.power_off()
+    group.call(owner, SetAllowedNodes(service, AllowedNodes(nodes=(friend.node.hex(),))))
+    group.call(owner, ForceFailover(service, owner.node))
+    group.run(1.0)
+    group.run_until(lambda: owner.is_serving(service) or friend.is_serving(service), 30.0)
+
+
+def test_volume_moves_off_node_with_too_little_disk() -> None:
+    group = group_of(4, surplus_retention_s=3.0)
+    wiki = StatefulService(group)
+    cramped = wiki.author_of()
+    cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))
+    group.run(10.0)
+    assert wiki.author_of() is not cramped
+    assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.hosts) - {cramped}
+
+
+def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
+    wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
+    min(wiki.nodes_with_role("voter") - {wiki.author_of()}, key=lambda one: one.name).power_off()
+    wiki.group.run(15.0)
+    assert len(wiki.nodes_with_role("voter")) == len(wiki.describe_disks()) == 2
+    wiki.group.run(8.0)
+    assert len(wiki.nodes_with_role("voter")) == 3
+
+
+def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
+    group = group_of(4)
+    wiki = StatefulService(group)
+    holder = wiki.author_of()
+    group.set_active(wiki.service, False)
+    group.run(2.0)
+    holder.power_off()
+    group.run(32.0)
+    assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.get_up_hosts())
+    holder.start()
+    group.set_active(wiki.service, True, group[0])
+    wiki.author_of(15.0)
+    wiki.clients.write_interval_s = None
+    group.observers.remove(wiki.clients)
+    group.remove_service(wiki.service, group[0])
+    group.run(3.0)
+    assert not wiki.describe_disks()
+    assert not any(one.core.volumes.controllers for one in group.hosts)
+
+
+def test_no_replica_starts_during_a_restore() -> None:
+    group = group_of(3)
+    wiki = StatefulService(group)
+    holder, ballot = wiki.author_of(), wiki.status().confirmed.ballot
+    assert isinstance(group.call(group[2], SuspendProgram(wiki.service, 60.0)), RequestRefusal)
+    assert group.call(holder, SuspendProgram(wiki.service, 60.0)) is None
+    group.run(12.0)
+    assert not group.count_serving(wiki.service)
+    group.call(holder, SuspendProgram(wiki.service, 0.0))
+    assert wiki.author_of(2.0) is holder
+    assert wiki.status().confirmed.ballot == ballot

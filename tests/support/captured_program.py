@@ -1,0 +1,174 @@
+"""A real program with its capture sidecar in the process environment, and an in-memory node side.
+
+All calls block. The program executes the Python statements that a test passes to `CapturedProgram.do`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import sqlite3
+import textwrap
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from colla.capture.protocol import WorkloadExited
+from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.process import ProcessDriver
+from colla.environments.protocol import ReplicaExit
+from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, list_process_tree, remove_tree
+from colla.model.service import ResourceLimits, VolumeSpec
+
+SCRIPTABLE_PROGRAM = """
+import json, mmap, os, random, signal, socket, sqlite3, time, traceback
+from pathlib import Path
+data = Path(os.environ.get("COLLA_DATA", "/nowhere"))
+def connect(name="db", mode="wal", timeout=0):
+    db = sqlite3.connect(data / name, isolation_level=None, timeout=timeout)
+    db.execute("pragma synchronous=off")
+    if mode:
+        assert db.execute(f"pragma journal_mode={mode}").fetchone() == (mode,)
+    db.execute("create table if not exists notes(id integer primary key, body)")
+    return db
+def note(db, size=300):
+    return db.execute("insert into notes(body) values (randomblob(?))", (size,)).lastrowid
+def for_ever(step):
+    if not os.fork():
+        try:
+            while True:
+                step()
+        except BaseException:
+            traceback.print_exc()
+            os.killpg(0, 9)
+line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, 3).accept()[0].makefile("rw")
+for order in line:
+    answer = None
+    exec(json.loads(order))
+    print(json.dumps(answer), file=line, flush=True)
+"""
+
+
+class CapturedProgram:
+    """A stateful service on one node that can be started repeatedly."""
+
+    def __init__(self, driver: ProcessDriver, directory: Path) -> None:
+        self.driver, self.directory = driver, directory
+        self.volume_root = directory / "kept"
+        self.node = InMemoryCaptureReceiver()
+        self._runtime = RuntimeDirectory(directory / "run")
+        self._runs = False
+
+    def start(
+        self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **keeps: Any
+    ) -> None:
+        artifact = self.directory / "artifact"
+        remove_tree(artifact)
+        for name, content in {"obedient.py": SCRIPTABLE_PROGRAM.encode(), **(deployed or {})}.items():
+            (artifact / name).parent.mkdir(parents=True, exist_ok=True)
+            (artifact / name).write_bytes(content)
+            (artifact / name).chmod(0o444)
+        self.spec = make_replica_spec(
+            artifact,
+            command=("python3", "-S", "obedient.py"),
+            listen="fds",
+            kept=str(self.volume_root),
+            keeps=VolumeSpec(**keeps),
+            limits=ResourceLimits(memory_bytes=memory_bytes),
+        )
+        self.place = self._runtime.replica_paths(self.spec.replica_id)
+        self.place.create(ReplicaRecord(spec=self.spec, started_at=0.0))
+        self.replica = asyncio.run(self.driver.launch(self.spec, self.place))
+        self._runs = True
+        with socket.socket(socket.AF_UNIX) as orders:
+            orders.connect(str(self.place.endpoint))
+            self._line = orders.makefile("rw")
+        self.node.connect(str(self.place.capture_socket))
+        self.do("")
+
+    def do(self, statements: str) -> Any:
+        """Execute Python statements in the program, and return the value that they assign to `answer`."""
+        print(json.dumps(textwrap.dedent(statements)), file=self._line, flush=True)
+        answer = self._line.readline()
+        assert answer, "the program has ended"
+        return json.loads(answer)
+
+    def confirm(self, statements: str = "") -> Any:
+        """Execute statements like `do`, then wait until the node has received the resulting changes."""
+        answer = self.do(statements)
+        problem = self.node.flush()
+        assert not problem, problem
+        return answer
+
+    def reconnect(self) -> None:
+        self.node.close()
+        self.node.connect(str(self.place.capture_socket))
+
+    def sidecar(self) -> psutil.Process:
+        below = list_process_tree(self.replica._processes.shim)
+        return next(each for each in below if "bridge.follower" in " ".join(each.cmdline()))
+
+    def stop(self, grace_s: float = 60.0) -> None:
+        """Stop the program gracefully and receive its last batch of changes."""
+
+        async def both() -> None:
+            await asyncio.gather(
+                self.replica.stop("SIGTERM", grace_s),
+                asyncio.to_thread(self.node.receive_until, WorkloadExited),
+            )
+
+        asyncio.run(both())
+        self.wait_for_exit()
+
+    def die(self) -> None:
+        """Kill the program and delete its volume directories, as if the machine were destroyed."""
+        if self._runs:
+            self.replica._kill_now()
+            self.wait_for_exit()
+        remove_tree(self.volume_root)
+
+    def wait_for_exit(self) -> ReplicaExit:
+        self._runs = False
+        ended = asyncio.run(self.replica.wait_for_exit())
+        self.node.close()
+        self._line.close()
+        for line in self.driver.logs(self.place, 0):
+            print(line.text)
+        self.place.clear_scratch()
+        self._runtime.remove_sockets()
+        errors = (self.place.path / "launch.err").read_text()
+        assert not errors, errors
+        return ended
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The captured files by path, without the program itself and the sidecar's metadata."""
+        own = (b".colla/", b"app/obedient.py")
+        return {
+            os.fsdecode(path): bytes(data)
+            for path, data in self.node.contents.items()
+            if not path.startswith(own)
+        }
+
+    @contextmanager
+    def database(self, path: str = "data/db") -> Iterator[sqlite3.Connection]:
+        """Open a copy of the captured database, as a new primary would find it, and check its integrity."""
+        for end in ("", "-wal", "-shm", "-journal"):
+            (self.directory / f"copy{end}").unlink(missing_ok=True)
+            if (content := self.node.contents.get((path + end).encode())) is not None:
+                (self.directory / f"copy{end}").write_bytes(content)
+        with closing(sqlite3.connect(self.directory / "copy")) as copy:
+            copy.execute("pragma synchronous=off")
+            found = copy.execute("pragma integrity_check").fetchall()
+            assert found == [("ok",)], found
+            yield copy
+
+    def notes(self, path: str = "data/db") -> int:
+        with self.database(path) as copy:
+            return int(copy.execute("select count(*) from notes").fetchone()[0])

@@ -1,0 +1,199 @@
+"""Real nodes on one LAN that run containers, each as a separate user with its own id range and Podman.
+
+It needs root but does not change the machine: the users exist only in a mount namespace, and the addresses
+only in a network namespace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import debian_layers
+import oci
+import psutil
+from real_nodes import RealNode, sees_nodes
+from registry import registry
+from unprivileged_user import unprivileged_user
+from waiting import eventually
+
+from colla.api import types
+from colla.environments.container.jail import NAMESPACES, system_call
+from colla.environments.container.plan import REPORT_FILE, ROOT_HOST_ID, get_secrets_dir, read_report
+from colla.environments.container.processes import set_frozen
+from colla.model.contribution import full_contribution
+
+PHONE = "192.168.77.9"
+DEFAULT_CONTRIBUTION = full_contribution(2.0, 8 << 30, 64 << 30, ("container",))
+WITH_USERS = (
+    'for name in passwd subuid subgid; do mount --bind "$0/$name" /etc/$name; done; mount --bind "$0/shm" '
+    '/dev/shm; cd /; exec "$@"'
+)
+
+
+def problem() -> str:
+    """Return the reason why the cluster cannot run on this machine, or "" if it can."""
+    return (
+        oci.problem()
+        or debian_layers.problem()
+        or ("" if shutil.which("newuidmap") else "uidmap is not installed")
+    )
+
+
+class ContainerNode(RealNode):
+    """A node that runs as `user`. User N of a container has the host uid `first_id` + N."""
+
+    def __init__(self, base: Path, name: str, user: int) -> None:
+        super().__init__(base, name)
+        self.user, self.user_directory = user, base / f"{name}-user"
+        self.first_id = user * 70_000 - 1 if user else ROOT_HOST_ID
+        variables = oci.podman_settings(self.user_directory, "overlay")
+        if user:
+            variables |= dict.fromkeys(("HOME", "XDG_RUNTIME_DIR", "TMPDIR"), str(self.user_directory)) | {
+                "USER": name,
+                "PATH": "/usr/bin:/usr/sbin:/bin",
+            }
+            (self.user_directory / "passwd").write_text(
+                f"root:x:0:0::/:\n{name}:x:{user}:{user}::{self.user_directory}:/bin/sh\n"
+            )
+            (self.user_directory / "shm").mkdir()
+            for ranges in ("subuid", "subgid"):
+                (self.user_directory / ranges).write_text(f"{name}:{self.first_id + 1}:65536\n")
+            self.prefix = ["unshare", "-m", "sh", "-ec", WITH_USERS, str(self.user_directory)]
+            self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+        self.prefix += ["env", *(f"{name}={text}" for name, text in variables.items())]
+
+    def find_processes(self) -> list[psutil.Process]:
+        """Return the node's processes, including its containers, which are not its descendants."""
+        found = super().find_processes()
+        for process in psutil.process_iter(["cmdline"]):
+            if any(word.startswith(f"{self.user_directory}/") for word in process.info["cmdline"] or ()):
+                with suppress(psutil.Error):
+                    found += [process, *process.children(recursive=True)]
+        return found
+
+    def clear(self) -> None:
+        """Kill the node, and remove its containers and mounts."""
+        self.cut_power()
+        if not self.user:
+            for report in self.home.rglob(REPORT_FILE):
+                shutil.rmtree(get_secrets_dir(report.parent.name), ignore_errors=True)
+            for _ in range(2):  # The first run only notices that the containers have died.
+                subprocess.run([*self.prefix, "podman", "rm", "-af", "-t0"], capture_output=True)
+            for mount in reversed(psutil.disk_partitions(all=True)):
+                if mount.mountpoint.startswith(f"{self.user_directory}/"):
+                    subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
+
+    def cut_power(self) -> float:
+        """Kill all processes, and thaw the frozen ones, which cannot die while they are frozen."""
+        for process in self.find_processes():
+            with suppress(psutil.Error):
+                process.kill()
+        for report in self.home.rglob(REPORT_FILE):
+            for freezer in read_report(report.parent).freezers:
+                set_frozen(Path(freezer), False)
+        return super().cut_power()
+
+    def socket(self, kind: int = socket.SOCK_STREAM) -> socket.socket:
+        """Return a non-blocking socket that the node's user owns."""
+        made = socket.socket(type=kind)
+        os.fchown(made.fileno(), self.user, self.user)
+        made.setblocking(False)
+        return made
+
+    def browser(self) -> aiohttp.ClientSession:
+        """Return an HTTP client whose sockets the node's user owns."""
+        connector = aiohttp.TCPConnector(resolver=_Localhost(), socket_factory=lambda _: self.socket())
+        return aiohttp.ClientSession(connector=connector)
+
+    async def url(self, service: str) -> str:
+        gateway = (await self.ask(lambda client: client.get_node())).gateway
+        return f"http://{service}.localhost:{gateway.rpartition(':')[2]}"
+
+
+class _Localhost(aiohttp.ThreadedResolver):
+    async def resolve(self, host: str, port: int = 0, family: int = 0) -> list[aiohttp.abc.ResolveResult]:
+        return await super().resolve("127.0.0.1", port)
+
+
+class ContainerCluster:
+    """The nodes, and the environment variables that direct their commands to the test registry."""
+
+    def __init__(self, nodes: list[ContainerNode], variables: dict[str, str]) -> None:
+        self.nodes, self._variables = nodes, variables
+
+    async def colla(self, at: ContainerNode, *words: str) -> str:
+        """Run a `colla` command on node `at`, assert that it succeeds, and return its output."""
+        variables = os.environ | self._variables | {"COLLA_HOME": str(at.home)}
+        running = await asyncio.create_subprocess_exec(
+            *at.prefix,
+            at.python,
+            "-m",
+            "colla",
+            *words,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+        )
+        output = (await running.communicate())[0].decode()
+        assert running.returncode == 0, output
+        return output
+
+
+@contextmanager
+def _private_lan() -> Iterator[None]:
+    """Move this thread, and the processes that it starts, into a private network namespace."""
+    with Path("/proc/thread-self/ns/net").open("rb") as before:
+        system_call("unshare", NAMESPACES["net"])
+        try:
+            steps = ["link set lo up", "link add home0 up type veth peer name home1", "link set home1 up"]
+            steps += ["address add 192.168.77.1/24 dev home0", f"route add local {PHONE} dev lo"]
+            subprocess.run(["ip", "-batch", "-"], input="\n".join(steps), text=True, check=True)
+            yield
+        finally:
+            system_call("setns", before.fileno(), NAMESPACES["net"])
+
+
+@asynccontextmanager
+async def container_cluster(*users: int) -> AsyncIterator[ContainerCluster]:
+    """Start one node per uid in `users`, all of one member. A failure prints the ends of their logs."""
+    async with AsyncExitStack() as stack:
+        nobody = stack.enter_context(unprivileged_user())
+        stack.enter_context(_private_lan())
+        variables = stack.enter_context(registry(nobody.directory))
+        nodes = [
+            ContainerNode(nobody.directory, f"home{number}", user) for number, user in enumerate(users, 1)
+        ]
+        try:
+            for home in nodes:
+                stack.callback(home.clear)
+                (home.python,) = nobody.program()
+                if home is nodes[0]:
+                    home.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
+                else:
+                    invited = await nodes[0].ask(
+                        lambda client: client.create_invite(types.InviteRequest(own_node=True))
+                    )
+                    home.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, "anna")
+                await asyncio.to_thread(
+                    subprocess.run,
+                    ["chown", "-R", f"{home.user}:{home.user}", home.home, home.user_directory],
+                    check=True,
+                )
+                await home.up()
+            for home in nodes:
+                await eventually(lambda one=home: sees_nodes(one, len(nodes)), f"{home.name} sees all")
+            yield ContainerCluster(nodes, variables)
+        except BaseException:
+            for home in nodes:
+                print(home.log_tail(20))
+                for log in home.home.rglob("replicas/*/log.0"):
+                    print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
+            raise

@@ -1,0 +1,107 @@
+"""A container driver for tests, with Podman's storage in a temporary directory."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import oci
+import pytest
+from waiting import eventually
+
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.container.plan import read_report
+from colla.environments.process import read_shim_status
+from colla.environments.protocol import ReplicaExecRequest, ReplicaSpec
+from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
+from colla.model.service import ContainerSpec, ResourceLimits
+
+
+@contextmanager
+def isolated_podman(directory: Path) -> Iterator[None]:
+    """Keep all Podman state in the given directory, and stop Podman's API service on exit."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, text in oci.podman_settings(directory).items():
+            patch.setenv(name, text)
+        try:
+            yield
+        finally:
+            from colla.environments.container.engine import stop_podman_service
+
+            stop_podman_service(RuntimeDirectory(directory / "runtime"))
+
+
+def shell(script: str) -> tuple[str, ...]:
+    return ("/bin/sh", "-c", script)
+
+
+async def run_in(replica: Any, program: str, script: str) -> str:
+    """Run a shell script in the replica's container named `program`, and return its output."""
+    return "".join(
+        [
+            line.text
+            async for line in replica.exec(ReplicaExecRequest(command=shell(script), container=program))
+        ]
+    )
+
+
+class ContainerHarness:
+    """A container driver, its runtime directory, and the replicas that it launched."""
+
+    def __init__(self, directory: Path) -> None:
+        from colla.environments.container.driver import ContainerDriver
+
+        self.directory = directory
+        self.runtime = RuntimeDirectory(directory / "runtime")
+        self.driver = ContainerDriver("instance", self.runtime)
+        self.replicas: list[Any] = []
+
+    def make_spec(
+        self, command: list[str], files: dict[str, bytes] | None = None, **more: Any
+    ) -> ReplicaSpec:
+        return self.spec_of(oci.image(command, files, **more.pop("image", {})), **more)
+
+    def spec_of(self, image: dict[str, bytes], **more: Any) -> ReplicaSpec:
+        """Return a replica specification that runs this image."""
+        artifact = oci.write_directory(self.directory / secrets.token_hex(4), image)
+        more.setdefault("limits", ResourceLimits(memory_bytes=64 << 20, cpus=1.0, processes=32))
+        return make_replica_spec(artifact, name="garden", replica=secrets.token_hex(16), **more)
+
+    def pod_spec(self, files: dict[str, bytes], *programs: ContainerSpec, **more: Any) -> ReplicaSpec:
+        """Return a specification for a pod of `programs`, which all use the image in `files`."""
+        return self.spec_of(
+            files, containers=programs, **{"limits": ResourceLimits(0, 0, 0), "stop_grace_s": 60.0} | more
+        )
+
+    async def start_until_ready(self, spec: ReplicaSpec) -> tuple[Any, ReplicaPaths]:
+        """Launch a replica and wait until all of its containers are ready."""
+        replica, place = await self.launch(spec)
+        while not (report := read_report(place.path)).ready:
+            assert not read_shim_status(place.status).ended, (
+                f"{report} {[line.text for line in self.driver.logs(place, 0)]}"
+            )
+            await asyncio.sleep(0.05)
+        return replica, place
+
+    async def launch(self, spec: ReplicaSpec) -> tuple[Any, ReplicaPaths]:
+        self.driver.check(spec, allow_unsandboxed=False)
+        place = self.runtime.replica_paths(spec.replica_id)
+        place.create(ReplicaRecord(spec=spec.without_secrets, started_at=time.time()))
+        replica = await self.driver.launch(spec, place)
+        self.replicas.append(replica)
+        return replica, place
+
+    async def unsigned(self, place: ReplicaPaths, text: str) -> None:
+        async with asyncio.timeout(30.0):
+            await eventually(lambda: any(text in line.text for line in self.driver.logs(place, 0)))
+
+    async def close(self) -> None:
+        """Stop all launched replicas."""
+        for replica in self.replicas:
+            await replica.stop("SIGTERM", 0.2)
+            await replica.wait_for_exit()

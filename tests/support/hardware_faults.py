@@ -1,0 +1,101 @@
+"""Hardware faults for a single real node: a full disk, a slow disk, clock skew, and a flipped bit."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+from real_nodes import RealNode
+
+from colla.core.contract.effects import Persist, StoreLocalEntry
+from colla.core.presence.last_seen import UPTIME_ENTRY
+from colla.node.record_store import RecordStore
+
+MOUNT = 'mount -t tmpfs -o size=4g none "$0" && cp -a . "$0" && echo mounted && read _'
+SLOW_COMMITS = """
+import functools, os, sqlite3, time
+class Slow(sqlite3.Connection):
+    def execute(self, statement, *values):
+        while statement == "COMMIT" and os.path.exists({mark!r}):
+            time.sleep(0.05)
+        return super().execute(statement, *values)
+sqlite3.connect = functools.partial(sqlite3.connect, factory=Slow)
+"""
+WRONG_CLOCK = """
+import time
+time.time = lambda right=time.time: right() + {seconds}
+"""
+
+
+@contextlib.contextmanager
+def private_disk(node: RealNode) -> Iterator[None]:
+    """Move the node's group directory to a tmpfs in a mount namespace that only this node uses."""
+    command = ["unshare", "-Urm", "sh", "-c", MOUNT, str(node.directory)]
+    with subprocess.Popen(
+        command, cwd=node.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout is not None and holder.stdout.readline() == b"mounted\n"
+        node.prefix += ["nsenter", "-t", str(holder.pid), "-U", "-m", "--preserve-credentials"]
+        node.directory = Path(f"/proc/{holder.pid}/root{node.directory}")
+        yield
+
+
+def fill_disk(node: RealNode) -> Path:
+    """Shrink the node's `private_disk` to 16 MiB, fill it, and return the file that takes the space."""
+    shrink = ["mount", "--options-mode", "ignore", "-o", "remount,size=16m"]
+    subprocess.run([*node.prefix, *shrink, node.home / node.directory.name], check=True)
+    ballast = node.directory / "ballast"
+    with ballast.open("ab", buffering=0) as file:
+        for _ in range(17):
+            try:
+                file.write(bytes(1 << 20))
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                return ballast
+    raise AssertionError("this is no small disk")
+
+
+def slow_disk(node: RealNode) -> Path:
+    """From the node's next start, block its database commits while the returned file exists."""
+    mark = node.home / "slow"
+    _run_at_startup(node, SLOW_COMMITS.format(mark=str(mark)))
+    return mark
+
+
+def skew_clock(node: RealNode, seconds: float) -> None:
+    """From the node's next start, set its wall clock ahead by `seconds`."""
+    _run_at_startup(node, WRONG_CLOCK.format(seconds=seconds))
+
+
+async def record_low_uptime(node: RealNode) -> RealNode:
+    """Store an uptime history in which the node was off for half of the last day, like a laptop."""
+    store = RecordStore.open(node.directory / "group.db", print)
+    store.load()
+    hours = msgspec.msgpack.encode((time.time(), 86400.0, [(80000.0, 43200.0)]))
+    await store.persist(Persist(1, (StoreLocalEntry(UPTIME_ENTRY, hours),)))
+    await store.close()
+    return node
+
+
+def flip_bit(path: Path, offset: int) -> None:
+    """Flip the lowest bit of the byte at `offset`."""
+    mode = path.stat().st_mode
+    path.chmod(0o600)
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1]), offset)
+    path.chmod(mode)
+
+
+def _run_at_startup(node: RealNode, code: str) -> None:
+    directory = node.home.with_name(f"{node.name}-hardware")
+    directory.mkdir()
+    (directory / "sitecustomize.py").write_text(code)
+    paths = filter(None, (str(directory), os.environ.get("PYTHONPATH")))
+    node.prefix += ["env", f"PYTHONPATH={os.pathsep.join(paths)}"]

@@ -1,0 +1,215 @@
+"""Deliberate bugs for mutation tests. Each function patches one mechanism for the duration of a test."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from pytest import MonkeyPatch
+
+from colla.core.contract.effects import StoreRecord
+from colla.core.contract.outbox import Outbox
+from colla.core.presence.failure_detector import PeerLinks
+from colla.core.presence.presence import Presence
+from colla.core.records import record_set
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import StoredLog, TopicRecords
+from colla.core.services import catalog, replicas, supervision
+from colla.core.services.ballots import BallotFloors
+from colla.core.services.catalog import KIND_TOMBSTONE
+from colla.core.services.dispatcher import Dispatcher
+from colla.core.services.election import MasterCandidacies
+from colla.core.services.executor import OrderHandler
+from colla.core.services.mastership import Mastership, MastershipPhase
+from colla.core.services.placement import ReconcileInput, ReconcilePlan, plan_replicas
+from colla.core.services.replicas import ReplicaLifecycle
+from colla.core.services.supervision import ReplicaSupervisor
+from colla.model.ids import NodeId, ServiceId
+from colla.model.location import NO_BALLOT, Ballot
+
+
+def skips_the_ballot_check(patch: MonkeyPatch) -> None:
+    refused_order = OrderHandler._order_refusal_code
+
+    def lenient(obeying: OrderHandler, *arguments: Any) -> str:
+        code = refused_order(obeying, *arguments)
+        return "" if code == "lower_ballot" else code
+
+    patch.setattr(OrderHandler, "_order_refusal_code", lenient)
+
+
+def skips_persisting_ballot_floor(patch: MonkeyPatch) -> None:
+    raise_to = BallotFloors.raise_to
+
+    def forgetful(floors: BallotFloors, service: ServiceId, ballot: Ballot) -> Any:
+        if "obeyed" not in floors._prefix:
+            return raise_to(floors, service, ballot)
+        floors._pledged[service] = ballot
+        return None
+
+    patch.setattr(BallotFloors, "raise_to", forgetful)
+
+
+def uses_highest_number_as_frontier(patch: MonkeyPatch) -> None:
+    def note(held: StoredLog, number: int) -> None:
+        held._contiguous = max(held._contiguous, number)
+
+    patch.setattr(StoredLog, "mark_applied", note)
+
+
+def moves_to_the_end_of_a_truncated_session(patch: MonkeyPatch) -> None:
+    segments = record_set.RecordSet.read_segments
+
+    def whole(held: Any, wanted: Any, *arguments: Any) -> Any:
+        given = segments(held, wanted, *arguments)
+        ends = tuple(
+            msgspec.structs.replace(one, through=want.through)
+            for one, want in zip(given.segments, wanted, strict=False)
+        )
+        return msgspec.structs.replace(given, segments=ends)
+
+    patch.setattr(record_set.RecordSet, "read_segments", whole)
+
+
+def drops_tombstones(patch: MonkeyPatch) -> None:
+    restore = RecordSet._restore
+
+    def forgetful(records: RecordSet, topic: Any, slot: bytes, signed: Any) -> bool:
+        return KIND_TOMBSTONE.encode() in signed.payload or restore(records, topic, slot, signed)
+
+    patch.setattr(RecordSet, "_restore", forgetful)
+
+
+def sends_before_it_is_durable(patch: MonkeyPatch) -> None:
+    send = Outbox.send
+
+    def hasty(outbox: Outbox, *arguments: Any, **named: Any) -> None:
+        send(outbox, *arguments, **{**named, "unbarriered": True})
+
+    patch.setattr(Outbox, "send", hasty)
+
+
+def forgets_to_store(patch: MonkeyPatch) -> None:
+    persist = Outbox.persist
+
+    def forgetful(outbox: Outbox, *writes: Any, **named: Any) -> int:
+        return persist(outbox, *(one for one in writes if not isinstance(one, StoreRecord)), **named)
+
+    patch.setattr(Outbox, "persist", forgetful)
+
+
+def ignores_refusals(patch: MonkeyPatch) -> None:
+    def nothing(*arguments: Any, **named: Any) -> None:
+        """Accept every request."""
+
+    patch.setattr(replicas, "check_capacity", nothing)
+    patch.setattr(replicas, "check_owner_policy", nothing)
+    judge = supervision.rank_candidates
+
+    def lenient(candidates: Any, *rest: Any) -> Any:
+        willing = [
+            msgspec.structs.replace(one, contribution=msgspec.structs.replace(one.contribution, paused=False))
+            for one in candidates
+        ]
+        return judge(willing, *rest)
+
+    patch.setattr(supervision, "rank_candidates", lenient)
+
+
+def merges_by_arrival(patch: MonkeyPatch) -> None:
+    patch.setattr(TopicRecords, "versions", lambda topic, key: list(topic._by_key.get(key, ())))
+    for module in (record_set, catalog):
+        patch.setattr(module, "undominated", lambda records: list(reversed(records)))
+
+
+def accepts_any_signature(patch: MonkeyPatch) -> None:
+    patch.setattr(record_set, "verify", lambda *arguments: True)
+
+
+def lets_any_message_suppress_claim(patch: MonkeyPatch) -> None:
+    def silenced(
+        candidacies: MasterCandidacies, peer: NodeId, message: Any, mastership: Mastership, now: Any
+    ) -> bool:
+        return mastership.phase is not MastershipPhase.CLAIMING
+
+    patch.setattr(MasterCandidacies, "_should_yield", silenced)
+
+
+def never_redials_absent_nodes(patch: MonkeyPatch) -> None:
+    patch.setattr(PeerLinks, "redial_absent", lambda *arguments: None)
+
+
+def asks_no_witness(patch: MonkeyPatch) -> None:
+    patch.setattr(MasterCandidacies, "_witnesses", lambda candidacies, mastership: ())
+    patch.setattr(MasterCandidacies, "_recently_seen_masters", lambda candidacies, survey, now: None)
+
+
+def takes_no_inventory(patch: MonkeyPatch) -> None:
+    def at_once(supervisor_: ReplicaSupervisor, mastership: Mastership, now: Any) -> bool:
+        mastership.phase, mastership.survey = MastershipPhase.ACTING, None
+        return True
+
+    patch.setattr(ReplicaSupervisor, "_inventory_done", at_once)
+
+
+def adopts_nothing(patch: MonkeyPatch) -> None:
+    patch.setattr(ReplicaSupervisor, "_adopt", lambda *arguments: None)
+
+
+def _override_decision(patch: MonkeyPatch, **changed: Any) -> None:
+    def otherwise(situation: ReconcileInput) -> ReconcilePlan:
+        return msgspec.structs.replace(plan_replicas(situation), **changed)
+
+    patch.setattr(supervision, "plan_replicas", otherwise)
+
+
+def never_trims(patch: MonkeyPatch) -> None:
+    _override_decision(patch, trims=())
+
+
+def refutes_nothing(patch: MonkeyPatch) -> None:
+    patch.setattr(Presence, "_refute", lambda *arguments: None)
+
+
+def spares_without_bounds(patch: MonkeyPatch) -> None:
+    patch.setattr(ReplicaSupervisor, "_spares_left", lambda supervisor_, now: 99)
+    patch.setattr(ReplicaSupervisor, "_may_spare", lambda supervisor_, now: True)
+    real = supervision.plan_replicas
+
+    def generous(situation: ReconcileInput) -> ReconcilePlan:
+        doubtful = sum(1 for item in situation.replicas if item.suspect)
+        return msgspec.structs.replace(real(situation), spares=doubtful)
+
+    patch.setattr(supervision, "plan_replicas", generous)
+
+
+def keeps_orphaned_replicas(patch: MonkeyPatch) -> None:
+    judge = ReplicaLifecycle._reconcile_replica
+
+    def blind(here: ReplicaLifecycle, item: Any, now: Any) -> None:
+        if here.table.by_id(item.replica) is not None or item.replica in here.table.remembered:
+            judge(here, item, now)
+
+    patch.setattr(ReplicaLifecycle, "_reconcile_replica", blind)
+
+
+def keeps_masterships_over_restarts(patch: MonkeyPatch) -> None:
+    begin = Dispatcher._begin
+
+    def remembering(dispatcher: Dispatcher, now: Any) -> None:
+        begin(dispatcher, now)
+        for mastership in dispatcher._masterships.all():
+            claimed = dispatcher._candidacies._floors.durable_ballot(mastership.service)
+            if claimed != NO_BALLOT:
+                mastership.ballot = claimed
+                dispatcher._become_master(mastership, now)
+
+    patch.setattr(Dispatcher, "_begin", remembering)
+
+
+def waits_for_orders_to_stop(patch: MonkeyPatch) -> None:
+    patch.setattr(ReplicaLifecycle, "enforce", lambda here, now: here._fill_slots(now))
+
+
+def skips_location_updates(patch: MonkeyPatch) -> None:
+    patch.setattr("colla.core.services.discovery.Answering.flush", lambda answering, now: None)

@@ -1,0 +1,194 @@
+"""Real nodes for tests: each is a `colla up` process with its own data directory.
+
+All processes of a node carry a marker environment variable. `cut_power` kills every marked process and its
+descendants until none is left, because environments and replicas run in their own sessions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import aiohttp
+import psutil
+from waiting import eventually
+
+from colla.api import types
+from colla.client import Client
+from colla.model.contribution import Contribution, full_contribution
+from colla.model.errors import CollaError
+from colla.node.group_directory import create_group, prepare_join
+
+NODE_MARKER_ENV = "COLLA_TEST_NODE"
+T = TypeVar("T")
+
+
+def everything(environments: tuple[str, ...] = ("static",)) -> Contribution:
+    """Return a contribution with all five agents, 2 CPUs, 1 GiB of memory and 1 GiB of disk."""
+    return full_contribution(2.0, 1024**3, 1024**3, environments)
+
+
+class RealNode:
+    """A real node process. `prefix` is prepended to its commands, for example to enter a network
+    namespace.
+    """
+
+    def __init__(self, base: Path, name: str, prefix: Sequence[str] = ()) -> None:
+        self.name = name
+        self.home = base / name
+        self.prefix = list(prefix)
+        self.python = sys.executable
+        self.directory = Path()
+        self.process: subprocess.Popen[bytes] | None = None
+        self._mark = f"{NODE_MARKER_ENV}={self.home}"
+
+    def create_group(
+        self, group: str, election: str, contribution: Contribution, member: str = "anna"
+    ) -> None:
+        """Create a new group in this node's data directory, without starting the node."""
+        self.directory = create_group(
+            self.home, group, election, member, self.name, contribution, gateway_port=0, lan_discovery=False
+        )
+
+    def prepare_to_join(self, join_token: str, contribution: Contribution, member: str = "ben") -> None:
+        """Prepare the data directory so that the node joins a group with this join token when it starts."""
+        self.directory = prepare_join(
+            self.home, join_token, member, self.name, contribution, gateway_port=0, lan_discovery=False
+        )
+
+    def start(self) -> None:
+        """Start the node process without waiting for it."""
+        log = (self.home / "test.log").open("ab")
+        environment = dict(os.environ) | {NODE_MARKER_ENV: str(self.home)}
+        command = [*self.prefix, self.python, "-m", "colla", "up", "--home", str(self.home)]
+        self.process = subprocess.Popen(
+            command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
+        )
+        log.close()
+
+    async def up(self) -> types.LocalNodeInfo:
+        """Start the node and wait until it has joined. A failure includes the end of its log."""
+        self.start()
+        try:
+            return await eventually(self._joined, f"{self.name} is up")
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.log_tail()}") from None
+
+    async def _joined(self) -> types.LocalNodeInfo | None:
+        if self.process is not None and self.process.poll() is not None:
+            raise AssertionError(f"{self.name} ended with {self.process.returncode}\n{self.log_tail()}")
+        try:
+            async with Client(self.directory) as client:
+                report = await client.get_node()
+        except CollaError:
+            return None
+        if report.join_error:
+            raise AssertionError(f"{self.name} could not join: {report.join_error}")
+        return report if report.joined else None
+
+    def client(self) -> Client:
+        """Return a new client for this node's local API."""
+        return Client(self.directory)
+
+    async def ask(self, operation: Callable[[Client], Awaitable[T]]) -> T:
+        """Call the given function with a new API client, and return its result."""
+        async with self.client() as client:
+            return await operation(client)
+
+    def find_processes(self) -> list[psutil.Process]:
+        """Return all processes that belong to this node, including descendants."""
+        found: dict[int, psutil.Process] = {}
+        for process in psutil.process_iter():
+            try:
+                if process.environ().get(NODE_MARKER_ENV) == str(self.home):
+                    found[process.pid] = process
+                    for child in process.children(recursive=True):
+                        found[child.pid] = child
+            except psutil.Error:
+                continue
+        return list(found.values())
+
+    def cut_power(self) -> float:
+        """Kill all of the node's processes, as a power failure would. Return the monotonic start time."""
+        at_s = time.monotonic()
+        for _ in range(50):
+            processes = self.find_processes()
+            if not processes:
+                break
+            for process in processes:
+                try:
+                    process.send_signal(signal.SIGKILL)
+                except psutil.Error:
+                    continue
+            psutil.wait_procs(processes, timeout=2)
+        if self.process is not None:
+            self.process.wait()
+        return at_s
+
+    async def stop(self) -> int:
+        """Stop the node gracefully and return its exit code."""
+        assert self.process is not None
+        self.process.terminate()
+        return await asyncio.to_thread(self.process.wait)
+
+    def log_tail(self, lines: int = 40) -> str:
+        """Return the last lines of the node's log."""
+        path = self.home / "test.log"
+        text = path.read_text(errors="replace") if path.exists() else ""
+        return f"--- log of {self.name}\n" + "\n".join(text.splitlines()[-lines:])
+
+
+async def make_group(
+    base: Path, election: str, count: int, environments: tuple[str, ...] = ("static",)
+) -> list[RealNode]:
+    """Start `count` nodes on loopback, one per member, and wait until they all see each other."""
+    nodes = [RealNode(base, f"home{number}") for number in range(1, count + 1)]
+    nodes[0].create_group("circle", election, everything(environments))
+    await nodes[0].up()
+    for node in nodes[1:]:
+        answer = await nodes[0].ask(lambda client: client.create_invite(types.InviteRequest()))
+        node.prepare_to_join(answer.join_token, everything(environments), member=f"member-of-{node.name}")
+        await node.up()
+    for node in nodes:
+        await eventually(lambda one=node: sees_nodes(one, count), f"{node.name} sees all")
+    return nodes
+
+
+async def sees_nodes(node: RealNode, count: int) -> bool:
+    """Return whether this node sees exactly `count` nodes, including itself, as online or suspected."""
+    reports = await node.ask(lambda client: client.list_nodes())
+    return sum(report.status in ("online", "suspected") for report in reports) == count
+
+
+async def deploy(
+    node: RealNode, directory: Path, name: str, replicas: int, **more: Any
+) -> types.ServiceChangeResponse:
+    """Upload a directory and deploy it, as `colla deploy` does. The default environment is `static`."""
+    async with node.client() as client:
+        put = await client.put_object(directory)
+        wanted = types.Specification(name, more.pop("environment", "static"), **more)
+        return await client.deploy(types.DeployRequest(wanted, put.object, put.size_bytes, replicas))
+
+
+async def get_replica_locations(node: RealNode, name: str) -> dict[str, str]:
+    """Return the live replicas of a service as reported to this node: node name -> replica id."""
+    service = await node.ask(lambda client: client.get_service(name))
+    return {replica.node_name: replica.replica for replica in service.locations}
+
+
+async def fetch_front_page(node: RealNode, name: str) -> str | None:
+    """Fetch `/` of a service through the node's gateway. Return None unless the status is 200."""
+    gateway = (await node.ask(lambda client: client.get_node())).gateway
+    headers = {"Host": f"{name}.localhost"}
+    async with (
+        aiohttp.ClientSession() as session,
+        session.get(f"http://{gateway}/", headers=headers) as response,
+    ):
+        return await response.text() if response.status == 200 else None

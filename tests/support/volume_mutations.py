@@ -1,0 +1,297 @@
+"""Mutations that each disable one rule of the volume protocol, with a scenario that must expose each one.
+
+Run as a program, it prints how many random simulation seeds it takes to catch each mutation: `PYTHONPATH=.
+python tests/support/volume_mutations.py 80`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+from pytest import MonkeyPatch
+from volume_scenarios import SimulatedWiki
+
+from colla.core.volumes import branches, quorum
+from colla.core.volumes.controller import VolumeController
+from colla.core.volumes.messages import LeaseRenew, Prepare, Promise
+from lab.chaos import SeedCase
+from lab.volumes import SEEDS_PER_GROUP, SHORT_TIMEOUTS, run_seed
+from sim import scenario_actions as acts
+from sim import volumes
+from sim.network import MessageLossRule
+from sim.scenario import InitialService, Scenario, ScenarioRun
+
+
+def patch_attribute(owner: object, name: str, value: object) -> Callable[[MonkeyPatch], None]:
+    return lambda patch: patch.setattr(owner, name, value)
+
+
+def keep_own_state(patch: MonkeyPatch) -> None:
+    patch.setattr(quorum, "node_with_newest_state", lambda _, me: me)
+    patch.setattr(branches, "was_wrongly_superseded", lambda *_: False)
+
+
+def run_faults_then_recover(wiki: SimulatedWiki, seconds: float, *these: acts.Action) -> None:
+    """Perform each action at its time while clients write for `seconds`, then end all faults and settle."""
+    for act in these:
+        wiki.stage.after(act.at_s, wiki.apply, act)
+    wiki.group.run(seconds)
+    wiki.stage.end_all_faults()
+    wiki.clients.settle()
+
+
+def bootstrap_messages_are_lost(seed: int) -> None:
+    service = InitialService(name="wiki", consistency="consistent", active=False)
+    play = ScenarioRun(Scenario(nodes=2, services=(service,), ends_s=5.0, volume_only=True), seed)
+    play.group.network.add_rule(MessageLossRule((Prepare, Promise, LeaseRenew)))
+    play.run()
+
+
+def isolated_tie_breaker_loses_disk(seed: int) -> None:
+    wiki = SimulatedWiki("consistent")
+    wiki.group.network.add_rule(MessageLossRule((Promise, LeaseRenew), targets=(wiki.author_of.name,)))
+    run_faults_then_recover(wiki, 10.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
+
+
+def two_nodes_are_partitioned(seed: int) -> None:
+    run_faults_then_recover(
+        SimulatedWiki("consistent", nodes=2), 8.0, acts.Partition(at_s=0, side=("writer",))
+    )
+
+
+def primary_is_partitioned_during_reconfiguration(seed: int) -> None:
+    bridge = acts.PartialPartition(at_s=0, one=("writer",), other=("third",))
+    run_faults_then_recover(
+        SimulatedWiki("consistent"), 17.0, bridge, acts.Partition(at_s=8.9, side=("writer",))
+    )
+
+
+def primary_stalls_and_resumes(seed: int) -> None:
+    wiki = SimulatedWiki("consistent")
+    wiki.clients.write_interval_s = None
+    wiki.group.network.add_rule(MessageLossRule((LeaseRenew,), targets=(wiki.author_of.name,)))
+    run_faults_then_recover(wiki, 10.0, acts.Stall(at_s=0, node="writer", seconds=7.0))
+
+
+def only_lagging_standby_is_eligible(seed: int) -> None:
+    wiki = SimulatedWiki("consistent")
+    lag = acts.LoseSegments(at_s=0, node="third", lasts_s=2.0)
+    unable = acts.ChangeContribution(
+        at_s=1.0, node="second", contribution=acts.ContributionOverrides(environments=())
+    )
+    run_faults_then_recover(
+        wiki, 9.0, lag, acts.WriteNote(at_s=0.1), unable, acts.PowerOff(at_s=1.0, node="writer")
+    )
+
+
+def partitioned_primary_is_replaced_quickly(seed: int) -> None:
+    wiki = SimulatedWiki(
+        "consistent",
+        config=SHORT_TIMEOUTS
+        | {
+            "volumes.lease_s": 5.0,
+            "volumes.bound_s": 5.2,
+            "volumes.start_bound_s": 5.5,
+            "volumes.voter_timeout_s": 10.0,
+        },
+    )
+    run_faults_then_recover(wiki, 8.0, acts.Partition(at_s=0, side=("writer",)))
+
+
+def only_restored_and_lagging_voters_remain(seed: int) -> None:
+    old = acts.RestoreOldDisk(at_s=0, node="second", restore_after_s=3.0, detected=True)
+    lag = acts.LoseSegments(at_s=0, node="third", lasts_s=3.0)
+    run_faults_then_recover(
+        SimulatedWiki("consistent"),
+        12.0,
+        old,
+        lag,
+        acts.WriteNote(at_s=0.1),
+        acts.PowerOff(at_s=2.9, node="writer"),
+    )
+
+
+def old_primary_wakes_after_successor_is_wiped(seed: int) -> None:
+    wiki = SimulatedWiki("consistent")
+    old = wiki.author_of
+    wiki.group.network.add_rule(MessageLossRule((LeaseRenew, Prepare), targets=(old.name,)))
+    wiki.apply(acts.Suspend(at_s=0, node="writer", lasts_s=7.0))
+    wiki.group.run_until(lambda: wiki.clients.primary is not old, 6.5)
+    next(one for one in wiki.group.hosts if one not in (old, wiki.author_of)).power_off()
+    run_faults_then_recover(wiki, 8.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
+
+
+def primary_dies_with_unreplicated_write(seed: int) -> None:
+    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.0)
+    wiki = SimulatedWiki("consistent", witness=True)
+    run_faults_then_recover(wiki, 12.0, lag, acts.WriteNote(at_s=0.1), acts.PowerOff(at_s=3.9, node="writer"))
+
+
+def primary_hands_over_to_lagging_standby(seed: int) -> None:
+    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.5)
+    # A standby that could run the service would fetch the missing data before the primary dies.
+    unable = acts.ChangeContribution(
+        at_s=3.0, node="second", contribution=acts.ContributionOverrides(environments=()), lasts_s=1.5
+    )
+    less_disk = acts.ChangeContribution(
+        at_s=3.5, node="writer", contribution=acts.ContributionOverrides(disk_bytes=1000)
+    )
+    wiki = SimulatedWiki("consistent", nodes=2)
+    run_faults_then_recover(
+        wiki, 12.0, lag, acts.WriteNote(at_s=0.1), unable, less_disk, acts.PowerOff(at_s=4.4, node="writer")
+    )
+
+
+def both_sides_of_partition_write(seed: int) -> None:
+    run_faults_then_recover(
+        SimulatedWiki("available", nodes=2),
+        8.0,
+        acts.Partition(at_s=0, side=("writer",)),
+        acts.WriteNote(at_s=1.0),
+    )
+
+
+def primary_withdraws_its_environments(seed: int) -> None:
+    wiki = SimulatedWiki("consistent", nodes=2)
+    wiki.apply(
+        acts.ChangeContribution(
+            at_s=0, node="writer", contribution=acts.ContributionOverrides(environments=())
+        )
+    )
+    wiki.group.run(1.0)
+    wiki.clients.settle(10.0)
+
+
+def freeze_hangs(seed: int) -> None:
+    wiki = SimulatedWiki("consistent", nodes=2, habit=volumes.VolumeWorkload(pause_s=0.05))
+    run_faults_then_recover(wiki, 3.0, acts.HangFreezes(at_s=0, node="writer"), acts.WriteNote(at_s=0.1))
+
+
+FIRST_SEED = 2000
+LOST_WRITE_VIOLATION = ("data (1): an answer lacks a note that was confirmed", r"\([12]\) n\d")
+GATE_VIOLATION = ("data (4): two doors are open, or an older one after a newer", r"\(4\) the door")
+VOLUME_MUTATIONS = (
+    (
+        "anybody makes the first list of seats",
+        *GATE_VIOLATION,
+        patch_attribute(quorum, "may_found", lambda *_: True),
+        bootstrap_messages_are_lost,
+    ),
+    (
+        "a first seat that lost its disk begins again",
+        "data (1), (4): a second, empty history is served",
+        r"\([14]\) ",
+        patch_attribute(quorum, "unheard_before_birth", lambda *_: []),
+        isolated_tie_breaker_loses_disk,
+    ),
+    (
+        "either half of the seats is enough",
+        *GATE_VIOLATION,
+        patch_attribute(quorum, "breaks_tie", lambda *_: True),
+        two_nodes_are_partitioned,
+    ),
+    (
+        "seats change without enough of the old ones",
+        *GATE_VIOLATION,
+        patch_attribute(
+            quorum, "binding", lambda configuration: [configuration.voter_set] * configuration.consistent
+        ),
+        primary_is_partitioned_during_reconfiguration,
+    ),
+    (
+        "seats change before the new ones have the data",
+        *LOST_WRITE_VIOLATION,
+        patch_attribute(quorum, "may_stand_alone", lambda *_: True),
+        primary_hands_over_to_lagging_standby,
+    ),
+    (
+        "a seat follows a ballot below its promise",
+        *GATE_VIOLATION,
+        patch_attribute(quorum, "is_fenced_off", lambda *_: False),
+        primary_stalls_and_resumes,
+    ),
+    (
+        "a new holder goes on from its own state",
+        *LOST_WRITE_VIOLATION,
+        keep_own_state,
+        only_lagging_standby_is_eligible,
+    ),
+    (
+        "the holder answers without echoes",
+        *GATE_VIOLATION,
+        patch_attribute(quorum, "lease_from_s", lambda _, echoed_s: max(echoed_s.values())),
+        partitioned_primary_is_replaced_quickly,
+    ),
+    (
+        "a seat promises while a lease runs",
+        *GATE_VIOLATION,
+        patch_attribute(quorum, "is_bound", lambda *_: False),
+        partitioned_primary_is_replaced_quickly,
+    ),
+    (
+        "an old disk votes",
+        *LOST_WRITE_VIOLATION,
+        patch_attribute(quorum, "has_old_disk", lambda *_: False),
+        only_restored_and_lagging_voters_remain,
+    ),
+    (
+        "a witness counts for writes",
+        *LOST_WRITE_VIOLATION,
+        patch_attribute(
+            quorum,
+            "is_stored",
+            lambda voter_set, have: quorum.has_quorum(voter_set, [*have, voter_set.witness]),
+        ),
+        primary_dies_with_unreplicated_write,
+    ),
+    (
+        "a seat that has lost its disk follows whoever beats",
+        "data (4): an older door opens after a newer one",
+        r"\(4\) ",
+        patch_attribute(quorum, "may_rejoin", lambda *_, leased: True),
+        old_primary_wakes_after_successor_is_wiped,
+    ),
+    (
+        "answers are not held",
+        *LOST_WRITE_VIOLATION,
+        patch_attribute(volumes.SimVolumeReplica, "_may_leave", lambda *_: True),
+        primary_dies_with_unreplicated_write,
+    ),
+    (
+        "a state that loses is not put aside",
+        "data (3): the last copy of a confirmed note is overwritten",
+        r"\(3\) n\d throws away",
+        patch_attribute(branches, "loss", lambda *_: None),
+        both_sides_of_partition_write,
+    ),
+    (
+        "a holder never gives way to a program",
+        "data (5): nobody can write after peace",
+        r"\(5\) ",
+        patch_attribute(VolumeController, "_would_give_way", lambda *_: False),
+        primary_withdraws_its_environments,
+    ),
+    (
+        "no watchdog thaws",
+        "data (6): a program is frozen for more than a second",
+        r"\(6\) ",
+        patch_attribute(volumes, "THAW_S", 60.0),
+        freeze_hangs,
+    ),
+)
+
+
+def count_seeds_until_caught(mutate: Callable[[MonkeyPatch], None], seeds_max: int) -> int | None:
+    """Return how many seeds ran until one failed, or None. One seed of each seed group is tried."""
+    with MonkeyPatch.context() as patch:
+        mutate(patch)
+        return next(
+            (n + 1 for n in range(seeds_max) if run_seed(SeedCase(FIRST_SEED + n * SEEDS_PER_GROUP)).failed),
+            None,
+        )
+
+
+if __name__ == "__main__":
+    for name, _, _, mutate, _ in VOLUME_MUTATIONS:
+        print(name, count_seeds_until_caught(mutate, int(sys.argv[1])), sep="\t", flush=True)

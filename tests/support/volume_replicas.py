@@ -1,0 +1,266 @@
+"""Real volume replicas on real files, with in-memory streams, a scripted sidecar and a minimal fake core."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from link_streams import MemoryStream, stream_pair
+from waiting import eventually
+
+from colla.capture import protocol
+from colla.capture.protocol import FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, PathDeletion
+from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
+from colla.core.contract.effects import (
+    BecomePrimary,
+    ReplicateFromPrimary,
+    ReplicateToStandbys,
+    SetOutputGate,
+)
+from colla.core.contract.events import (
+    CoreEvent,
+    SegmentStored,
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+)
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.volume import GateState, VolumeBallot, VolumePosition
+from colla.node.background import BackgroundTasks
+from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
+from colla.node.volumes.ingest import SidecarSocket
+
+SERVICE = ServiceId(b"s" * 16)
+Tree = dict[bytes, tuple[FileEntry, bytes]]
+_numbers = itertools.count(1)
+
+
+def apply_changes(tree: Tree, batch: Iterable[FileChange]) -> Tree:
+    """Return the tree that results from applying `batch`: a naive reference model."""
+    tree = dict(tree)
+    for change in batch:
+        entry, data = tree.get(change.path, (None, b""))
+        if isinstance(change, PageWrite):
+            at = change.first_page * PAGE_BYTES
+            tree[change.path] = (entry, data[:at] + change.data + data[at + len(change.data) :])
+            continue
+        if isinstance(change, PathDeletion) or (entry and entry.kind != change.kind):
+            tree = {
+                path: one for path, one in tree.items() if not (path + b"/").startswith(change.path + b"/")
+            }
+        if isinstance(change, FileEntry):
+            tree[change.path] = (change, data[: change.size].ljust(change.size, b"\0"))
+    return tree
+
+
+def file(path: bytes, data: bytes) -> list[FileChange]:
+    step = protocol.BLOCK_BYTES
+    pages = [PageWrite(path, at // PAGE_BYTES, data[at : at + step]) for at in range(0, len(data), step)]
+    return [FileEntry(path, FILE, size=len(data)), *pages]
+
+
+class VolumeHost:
+    """The volume storage of one node.
+
+    `on_write` observes the target and the data of each write on outgoing streams. A write is committed once
+    `quorum_size` volume replicas have it.
+    """
+
+    def __init__(self, directory: Path, hosts: dict[NodeId, VolumeHost]) -> None:
+        self.directory, self.hosts = directory, hosts
+        self.node = NodeId(directory.name.encode().ljust(32))
+        hosts[self.node] = self
+        self.events: list[CoreEvent] = []
+        self.notices: list[str] = []
+        self.requests: list[object] = []
+        self.acked: dict[NodeId, VolumePosition] = {}
+        self.quorum_size, self.sent_bytes, self.bytes_max, self.contributed_bytes = 2, 0, 1 << 34, 1 << 34
+        self.on_write: Callable[[VolumeHost, bytes], Awaitable[object]] | None = None
+        self.background_tasks = BackgroundTasks()
+        self.start()
+
+    def start(self) -> None:
+        async def ask(request: object) -> None:
+            self.requests.append(request)
+
+        around = VolumeContext(
+            self.node, self._post, self._open, lambda notice: self.notices.append(notice.kind), time.monotonic,
+            lambda _: self.bytes_max, lambda: self.contributed_bytes, UploadLimiter(lambda: 0),
+        )  # fmt: skip
+        self.data = VolumeManager(self.directory, around, ask)
+        self.volume_replica = self.data.get_volume_replica(SERVICE)
+
+    def _post(self, event: CoreEvent) -> None:
+        self.events.append(event)
+        if isinstance(event, SegmentStored):
+            self.acked[event.node] = event.position
+            self._confirm()
+
+    def _confirm(self) -> None:
+        if len(self.acked) >= self.quorum_size:
+            at = sorted(self.acked.values())[-self.quorum_size]
+            self.data.perform(SetOutputGate(SERVICE, GateState(at.ballot, at.number, math.inf, "")))
+
+    async def _open(self, node: NodeId) -> MemoryStream:
+        async def written(data: bytes) -> bytes:
+            if self.on_write:
+                await self.on_write(self.hosts[node], data)
+            self.sent_bytes += len(data)
+            return data
+
+        ours, theirs = stream_pair()
+        ours.on_write = written
+        self.background_tasks.spawn(self.hosts[node].data.serve(self.node, theirs))
+        return ours
+
+    def events_of(self, kind: Any) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kind)]
+
+    async def do(self, effect: Any, *more: object) -> Any:
+        """Perform an effect and return the event that reports its outcome."""
+        self.data.perform(effect(SERVICE, number := next(_numbers), *more))
+        return (
+            await eventually(
+                lambda: [
+                    one
+                    for one in self.events_of(VolumeOperationSucceeded | VolumeOperationFailed)
+                    if one.id == number
+                ]
+            )
+        )[0]
+
+    async def become_primary(self, *standbys: VolumeHost) -> None:
+        """Become primary with a new ballot, and replicate to `standbys`."""
+        stood = await self.do(BecomePrimary, VolumeBallot(0, next(_numbers), self.node), ())
+        self.acked = {self.node: stood.contents.position}
+        self._confirm()
+        await self.feed(*standbys)
+
+    async def feed(self, *standbys: VolumeHost) -> None:
+        for host in standbys:
+            if host.volume_replica.ballot != self.volume_replica.ballot:
+                await host.do(ReplicateFromPrimary, self.volume_replica.ballot)
+        self.data.perform(
+            ReplicateToStandbys(SERVICE, self.volume_replica.ballot, tuple(host.node for host in standbys))
+        )
+
+    async def wait_replicated_to(self, *hosts: VolumeHost) -> None:
+        await eventually(
+            lambda: all(self.acked.get(host.node) == self.volume_replica.head.position for host in hosts)
+        )
+
+    async def tree(self, branch: str = "") -> Tree:
+        async with self.data.read_view(SERVICE, branch) as snapshot:
+            return apply_changes({}, [change async for change in snapshot.changes()])
+
+    async def launch(self) -> FakeSidecar:
+        """Start a fake sidecar with empty directories, and materialize the volume into it."""
+        sidecar = FakeSidecar(self)
+        await sidecar.accept(protocol.SidecarHello(materialized=False), protocol.InventoryEnd())
+        while not isinstance(message := await sidecar.line.receive(), protocol.StartWorkload):
+            sidecar.tree = apply_changes(sidecar.tree, [message])
+        sidecar.fresh = message.fresh
+        return sidecar
+
+
+class FakeSidecar:
+    """A capture sidecar that the test controls."""
+
+    def __init__(self, host: VolumeHost) -> None:
+        self.host, self.replica, self.fresh = host, ReplicaId(next(_numbers).to_bytes(16)), False
+        self.tree: Tree = {}
+        self.line, self._listener = SidecarSocket(), socket.socket(socket.AF_UNIX)
+        self._listener.bind("")
+        self._listener.listen()
+        self._listener.setblocking(False)
+        host.background_tasks.spawn(asyncio.sleep(math.inf)).add_done_callback(lambda _: self.die())
+        self.attach()
+
+    def attach(self) -> None:
+        self.host.data.attach(SERVICE, self.replica, lambda: asyncio.sleep(0, self._listener.getsockname()))
+
+    def die(self) -> None:
+        self._listener.close()
+        self.line.socket.close()
+
+    async def accept(self, *greeting: protocol.CaptureMessage) -> None:
+        self.line.socket.close()
+        self.line.socket, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+        await self.send(*greeting)
+
+    async def reconnect(self) -> protocol.VolumeInventory:
+        """Accept the next connection, and return the inventory that the node sends."""
+        await self.accept(protocol.SidecarHello(materialized=True))
+        inventory = protocol.VolumeInventory()
+        while not inventory.receive(await self.line.receive()):
+            pass
+        return inventory
+
+    async def send(self, *messages: protocol.CaptureMessage) -> None:
+        for message in messages:
+            await self.line.send(protocol.encode(message))
+
+    async def answer(self, *batch: FileChange) -> asyncio.Future[None]:
+        """Send a batch of changes, and return a future that completes when a response may be released."""
+        held = asyncio.ensure_future(self.host.data.wait_replicated(SERVICE, self.replica))
+        mark = await self.line.receive()
+        self.tree = apply_changes(self.tree, batch)
+        await self.send(*batch, protocol.ConsistencyPoint(), protocol.FlushBarrierAck(mark.number))
+        return held
+
+    async def commit(self, *batch: FileChange) -> None:
+        await (await self.answer(*batch))
+
+
+class NoopFreezer:
+    """A freezer that does nothing, for tests that write the files themselves and never during a flush."""
+
+    def list_pids(self) -> list[int]:
+        return []
+
+    def freeze(self, deadline_s: float) -> bool:
+        return True
+
+    def thaw(self) -> None:
+        pass
+
+    def abort(self, reason: str) -> None:
+        raise AssertionError(reason)
+
+
+@asynccontextmanager
+async def real_capture(host: VolumeHost) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+    """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
+    root, replica = await host.data.prepare_live_directory(SERVICE), ReplicaId(next(_numbers).to_bytes(16))
+    root.mkdir(exist_ok=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("")
+        listener.listen()
+        kept = SidecarConfig(root=str(root), folders=["data"], ignore=[], bytes_max=host.bytes_max)
+        supervisor = CaptureSupervisor(kept, listener.fileno(), NoopFreezer())
+        host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()))
+        try:
+            assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error
+            yield root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
+        finally:
+            await asyncio.to_thread(supervisor.end)
+            await host.data.on_replica_ended(replica)
+
+
+@asynccontextmanager
+async def three_hosts(base: Path) -> AsyncIterator[list[VolumeHost]]:
+    known: dict[NodeId, VolumeHost] = {}
+    hosts = [VolumeHost(base / "seats" / name, known) for name in "abc"]
+    try:
+        yield hosts
+    finally:
+        for host in hosts:
+            await host.data.close()
+        for host in hosts:
+            await host.background_tasks.cancel_and_wait()

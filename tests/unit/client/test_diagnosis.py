@@ -1,0 +1,103 @@
+"""When the cause of a failure is identifiable, the error names it and suggests a fix."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from colla.api.types import ReplicaFailureInfo
+from colla.client.deploy_plan import plan_deploy
+from colla.client.diagnosis import diagnose_failure
+from colla.client.file_diagnosis import EXAMPLE_LINES, refine_exec_failure
+from colla.model.errors import CollaError
+from colla.model.service import ContainerSpec, Specification
+
+
+@pytest.mark.parametrize(
+    ("text", "step"),
+    [
+        ("copies = 1", "replicas = 2"),
+        ("raw = true", "`raw` to `protocol`"),
+        ("[keeps]\nseats = 2", "`keeps` to `volume`, `keeps.seats` to `volume.replicas`"),
+        ("[volume]\nbytes_max = 2", "`volume.bytes_max` to `volume.size`"),
+        ("healthcheck.failures_max = 2", "to `healthcheck.retries`"),
+        ("healthcheck.retrys = 2", "`healthcheck.retries`"),
+        ("protocol = 'udp'", 'protocol = "tcp"'),
+        ("healthcheck = '/x'", "healthcheck.path ="),
+        ("healthcheck.command = 'x'", 'command = ["…"]'),
+        ("[limits]\nmemory = '1G'", "limits.memory_bytes ="),
+        ("domain = 'a.org'", "`domains`"),
+        ("cpus = 1", "`limits.cpus`"),
+        ("[limits]\ncolour = 1", "cpus, memory_bytes, processes."),
+        ("name = shop", "quotes"),
+        ("", "Rename its first page"),
+    ],
+)
+def test_hint_shows_the_correct_setting(tmp_path: Path, text: str, step: str) -> None:
+    (tmp_path / "Home.html").write_text("x")
+    (tmp_path / "colla.toml").write_text(text)
+    with pytest.raises(CollaError) as raised:
+        plan_deploy(tmp_path)
+    assert step in raised.value.hint
+
+
+@pytest.mark.parametrize("line", EXAMPLE_LINES)
+def test_every_suggested_line_is_accepted(tmp_path: Path, line: str) -> None:
+    (tmp_path / "Procfile").write_text("web: true")
+    before = plan_deploy(tmp_path)
+    (tmp_path / "colla.toml").write_text(line)
+    assert plan_deploy(tmp_path) != before
+
+
+@pytest.mark.parametrize(
+    ("head", "ending", "cause"),
+    [
+        (b"#!/bin/sh\r\n", "./run: No such file", "line ends"),
+        (b"#!/opt/bash\n", "/app/run: No such file", "/opt/bash"),
+        (b"MZ\0", "./run: Exec format error", "for Windows"),
+        (b"echo", "./run: Exec format error", "what runs it"),
+        (b"MZ\0", "../in/run: Exec format error", "as before"),
+        (b"", "./gone: No such file", "as before"),
+    ],
+)
+def test_exec_failure_is_diagnosed_from_the_file(
+    tmp_path: Path, head: bytes, ending: str, cause: str
+) -> None:
+    (directory := tmp_path / "in").mkdir()
+    (directory / "run").write_bytes(head)
+    failure = ReplicaFailureInfo("attic", 1, 0.0, f"It could not be started: {ending}", "as before", "")
+    assert cause in refine_exec_failure(failure, directory).cause
+
+
+@pytest.mark.parametrize("env", [{}, {"URL": "x"}])
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("process.env.URL.trim()", "  ^", "", "TypeError: Cannot read properties of undefined"),
+        ("    os.getenv('URL').strip()", "AttributeError: 'NoneType' object has no attribute 'strip'"),
+    ],
+)
+def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dict[str, str]) -> None:
+    cause = diagnose_failure(
+        "It ended with code 1.", lines, Specification(name="a", environment="process", env=env)
+    )
+    assert ("--env URL=" in cause.hint) == (not env)
+
+
+@pytest.mark.parametrize(
+    ("line", "of_image", "of_compose"),
+    [
+        ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
+        ("unable to open database file", "--volume /FOLDER", "`volumes`"),
+        ("open '/srv/a/b': read-only file system", "--volume /srv/a ", "`volumes`"),
+        ("open '/app/a/b': read-only file system", "--volume /app/a ", "`volumes`"),
+        ("can't start new thread", "limits.processes", "x-colla: {processes: "),
+        ("connection refused", "by a Compose file", "`depends_on`"),
+        ("no such host", "--internet", "x-colla: {uses: "),
+    ],
+)
+def test_containers_get_advice_that_they_can_follow(line: str, of_image: str, of_compose: str) -> None:
+    for programs, step in (((), of_image), ((ContainerSpec("web"),), of_compose)):
+        specification = Specification(name="a", environment="container", containers=programs)
+        assert step in diagnose_failure("It ended with code 1.", [line], specification).hint

@@ -1,0 +1,76 @@
+"""The `[volume]` table and the `--volume` and `--consistency` options."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from colla.client.deploy_plan import DeployOptions, DeployPlan, plan_deploy
+from colla.model.errors import CollaError
+from colla.model.service import VolumeSpec
+
+
+def planned(directory: Path, settings: str, said: DeployOptions) -> DeployPlan:
+    (directory / "app.py").write_text("x")
+    (directory / "colla.toml").write_text(settings)
+    return plan_deploy(directory, said)
+
+
+def test_options_add_paths_and_override_colla_toml(tmp_path: Path) -> None:
+    settings = '[volume]\nconsistency = "consistent"\nreplicas = 2\nexclude = ["logs/"]'
+    said = DeployOptions(
+        volume_paths=("./instance/", "/data/inner", ".state"), consistency="available", replicas=5
+    )
+    request = planned(tmp_path, settings, said).build_request("00", 1, current_replicas=3)
+    directories = ("/data", "/app/instance", "/app/.state")
+    assert request.specification.volume == VolumeSpec(directories, "available", 5, ("logs",))
+    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
+
+
+def test_unspecified_settings_are_left_to_the_group(tmp_path: Path) -> None:
+    plan = planned(tmp_path, "", DeployOptions(volume_paths=(".", "~/.node-red")))
+    assert plan.specification.volume == VolumeSpec(("/app", "/home/.node-red"))
+    assert plan.volume_settings.unspecified_fields == ("consistency", "replicas", "max_size_bytes")
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        *(
+            DeployOptions(volume_paths=(directory,))
+            for directory in ("../up", "/", "/usr/share", "", "a:b", "app.py")
+        ),
+        DeployOptions(consistency="available"),
+        DeployOptions(volume_paths=("/data",), consistency="fast"),
+        DeployOptions(volume_paths=("/data",), replicas=8),
+        DeployOptions(volume_paths=("/data",), environment="static"),
+    ],
+)
+def test_invalid_volume_is_rejected_with_a_hint(tmp_path: Path, said: DeployOptions) -> None:
+    with pytest.raises(CollaError) as raised:
+        planned(tmp_path, "", said)
+    assert raised.value.code == "bad_volume" and raised.value.hint
+
+
+def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM scratch")
+    plan = plan_deploy(tmp_path, DeployOptions(consistency="available", replicas=2))
+    request = plan.with_image_volumes(("/db",)).build_request("00", 1)
+    assert request.specification.volume == VolumeSpec(("/db",), "available", 2)
+    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
+    with pytest.raises(CollaError, match="--consistency is about"):
+        plan.with_image_volumes(())
+
+
+@pytest.mark.parametrize(("size", "expected"), [('"10G"', 10 << 30), ('"1.5 MiB"', 3 << 19), ("4096", 4096)])
+def test_the_volume_size_may_have_a_unit(tmp_path: Path, size: str, expected: int) -> None:
+    plan = planned(tmp_path, f"volume.size = {size}", DeployOptions())
+    assert plan.specification.volume == VolumeSpec(max_size_bytes=expected)
+    assert "max_size_bytes" not in plan.volume_settings.unspecified_fields
+
+
+@pytest.mark.parametrize("size", ['"large"', '"0G"', "0", "-1"])
+def test_an_invalid_volume_size_is_rejected(tmp_path: Path, size: str) -> None:
+    with pytest.raises(CollaError, match='size = "10G"'):
+        planned(tmp_path, f"volume.size = {size}", DeployOptions())

@@ -1,0 +1,224 @@
+"""Rare cases in the capture sidecar: malicious frames, an unlocked WAL reset and a hanging sidecar."""
+
+from __future__ import annotations
+
+import json
+import queue
+import random
+import socket
+import sqlite3
+import sys
+from contextlib import closing, suppress
+
+import pytest
+
+from colla.capture import inotify, protocol, sqlite_wal, supervisor
+from colla.capture.engine import FREEZE_TIMEOUTS_MAX, CaptureEngine
+from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
+from colla.capture.protocol import (
+    FILE,
+    SYMLINK,
+    CaptureFrameDecoder,
+    ConsistencyPoint,
+    FileEntry,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    encode,
+)
+from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from colla.environments.shim.main import DiskQuotaMonitor
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
+
+
+def test_frames_round_trip_and_corrupt_ones_are_rejected():
+    said = [
+        FileEntry(b"a/\xff", SYMLINK, target=b"/etc"),
+        PageWrite(b"a", 3, b"x"),
+        protocol.FlushBarrierAck(2, "é"),
+        protocol.WorkloadExited(),
+    ]
+    data, frames, rng = b"".join(map(encode, said)), CaptureFrameDecoder(), random.Random(1)
+    assert [message for byte in data for message in frames.feed(bytes([byte]))] == said
+    for _ in range(2000):
+        damaged = bytearray(data)
+        damaged[rng.randrange(len(data))] = rng.randrange(256)
+        with suppress(MalformedMessageError):
+            CaptureFrameDecoder().feed(bytes(damaged))
+    hostile = [
+        *map(PathDeletion, (b"", b"/etc", b"a/../b", b"a\0", b"a" * 256)),
+        FileEntry(b"a", 7),
+        FileEntry(b"a", FILE, size=1 << 60),
+    ]
+    for frame in (*map(encode, hostile), b"\xff" * 4):
+        with pytest.raises(MalformedMessageError):
+            CaptureFrameDecoder().feed(frame)
+
+
+class CaptureHarness:
+    """A capture engine for files that the test itself writes."""
+
+    def __init__(self, root):
+        self.data, self.node, self.batch, self.stands_still = (
+            root / "data",
+            InMemoryCaptureReceiver(),
+            [],
+            True,
+        )
+        self.data.mkdir()
+        self.capture = CaptureEngine(
+            FileTree(str(root)), VolumeScope(["data"], []), CaptureLedger(), 1 << 30, self.send, self.ask
+        )
+
+    def ask(self, word):
+        return json.dumps([]) if word == "open" else "1" * (word == "freeze" or self.stands_still)
+
+    def send(self, message):
+        if isinstance(message, ConsistencyPoint):
+            self.node.apply(self.batch)
+            self.batch = []
+        else:
+            self.batch.append(message)
+
+
+@pytest.fixture
+def captured(tmp_path):
+    made = CaptureHarness(tmp_path)
+    with closing(made.capture):
+        yield made
+
+
+RESTART, TRUNCATE = "pragma wal_checkpoint(restart)", "pragma wal_checkpoint(truncate)"
+A, B, C = (f"insert into {table} values (randomblob(9))" for table in "abc")
+
+
+@pytest.mark.parametrize(
+    ("unseen", "goes_on"),
+    [
+        ([A], True),
+        ([A, RESTART, B], True),
+        ([A, RESTART, B, RESTART, C], False),
+        ([A, TRUNCATE, B], False),
+        ([A, RESTART, *[B] * 30], False),
+        ([A, "pragma journal_size_limit=20000", RESTART, B], False),
+    ],
+)
+def test_no_commit_is_missed_while_the_wal_is_unlocked(captured, monkeypatch, unseen, goes_on):
+    monkeypatch.setattr(sqlite_wal, "LONG_WAL_FRAMES", 5)
+    with closing(sqlite3.connect(captured.data / "db", isolation_level=None)) as db:
+        db.executescript("pragma journal_mode=wal; create table a(x); create table b(x); create table c(x)")
+        assert captured.capture.capture_batch()
+        database = captured.capture.databases[b"data/db"]
+        db.executescript(f"{C}; pragma wal_checkpoint; {C}")
+        take_slot = database._wait_for_slot
+        database._wait_for_slot = lambda: (db.executescript(";".join(unseen)), take_slot())
+        captured.capture.poll_databases()
+        assert (captured.capture.databases.get(b"data/db") is database) == goes_on
+        assert captured.capture.capture_batch()
+        for path, content in captured.node.contents.items():
+            (captured.data.parent / path.decode().removeprefix("data/")).write_bytes(content)
+        with closing(sqlite3.connect(captured.data.parent / "db")) as copy:
+            assert list(copy.iterdump()) == list(db.iterdump())
+            assert copy.execute("select count(*) from a").fetchone() == (1,)
+
+
+def test_full_scan_is_used_without_inotify(captured, monkeypatch):
+    monkeypatch.setattr(inotify._libc, "inotify_add_watch", lambda *_: -1)
+    for text in (b"one", b"two"):
+        (captured.data / "note").write_bytes(text)
+        assert captured.capture.capture_batch()
+        assert captured.node.contents == {b"data/note": text}
+    assert "inotify" in captured.capture.status.reason
+
+
+def test_interrupted_freeze_is_not_a_consistency_point(captured):
+    (captured.data / "note").touch()
+    captured.stands_still = False
+    assert not any(captured.capture.capture_batch() for _ in range(FREEZE_TIMEOUTS_MAX))
+    assert "cannot be copied" in captured.capture.error and not captured.node.entries
+    captured.stands_still = True
+    assert captured.capture.capture_batch()
+    assert not captured.capture.error and captured.node.contents == {b"data/note": b""}
+
+
+class FakeWorkload(queue.SimpleQueue):
+    """A fake workload that queues the operations performed on it."""
+
+    def freeze(self, deadline_s):
+        return True
+
+    def thaw(self):
+        self.put("thawed")
+
+    def abort(self, reason):
+        self.put(reason)
+
+
+def start_supervisor(monkeypatch, listener, sidecar):
+    preamble = (
+        "import os, sys; line = int(sys.argv[2].split()[-1][:-1]); ask = lambda word: os.write(line, word + "
+        "b'\\n') and os.read(line, 9)"
+    )
+    monkeypatch.setattr(
+        supervisor, "SIDECAR_BOOTSTRAP", f"{preamble}; ask(b'laid'); ask(b'freeze'); {sidecar}"
+    )
+    workload = FakeWorkload()
+    return supervisor.CaptureSupervisor({}, listener.fileno(), workload), workload
+
+
+def test_workload_is_thawed_when_the_sidecar_hangs(monkeypatch):
+    with socket.socket() as listener:
+        supervisor, workload = start_supervisor(
+            monkeypatch, listener, "os.read(0, 1); ask(b'failed was told ' + repr(ask(b'thaw')).encode())"
+        )
+        assert workload.get() == "thawed"
+        supervisor.end()
+    assert supervisor.error == r"was told b'\n'"
+
+
+def test_workload_is_stopped_when_the_sidecar_keeps_crashing(monkeypatch):
+    monkeypatch.setattr(supervisor, "CRASH_WINDOW_S", 1e6)
+    with socket.socket() as listener:
+        beside, workload = start_supervisor(monkeypatch, listener, "os._exit(1)")
+        assert [workload.get() for _ in range(supervisor.CRASHES_MAX)] == ["thawed"] * supervisor.CRASHES_MAX
+        assert "again and again" in workload.get()
+        beside.end()
+
+
+def test_scratch_growth_is_detected_except_for_caches(tmp_path):
+    room = DiskQuotaMonitor({"scratch": [str(tmp_path)], "scratch_bytes_max": 1 << 30})
+
+    def after(name):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("x")
+        assert not room.measure()
+        return room.unpersisted_dir
+
+    assert [after(name) for name in ("home/.cache/pip/x", "tmp/a", "tmp/a", "tmp/b", "tmp/c")] == [
+        *[""] * 4,
+        "/tmp",
+    ]
+    assert after("home/notes.txt") == "~"
+    assert after("home/.flows/lib/flow.json") == "~"
+    (tmp_path / "home/notes.txt").unlink()
+    assert after("tmp/d") == "~/.flows"
+
+
+def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
+    first, second, capture = captured.data / "a", captured.data / "b", captured.capture
+    first.touch()
+    second.hardlink_to(first)
+    while not capture.capture_batch():
+        pass
+    first.write_bytes(b"old")
+
+    def meanwhile():
+        if first.read_bytes() == b"old":
+            second.write_bytes(b"newer")
+        capture.poll_databases()
+
+    monkeypatch.setattr(capture, "_poll_databases_if_due", meanwhile)
+    while not capture.capture_batch():
+        pass
+    assert captured.node.contents == {b"data/a": b"newer", b"data/b": b"newer"}

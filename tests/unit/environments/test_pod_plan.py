@@ -1,0 +1,84 @@
+"""Validation of untrusted pod specifications."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import oci
+import pytest
+
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.container.mounts import PodMounts, _resolve_user_ids, resolve_in_root
+from colla.environments.container.plan import SINGLE_CONTAINER_NAME, resolve_containers, volume_name
+from colla.environments.protocol import EnvironmentCallError
+from colla.model.service import ContainerMount, ContainerSpec, VolumeSpec
+
+pytestmark = pytest.mark.skipif(not oci.BUSYBOX.exists(), reason="busybox-static is not installed")
+
+
+@pytest.fixture(scope="module")
+def artifact(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = oci.write_directory(tmp_path_factory.mktemp("object"), oci.image([]))
+    (directory / "link").symlink_to("/etc")
+    return directory
+
+
+@pytest.mark.parametrize(
+    ("wrong", "said"),
+    [
+        ({"capabilities": ("SYS_ADMIN",)}, "SYS_ADMIN"),
+        ({"sysctls": {"kernel.core_pattern": "|x"}}, "core_pattern"),
+        ({"workdir": "//proc/self/fd/7"}, "to work in"),
+        ({"folder": ".."}, "not among"),
+        ({"mounts": (ContainerMount("content", "/x", "/etc/passwd"),)}, "not among"),
+        ({"mounts": (ContainerMount("content", "/x", "link/passwd"),)}, "not among"),
+        ({"mounts": (ContainerMount("volume", "/x", "data", seed="link"),)}, "not among"),
+        ({"mounts": (ContainerMount("volume", "/x", "data/../.."),)}, "a volume called"),
+        ({"mounts": (ContainerMount("volume", "/x/../proc", "data"),)}, "a mount at /proc"),
+        (
+            {"mounts": (ContainerMount("volume", "/x", "data/part"),), "network_of": "db"},
+            "a part of a volume",
+        ),
+        ({"after": {"web": "started"}}, "wait for each other"),
+        ({"after": {"cache": "started"}}, "none of that name"),
+        ({"stop_signal": "SIGNOTHING"}, "no signal"),
+    ],
+)
+def test_unsafe_or_invalid_pod_is_rejected(artifact: Path, wrong: dict[str, Any], said: str) -> None:
+    with pytest.raises(EnvironmentCallError, match=said):
+        resolve_containers(
+            make_replica_spec(artifact, programs=(ContainerSpec("db"), ContainerSpec("web", **wrong)))
+        )
+
+
+def test_symlinks_cannot_escape(artifact: Path, tmp_path: Path) -> None:
+    """This covers symlinks that a container left in a volume, and those in an image."""
+    (tmp_path / "volumes/data").mkdir(parents=True)
+    (tmp_path / "volumes/data/part").symlink_to("/")
+    files = PodMounts(make_replica_spec(artifact), tmp_path, tmp_path, os.getuid())
+    with pytest.raises(OSError, match="is a link"):
+        files.prepare_mounts(
+            ContainerSpec("web", mounts=(ContainerMount("volume", "/x", "data/part/etc"),)), {}
+        )
+    assert resolve_in_root(tmp_path, "/volumes/data/part/../../etc") == tmp_path / "etc"
+
+
+def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tmp_path: Path) -> None:
+    """It would be remounted at each restart, while another container could replace it with a symlink."""
+    inner = "/volumes/data/part"
+    web = ContainerSpec(
+        "web", mounts=(ContainerMount("volume", "/x", volume_name(SINGLE_CONTAINER_NAME, inner)),)
+    )
+    spec = make_replica_spec(artifact, programs=(ContainerSpec("db"), web), keeps=VolumeSpec(paths=(inner,)))
+    (mount,) = PodMounts(spec, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
+    assert Path(mount["source"]).parent == tmp_path / "volumes"
+
+
+def test_volume_owner_is_resolved_from_the_image(tmp_path: Path) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/passwd").write_text("app:x:100:101::/:/bin/sh\n")
+    (tmp_path / "etc/group").write_text("www:x:33:\n")
+    meant = {"app": (100, 101), "app:www": (100, 33), "7:www": (7, 33), "100:8": (100, 8), "": (0, 0)}
+    assert {user: _resolve_user_ids(tmp_path, user) for user in meant} == meant

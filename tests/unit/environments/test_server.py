@@ -1,0 +1,112 @@
+"""The server code that all built-in environments share, including its behavior on a full disk."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from colla.environments import server
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.protocol import PrepareProgress, ReplicaExit, ReplicaExitedEvent, ReplicaLogLine
+from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
+from colla.environments.server import EnvironmentDriver, ManagedReplica, ReplicaEventLog
+from colla.model.service import HealthCheck
+
+
+async def test_slow_preparation_sends_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "KEEPALIVE_S", 0.01)
+    may_go_on = asyncio.Event()
+
+    async def lines() -> AsyncIterator[PrepareProgress]:
+        yield PrepareProgress(files=1)
+        await may_go_on.wait()
+        yield PrepareProgress(done=True, files=2)
+
+    seen = []
+    async for line in server._with_keepalives(lines()):
+        seen.append(line)
+        if seen[-2:] == [None, None]:
+            may_go_on.set()
+    told = [line for line in seen if line is not None]
+    assert [line.files for line in told] == [1, 2] and seen.count(None) >= 2
+    assert seen[0] == told[0] and seen[-1] == told[-1]
+
+
+async def test_disconnect_cancels_the_preparation() -> None:
+    ended = asyncio.Event()
+
+    async def lines() -> AsyncIterator[PrepareProgress]:
+        try:
+            yield PrepareProgress()
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    telling = server._with_keepalives(lines())
+    assert await anext(telling) == PrepareProgress()
+    await telling.aclose()
+    await ended.wait()
+
+
+SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16, health=HealthCheck(path=None))
+
+
+class FullDisk(io.StringIO):
+    """A stderr that is redirected to a full disk."""
+
+    def write(self, text: str) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+
+class FakeProgram:
+    """A fake replica that listens immediately and exits when it is stopped."""
+
+    handle = "h"
+    limits_enforced = ()
+
+    def __init__(self) -> None:
+        self.exit_requested: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()
+
+    async def wait_until_listening(self) -> None:
+        return
+
+    async def wait_for_exit(self) -> ReplicaExit:
+        return await self.exit_requested
+
+    async def stop(self, signal: str, grace_s: float) -> None:
+        if not self.exit_requested.done():
+            self.exit_requested.set_result(ReplicaExit(reason="stopped", code=0))
+
+    def explain_not_listening(self) -> str:
+        return ""
+
+
+class FakeDriver:
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        return []
+
+
+async def test_replica_stops_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    place = RuntimeDirectory(tmp_path / "runtime").replica_paths(SPEC.replica_id)
+    place.create(record := ReplicaRecord(spec=SPEC, started_at=1.0, handle="h"))
+    events = ReplicaEventLog("ef" * 16)
+    replica = ManagedReplica(
+        cast(EnvironmentDriver, FakeDriver()), place, record, cast(Any, FakeProgram()), events
+    )
+    replica.start_monitoring(recovered=False)
+    monkeypatch.setattr(ReplicaPaths, "write", refuse)
+    monkeypatch.setattr(ReplicaPaths, "clear_scratch", refuse)
+    monkeypatch.setattr(sys, "stderr", FullDisk())
+    await replica.stop("SIGTERM", 1.0)
+    assert replica.phase == "exited"
+    assert isinstance(events.after(0)[-1], ReplicaExitedEvent)

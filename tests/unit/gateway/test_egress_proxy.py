@@ -1,0 +1,119 @@
+"""The egress proxy connects to the Internet and nowhere else."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+
+import pytest
+
+from colla.gateway import egress_proxy
+from colla.gateway.egress_proxy import (
+    EgressRejectedError,
+    is_external_address,
+    list_local_networks,
+    parse_egress_request,
+    serve_egress,
+)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "127.0.0.1", "127.9.9.9", "10.1.2.3", "172.16.0.1", "192.168.1.1", "169.254.169.254", "100.64.0.1", "0.0.0.0",
+        "224.0.0.1", "255.255.255.255", "::1", "::", "fe80::1", "fd00::1", "fd00:ec2::254", "ff02::1", "::ffff:127.0.0.1",
+        "::ffff:10.0.0.1", "64:ff9b::7f00:1", "64:ff9b::a9fe:a9fe", "2002:7f00:1::", "localhost", "not an address",
+        "fec0::1", "::7f00:1", "::10.0.0.1", "64:ff9b:1::a00:1", "64:ff9b:1:ffff::1",
+    ],
+)  # fmt: skip
+def test_private_addresses_are_blocked(address: str) -> None:
+    assert not is_external_address(address)
+
+
+@pytest.mark.parametrize("address", ["93.184.216.34", "2606:2800:220:1::1", "::ffff:93.184.216.34"])
+def test_public_addresses_are_allowed_except_local_networks(address: str) -> None:
+    assert is_external_address(address)
+    own = [ipaddress.ip_network("93.184.216.0/24"), ipaddress.ip_network("2606:2800:220:1::/64")]
+    assert not is_external_address(address, own)
+
+
+def test_local_networks_include_loopback() -> None:
+    assert any(
+        ipaddress.ip_address("127.0.0.1") in network
+        for network in list_local_networks()
+        if network.version == 4
+    )
+
+
+def test_proxy_requests_are_parsed() -> None:
+    tunnel = parse_egress_request(b"CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n")
+    assert (tunnel.host_name, tunnel.port, tunnel.initial_bytes) == ("example.org", 443, b"")
+    assert parse_egress_request(b"CONNECT [2001:db8::1]:443 HTTP/1.1\r\n\r\n").host_name == "2001:db8::1"
+    plain = parse_egress_request(
+        b"GET http://user:word@example.org/a?b=c HTTP/1.1\r\nHost: elsewhere\r\nProxy-Connection: "
+        b"keep-alive\r\nAccept: */*\r\n\r\n"
+    )
+    assert (plain.host_name, plain.port) == ("example.org", 80)
+    assert plain.initial_bytes == (
+        b"GET /a?b=c HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\nAccept: */*\r\n\r\n"
+    )
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"CONNECT example.org HTTP/1.1", b"GET / HTTP/1.1", b"GET https://x/ HTTP/1.1", b"CONNECT x:99999 HTTP/1.1", b"",
+        b"GET ftp://x/ HTTP/1.1", b"CONNECT x:1 HTTP/2", b"a b c d",
+        b"GET http://x/ HTTP/1.1\r\nA: b\nHost: elsewhere",
+    ],
+)  # fmt: skip
+def test_malformed_requests_are_rejected(head: bytes) -> None:
+    with pytest.raises(EgressRejectedError):
+        parse_egress_request(head + b"\r\n\r\n")
+
+
+async def send_to_proxy(head: bytes, home: tuple[str, ...] = ()) -> bytes:
+    """Return the response of a proxy on a node whose public addresses are `home`."""
+    server = await asyncio.start_server(
+        lambda reader, writer: serve_egress(reader, writer, home), "127.0.0.1", 0
+    )
+    async with server:
+        reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+        writer.write(head)
+        answer = await reader.read(1000)
+        writer.close()
+    return answer
+
+
+async def test_proxy_rejects_local_targets() -> None:
+    for target in ("127.0.0.1:80", "localhost:80", "[::1]:80", "169.254.169.254:80"):
+        assert b"403 Forbidden" in await send_to_proxy(f"CONNECT {target} HTTP/1.1\r\n\r\n".encode()), target
+    assert b"403" in await send_to_proxy(b"CONNECT 93.184.216.34:25 HTTP/1.1\r\n\r\n")
+    assert b"400" in await send_to_proxy(b"CONNECT nowhere HTTP/1.1\r\n\r\n")
+
+
+async def test_own_public_address_is_blocked() -> None:
+    """With hairpin NAT, it would reach forwarded ports or the router's own settings."""
+    home = ("93.184.216.34", "2606:2800:220:1::1")
+    for target in ("93.184.216.34:80", "[2606:2800:220:1::1]:80", "[::ffff:93.184.216.34]:80"):
+        assert b"403 Forbidden" in await send_to_proxy(f"CONNECT {target} HTTP/1.1\r\n\r\n".encode(), home), (
+            target
+        )
+
+
+async def test_bytes_flow_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def shout(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        line = await reader.readline()
+        writer.write(line.upper())
+        writer.close()
+
+    monkeypatch.setattr(egress_proxy, "is_external_address", lambda address, own: address == "127.0.0.1")
+    far = await asyncio.start_server(shout, "127.0.0.1", 0)
+    near = await asyncio.start_server(serve_egress, "127.0.0.1", 0)
+    async with far, near:
+        reader, writer = await asyncio.open_connection(*near.sockets[0].getsockname())
+        writer.write(f"CONNECT 127.0.0.1:{far.sockets[0].getsockname()[1]} HTTP/1.1\r\n\r\n".encode())
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 200 Connected\r\n\r\n"
+        writer.write(b"hello\n")
+        assert await reader.read() == b"HELLO\n"
+        writer.close()

@@ -1,0 +1,130 @@
+"""The LAN gateway: what an access token grants, and what the program then receives."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+
+from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
+from colla.gateway.lan import LAN_ADDRESS, TOKEN_PATH, LanGateway, TokenHolder
+from colla.gateway.server import ListenerConfig
+from colla.gateway.tunnels import SocketStream
+
+AT_HOME = "127.0.0.2"
+HOLDERS = {
+    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10),
+    "all": TokenHolder("all", "circle", (), 1e10),
+}
+BASIC = "Basic " + b64encode(b"me:sesame").decode()
+
+
+async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    head = await reader.readuntil(b"\r\n\r\n")
+    writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(head), head))
+    writer.close()
+
+
+@pytest.fixture
+async def lan() -> AsyncIterator[Any]:
+    program = await asyncio.start_server(mirror, AT_HOME, 0)
+
+    async def tunnel(*_: object) -> SocketStream:
+        return SocketStream(*await asyncio.open_connection(*program.sockets[0].getsockname()))
+
+    opened = {b"wiki": "wiki", b"diary": "diary"}
+    node: Any = SimpleNamespace(
+        locate=lambda name: ResolvedService(
+            name.encode(), name, "circle", (UpstreamLocation(b"r", b"n", "attic", 0),)
+        ),
+        open=tunnel,
+        find_holder=HOLDERS.get,
+        make_caller=lambda *_: TokenCaller(b"proof"),
+        opened=lambda: opened,
+    )
+    with socket.create_server((AT_HOME, 0)) as free:
+        port = free.getsockname()[1]
+    gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
+    await gateway.open([AT_HOME])
+    urls = gateway.list_service_urls(HOLDERS["all"], AT_HOME) | {"front": f"http://{AT_HOME}:{port}"}
+    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=f"colla-pass-{port}=sesame", **urls)
+    await gateway.close()
+    program.close()
+
+
+async def send_request(url: str, method: str = "GET", **headers: str) -> tuple[int, str]:
+    sent = {name.replace("_", "-"): value for name, value in headers.items()}
+    async with (
+        aiohttp.TCPConnector(local_addr=(AT_HOME, 0)) as here,
+        aiohttp.request(method, url, headers=sent, allow_redirects=False, connector=here) as answer,
+    ):
+        return answer.status, f"{answer.headers}{await answer.text()}"
+
+
+async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
+    for url in (lan.primary_container, lan.wiki):
+        for headers in (
+            {},
+            {"Accept": "text/html"},
+            {"Authorization": "Basic é"},
+            {"Cookie": lan.cookie + "x"},
+        ):
+            status, text = await send_request(url, **headers)
+            assert status in (401, 403) and "wiki" not in text and "circle" not in text
+    _, listed = await send_request(lan.primary_container, Cookie=lan.cookie)
+    assert lan.wiki in listed and "diary" not in listed and "<phone>" not in listed
+    assert (await send_request(lan.diary, Cookie=lan.cookie))[0] == 401
+    status, text = await send_request(lan.primary_container, Host="colla.local")
+    assert status == 307 and lan.primary_container in text
+
+
+async def test_token_is_stripped_but_app_credentials_are_kept(lan: Any) -> None:
+    status, seen = await send_request(lan.wiki, "PUT", Authorization=BASIC)
+    assert status == 200 and "Authorization" not in seen
+    _, seen = await send_request(
+        lan.wiki, Cookie=f"own=1;{lan.cookie}; colla-pass-1=sesame", Authorization="Bearer own"
+    )
+    assert "own=1" in seen and "Bearer own" in seen and "sesame" not in seen
+
+
+async def test_cross_service_requests_are_rejected(lan: Any) -> None:
+    own, other = lan.wiki.rstrip("/"), lan.diary.rstrip("/")
+    status, seen = await send_request(own, "POST", Cookie=lan.cookie, Origin=own)
+    assert status == 200 and "Cross-Origin-Resource-Policy" in seen and "frame-ancestors" in seen
+    for url, method, headers in (
+        (own, "POST", {}),
+        (own, "POST", {"Origin": "null"}),
+        (own, "POST", {"Origin": other, "Authorization": BASIC}),
+        (own, "GET", {"Origin": other}),
+        (own, "GET", {"Upgrade": "websocket", "Connection": "Upgrade"}),
+        (own + TOKEN_PATH, "POST", {"Origin": other}),
+    ):
+        assert "cross_site_request" in (await send_request(url, method, Cookie=lan.cookie, **headers))[1]
+
+
+async def test_token_from_outside_the_lan_needs_https(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (
+        "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC, X_Forwarded_For="192.88.99.1"))[1]
+    )
+    assert (await send_request(lan.wiki, Authorization=BASIC, X_Forwarded_Proto="https"))[0] == 200
+    monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
+    for headers in ({}, {"X_Forwarded_Proto": "https"}):
+        assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC, **headers))[1]
+        assert "wiki" not in (await send_request(lan.primary_container, Authorization=BASIC, **headers))[1]
+
+
+async def test_ports_track_tokens_and_addresses(lan: Any) -> None:
+    del lan.opened[b"diary"]
+    for ips, shut in (([AT_HOME], lan.diary), ([], lan.wiki), ([], lan.primary_container)):
+        await lan.gateway.reconcile(ips)
+        with pytest.raises(aiohttp.ClientConnectorError):
+            await send_request(shut)
+    await lan.gateway.reconcile([AT_HOME])
+    assert (await send_request(lan.primary_container, Cookie=lan.cookie))[0] == 200

@@ -1,0 +1,83 @@
+"""URL rewriting lets a program with a fixed base URL be used at another address."""
+
+from __future__ import annotations
+
+import pytest
+from aiohttp import web
+
+from colla.gateway.http1 import UpstreamResponseHead
+from colla.gateway.url_rewrite import UrlRewriter
+
+BASE_URL, PHONE = "https://blog.example.org", "http://192.168.1.5:20001"
+PAGE = (
+    r'<a href="{at}/a"><img srcset="{at}/1 2x, {at}/2 3x"><script>x={{"api":"{escaped}\/api",'
+    r'"draft":"<a href=\"https:\/\/blog.example.org\">"}}</script><input value="https://blog.example.org">'
+    r'<a href="https://blog.example.org.evil/">see https://blog.example.org'
+)
+
+
+def page_at(address: str) -> str:
+    return PAGE.format(at=address, escaped=address.replace("/", "\\/"))
+
+
+@pytest.mark.parametrize("times", [1, 2000])
+async def test_urls_are_rewritten_in_both_directions(access, group, times):
+    seen = {}
+
+    async def program(request: web.Request) -> web.Response:
+        seen.update(request.headers)
+        headers = {"Location": f"{BASE_URL}/in?next={BASE_URL}/"}
+        return web.Response(text=page_at(BASE_URL) * times, content_type="text/html", headers=headers)
+
+    group.locate_only(await group.add(program), home=BASE_URL)
+    asked = f"http://blog.localhost:{access.port}"
+    headers = {"Origin": asked, "Referer": f"{asked}/form", "Accept": "text/html"}
+    async with access.ask(method="POST", headers=headers) as answer:
+        assert answer.headers["Location"] == f"{asked}/in?next={BASE_URL}/"
+        assert await answer.text() == page_at(asked) * times
+    assert (seen["Host"], seen["Origin"], seen["Referer"]) == (
+        "blog.example.org",
+        BASE_URL,
+        f"{BASE_URL}/form",
+    )
+    assert (seen["X-Forwarded-Host"], seen["X-Forwarded-Proto"]) == ("blog.example.org", "https")
+    async with access.ask() as answer:
+        assert await answer.text() == page_at(BASE_URL) * times, "what a program fetches stays as it is"
+
+
+def test_page_is_rewritten_at_any_split():
+    page = page_at(BASE_URL).encode()
+    for at in range(len(page)):
+        one = UrlRewriter(BASE_URL, PHONE)
+        assert (
+            one.rewrite_body(page[:at], last=False) + one.rewrite_body(page[at:], last=True)
+            == page_at(PHONE).encode()
+        )
+
+
+@pytest.mark.parametrize("origin", [BASE_URL, PHONE + "0", PHONE + "@evil.example", "https://evil.example"])
+def test_foreign_origin_is_never_rewritten_to_the_base_url(origin):
+    assert (
+        not UrlRewriter(BASE_URL, PHONE)
+        .rewrite_request_headers([("Origin", origin)])[0][1]
+        .startswith(BASE_URL)
+    )
+
+
+def test_cookie_attributes_are_adapted_to_the_client_url():
+    head = UpstreamResponseHead(200, "", [("Set-Cookie", "a=1; Domain=blog.example.org; Secure; HttpOnly")])
+    assert UrlRewriter(BASE_URL, PHONE).rewrite_response_headers(head) == [("Set-Cookie", "a=1; HttpOnly")]
+    assert UrlRewriter(BASE_URL, "https://other.example").rewrite_response_headers(head) == [
+        ("Set-Cookie", "a=1; Secure; HttpOnly")
+    ]
+
+
+@pytest.mark.parametrize("link", [BASE_URL, ""])
+async def test_absolute_links_are_found_behind_a_redirect(access, group, link):
+    async def program(request: web.Request) -> web.Response:
+        if request.path == "/":
+            raise web.HTTPFound(f"{BASE_URL}/login")
+        return web.Response(text=f'<a href="{link}/a">')
+
+    group.locate_only(await group.add(program), home=BASE_URL)
+    assert await access.gateway.links_to_base_url("blog") == bool(link)

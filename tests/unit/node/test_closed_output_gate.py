@@ -1,0 +1,24 @@
+"""An output gate that is closed during a primary election delays callers instead of rejecting them."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest.mock import AsyncMock, Mock
+
+from colla.gateway.interface import ServiceCaller
+from colla.gateway.port_forward import PortForwardManager
+from colla.model.service import Service, Specification
+from colla.node import service_access
+
+
+async def test_service_call_waits_for_output_gate_to_open(monkeypatch):
+    monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
+    core, data = Mock(), Mock(closed=Mock(side_effect=["it asks for the pen", ""]))
+    core.catalogue.service.return_value = Service(b"s", Specification("notes", "process"), True, 1)
+    located = Mock(locations=[Mock(node=core.identity.node, near=0.0)])
+    resolver = Mock(locate=lambda _: located, locate_fresh=AsyncMock(return_value=located))
+    forwards = PortForwardManager(
+        resolver, service_access.NodeTunnels(lambda: core, None, None, data), Random(1)
+    )
+    await (await forwards.connect("notes", ServiceCaller(b"other"))).abort()
+    assert (data.closed.call_count, connect.await_count) == (2, 1)

@@ -1,0 +1,130 @@
+"""The dashboard on the local gateway listener: what it serves, and to whom."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+from waiting import eventually
+
+from colla.api import types
+from colla.dashboard.server import ALLOWED_ROUTES, STATIC_DIRECTORY, DashboardServer
+from colla.gateway.interface import ResolvedService
+from colla.node.api import ROUTES
+from colla.node.api.routes import ApiCall, ApiRoute, RouteTable
+from colla.node.service_access import GatewayListeners
+
+DASHBOARD_HEADERS = {"X-Colla-Dashboard": "1"}
+
+
+class EmptyResolver:
+    """A resolver that knows no services."""
+
+    def locate(self, host_name: str) -> ResolvedService | None:
+        return None
+
+    async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
+        return None
+
+    def list_services(self) -> list[Any]:
+        return []
+
+
+Ask = Callable[..., Awaitable[tuple[int, str]]]
+done: list[str] = []
+routes = RouteTable()
+
+
+@routes.delete("invites/{id}")
+async def revoke(call: ApiCall[None]) -> types.EmptyResponse:
+    """Block until the test lets the request finish."""
+    done.append("begun")
+    await eventually(lambda: "go on" in done)
+    done.append(call.path["id"])
+    return types.EmptyResponse()
+
+
+@pytest.fixture
+async def ask(tmp_path: Path) -> AsyncIterator[Ask]:
+    """Yield a function that sends requests to the local listener of a node without a group."""
+    nothing: Any = EmptyResolver()
+    node: Any = SimpleNamespace(directory=tmp_path)
+    mine: list[ApiRoute[Any, Any]] = [*routes, *ROUTES]
+    listeners = GatewayListeners(nothing, nothing, print, DashboardServer(mine, node).handle_request)
+    await listeners.open_local(0, fixed=True)
+    async with aiohttp.ClientSession() as session:
+
+        async def ask(path: str, method: str = "GET", **options: Any) -> tuple[int, str]:
+            from yarl import URL
+
+            headers = {"Host": "localhost"} | options.pop("headers", {})
+            url = URL(f"http://{listeners.address}{path}", encoded=True)
+            async with session.request(method, url, headers=headers, **options) as answer:
+                if not path.startswith("/api"):
+                    assert (
+                        "script-src 'self'" in answer.headers.get("Content-Security-Policy", "")
+                        or answer.status > 200
+                    )
+                return answer.status, await answer.text()
+
+        yield ask
+    await listeners.close()
+
+
+async def test_only_dashboard_files_are_served(ask: Ask) -> None:
+    status, page = await ask("/")
+    assert status == 200 and "app.js" in page
+    for path in STATIC_DIRECTORY.glob("*.js"):
+        assert await ask(f"/{path.name}") == (200, path.read_text("utf-8"))
+    for path in (
+        "/../page.py",
+        "/%2e%2e/node/page.py",
+        "/..%2fnode%2fpage.py",
+        "/vendor/%2e%2e/%2e%2e/__init__.py",
+        "//etc/passwd",
+        "/vendor",
+    ):
+        assert (await ask(path))[0] == 404, path
+    assert (await ask("/", "POST"))[0] == 405
+
+
+async def test_api_accepts_only_same_origin_requests_to_allowed_routes(ask: Ask) -> None:
+    code = {"text": "colla"}
+    assert (await ask("/api/qr", "POST", json=code, headers=DASHBOARD_HEADERS))[0] == 200
+    # Another site cannot send the header without a CORS preflight, and a link sends no such header.
+    assert (await ask("/api/qr", "POST", json=code))[0] == 403
+    for site in ("cross-site", "same-site", "none"):
+        assert (await ask("/api/environments", headers=DASHBOARD_HEADERS | {"Sec-Fetch-Site": site}))[
+            0
+        ] == 403
+    assert (await ask("/api/qr", "OPTIONS", headers={"Origin": "http://evil.example"}))[0] == 403
+    for method, path in (
+        ("GET", "doctor"),
+        ("POST", "environments"),
+        ("POST", "objects"),
+        ("POST", "services/blog/exec"),
+    ):
+        assert (await ask(f"/api/{path}", method, headers=DASHBOARD_HEADERS))[0] == 404, path
+
+
+def test_allowed_routes_exist_and_take_no_commands_or_paths() -> None:
+    there = {f"{route.method} {route.path}": route for route in ROUTES}
+    assert set(there) >= ALLOWED_ROUTES
+    for name in ALLOWED_ROUTES:
+        fields = getattr(there[name].request_type, "__struct_fields__", ())
+        assert not {"command", "path", "target"}.intersection(fields), name
+
+
+async def test_request_completes_after_browser_disconnects(ask: Ask) -> None:
+    done.clear()
+    asking = asyncio.ensure_future(ask("/api/invites/a%20b", "DELETE", headers=DASHBOARD_HEADERS))
+    await eventually(lambda: "begun" in done)
+    asking.cancel()
+    await asyncio.wait([asking])
+    done.append("go on")
+    await eventually(lambda: "a b" in done, "the ticket is revoked")

@@ -1,0 +1,48 @@
+"""The files of running replicas are verified periodically in the background."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import pytest
+from hardware_faults import flip_bit
+from waiting import eventually
+
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import CoreEvent, ReplicaExited
+from colla.model.ids import ReplicaId, ServiceId
+from colla.node import diagnostics
+from colla.node.object_store import ObjectStore
+from colla.node.replicas import ReplicaManager, TrackedReplica
+
+REPLICA = ReplicaId(b"r" * 16)
+
+
+async def test_modified_file_stops_replica_but_added_file_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnostics, "VERIFY_INTERVAL_S", 0.001)
+    monkeypatch.setattr(diagnostics, "VERIFY_DUTY_CYCLE", 1.0)
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "page").write_text("we sing")
+    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, print)
+    told: list[CoreEvent | LocalEvent] = []
+    files = (await store.put(tmp_path / "site")).object
+    served = await store.materialize(files, tmp_path / "artifacts" / "static" / files.hex())
+    replicas = cast(Any, ReplicaManager(tmp_path, store, told.append, lambda: False))
+    replicas._clients["static"], replicas._endpoints[REPLICA] = AsyncMock(), None
+    replicas._tracked[REPLICA] = TrackedReplica("static", ServiceId(b"s" * 16), 1, files.hex())
+    verifying = asyncio.create_task(diagnostics.CorruptionMonitor(told.append).verify_periodically(replicas))
+    try:
+        served.chmod(0o755)
+        (served / "added").touch()
+        assert not await replicas.verify()
+        flip_bit(served / "page", 0)
+        await eventually(lambda: len(told) == 2)
+        assert isinstance(told[0], ReplicaExited) and not served.exists()
+    finally:
+        verifying.cancel()
+        await store.close()

@@ -1,0 +1,265 @@
+"""A node's gateway listeners, and the socket through which replicas reach services and the internet."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import socket
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import msgspec
+import pytest
+
+from colla.core.contract.effects import LocalEvent
+from colla.gateway.interface import (
+    ByteStream,
+    CallerClaim,
+    ListedService,
+    ResolvedService,
+    ServiceCaller,
+    TunnelError,
+)
+from colla.gateway.port_forward import PortForwardManager
+from colla.gateway.tunnels import SocketStream
+from colla.model.contribution import Contribution, check_policy
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.service import EGRESS_USE, SignedSpecification
+from colla.node.service_access import GatewayListeners, parse_gateway_address
+from colla.node.workload_api import EgressServer
+
+
+class FakeResolver:
+    """A resolver that knows one private service, and whose tunnels all fail."""
+
+    private = ResolvedService(ServiceId(b"s"), "diary", "circle", ())
+
+    def locate(self, host_name: str) -> ResolvedService | None:
+        return self.private if host_name == "diary" else None
+
+    def locate_domain(self, domain: str) -> ResolvedService | None:
+        return None
+
+    async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
+        return self.locate(host_name)
+
+    def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
+        pass
+
+    def list_services(self) -> Sequence[ListedService]:
+        return [ListedService("diary", "diary", 0, 1, True, False)]
+
+    async def open(
+        self,
+        node: NodeId,
+        service: ServiceId,
+        replica: ReplicaId,
+        caller: CallerClaim,
+        port: int | None = None,
+    ) -> ByteStream:
+        raise TunnelError("unreachable")
+
+
+def free_port() -> int:
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        port: int = taken.getsockname()[1]
+        return port
+
+
+async def get(port: int, host: str) -> tuple[int, str]:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.get(f"http://127.0.0.1:{port}/", headers={"Host": host}) as response,
+    ):
+        return response.status, await response.text()
+
+
+async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
+    resolver, port = FakeResolver(), free_port()
+    listeners = GatewayListeners(resolver, resolver, print)
+    try:
+        await listeners.open_local(0, fixed=True)
+        own = int(listeners.address.rpartition(":")[2])
+        await listeners.contribute(f"127.0.0.1:{port}")
+        assert (await get(own, "diary.localhost"))[0] == 503
+        # From outside, a private service is indistinguishable from a missing one.
+        private = await get(port, "diary.localhost")
+        unknown = await get(port, "sesame.localhost")
+        assert private == (404, unknown[1].replace("sesame", "diary"))
+        await listeners.contribute("")
+        with pytest.raises(aiohttp.ClientConnectorError):
+            await get(port, "localhost")
+    finally:
+        await listeners.close()
+
+
+async def test_busy_port_fails_if_fixed_and_otherwise_moves_with_event() -> None:
+    resolver = FakeResolver()
+    told: list[LocalEvent] = []
+    listeners = GatewayListeners(resolver, resolver, told.append)
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        port = taken.getsockname()[1]
+        try:
+            with pytest.raises(CollaError, match="port"):
+                await listeners.open_local(port, fixed=True)
+            await listeners.open_local(port, fixed=False)
+            assert listeners.address != f"127.0.0.1:{port}"
+            assert [
+                (one.kind, str(port) in one.text, listeners.address[10:] in one.text) for one in told
+            ] == [("gateway_moved", True, True)]
+        finally:
+            await listeners.close()
+
+
+async def test_listeners_also_bind_ipv6_loopback() -> None:
+    try:
+        taken = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this computer has no IPv6 on loopback")
+    told: list[LocalEvent] = []
+    listeners, forwards = (
+        GatewayListeners(FakeResolver(), FakeResolver(), told.append),
+        PortForwardManager(FakeResolver(), FakeResolver(), Random(1)),
+    )
+    try:
+        await listeners.open_local(taken.getsockname()[1], fixed=False)
+        assert [one.kind for one in told] == ["gateway_moved"]
+        port = int(listeners.address.rpartition(":")[2])
+        for held in (port, (await forwards.open("diary", 0)).port):
+            with pytest.raises(OSError, match="in use"):
+                socket.create_server(("::1", held), family=socket.AF_INET6).close()
+        async with aiohttp.request("GET", f"http://[::1]:{port}/") as answer:
+            assert answer.status == 200, "the member is known there, too"
+    finally:
+        taken.close()
+        await listeners.close()
+        await forwards.close()
+
+
+@pytest.mark.parametrize("text", ["80", ":80", "0.0.0.0:", "0.0.0.0:0", "0.0.0.0:70000", "0.0.0.0:http"])
+def test_invalid_gateway_address_is_rejected(text: str) -> None:
+    with pytest.raises(CollaError, match="no address for a gateway"):
+        parse_gateway_address(text)
+
+
+OWNER = MemberId(b"m" * 32)
+
+
+def specification(*uses: str) -> SignedSpecification:
+    return SignedSpecification(
+        name="front",
+        owner=OWNER,
+        version=1,
+        object=ObjectId(b"o" * 32),
+        object_bytes=1,
+        environment="process",
+        uses=uses,
+    )
+
+
+async def connect_service(name: str, asks: CallerClaim) -> SocketStream:
+    """Connect to the service `back`, which echoes a line in upper case."""
+    assert asks == ServiceCaller(ServiceId(b"s"))
+    if name != "back":
+        raise TunnelError("unreachable")
+
+    async def shout(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write((await reader.readline()).upper())
+        writer.close()
+
+    back = await asyncio.start_server(shout, "127.0.0.1", 0)
+    return SocketStream(*await asyncio.open_connection(*back.sockets[0].getsockname()))
+
+
+@pytest.fixture
+async def open_socket() -> AsyncIterator[Any]:
+    listeners = []
+    # A socket path is limited to about 100 bytes, and pytest's temporary directories are too deep.
+    directory = Path(tempfile.mkdtemp(prefix="colla-test-", dir="/tmp"))
+
+    async def make(*uses: str, contribution: Contribution | None = None) -> Path:
+        known = SimpleNamespace(id=ServiceId(b"s"), specification=specification(*uses))
+        core: Any = SimpleNamespace(
+            catalogue=SimpleNamespace(service=lambda service: known),
+            contribution=contribution or Contribution(),
+        )
+        replicas: Any = SimpleNamespace(
+            image_dir=directory,
+            find_by_token=lambda token: (ReplicaId(b"r"), ServiceId(b"s")) if token == "right" else None,
+        )
+        listener = EgressServer(
+            lambda: core, replicas, connect_service, tuple, SimpleNamespace(volume=lambda service: False)
+        )
+        listeners.append(listener)
+        await listener.open()
+        return directory / "group" / "ways.sock"
+
+    yield make
+    for listener in listeners:
+        await listener.close()
+    shutil.rmtree(directory)
+
+
+async def ask(socket: Path, first: str, then: bytes = b"hello\n") -> bytes:
+    reader, writer = await asyncio.open_unix_connection(socket)
+    writer.write(first.encode() + b"\n" + then)
+    try:
+        return await reader.read(1000)
+    except ConnectionError:
+        return b""
+    finally:
+        writer.close()
+
+
+async def test_replica_reaches_only_services_that_it_declares(open_socket: Any) -> None:
+    socket = await open_socket("back", "gone", "secret:word")
+    assert await ask(socket, "right back") == b"HELLO\n"
+    for refused in (
+        "wrong back",
+        "right gone",
+        "right other",
+        "right",
+        "",
+        "right secret:word",
+        "right " + EGRESS_USE,
+    ):
+        assert await ask(socket, refused) == b"", refused
+
+
+async def test_egress_needs_declaration_and_node_permission(open_socket: Any) -> None:
+    request = b"CONNECT 127.0.0.1:1 HTTP/1.1\r\n\r\n"
+    lets_out = Contribution(egress=True)
+    assert await ask(await open_socket(EGRESS_USE), "right " + EGRESS_USE, request) == b""
+    assert await ask(await open_socket("back", contribution=lets_out), "right " + EGRESS_USE, request) == b""
+    answer = await ask(await open_socket(EGRESS_USE, contribution=lets_out), "right " + EGRESS_USE, request)
+    assert b"403 Forbidden" in answer
+
+
+def test_node_without_egress_refuses_service_that_needs_it() -> None:
+    wants = specification(EGRESS_USE)
+    refused = check_policy(Contribution(), OWNER, wants, "ana", None)
+    assert refused is not None and refused.code == "outgoing"
+    assert check_policy(Contribution(egress=True), OWNER, wants, "ana", None) is None
+    assert check_policy(Contribution(), OWNER, specification("back"), "ana", None) is None
+
+
+def test_unset_egress_is_omitted_from_encoding() -> None:
+    assert b"outgoing" not in msgspec.msgpack.encode(Contribution())
+    assert not msgspec.msgpack.decode(msgspec.msgpack.encode(Contribution()), type=Contribution).allows_egress
+    assert msgspec.toml.decode(
+        msgspec.toml.encode(Contribution(egress=True)), type=Contribution
+    ).allows_egress
+
+
+def test_invalid_names_in_uses_are_ignored() -> None:
+    uses = ("back", "back--ana", "a b", "x\ny", "A", "secret:word", EGRESS_USE)
+    assert specification(*uses).services_used == ("back", "back--ana")

@@ -1,0 +1,75 @@
+"""Repeated power loss during writes leaves each volume replica with a complete, acknowledged state."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import sys
+from pathlib import Path
+from random import Random
+
+import power
+import pytest
+from volume_replicas import apply_changes, file, three_hosts
+
+from colla.capture.protocol import FileChange, PathDeletion
+from colla.core.contract.effects import FenceVolume
+from colla.node.volumes import store, volume_replica
+
+pytestmark = pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
+
+
+def state(number: int) -> list[FileChange]:
+    rng = Random(number)
+    return [
+        PathDeletion(b"%d" % (number - 1)),
+        *file(b"%d" % number, b"x"),
+        *file(b"f", rng.randbytes(rng.choice([9, 9000, 400_000]))),
+    ]
+
+
+async def write_forever(base: Path) -> None:
+    volume_replica.MAINTENANCE_INTERVAL_S = volume_replica.RECENT_S = 0.02
+    async with three_hosts(base) as homes:
+        await homes[0].become_primary(*homes[1:])
+        program = await homes[0].launch()
+        await homes[0].wait_replicated_to(*homes)
+        for number in itertools.count(homes[0].volume_replica.head.position.number + 1):
+            await program.commit(*state(number))
+            print(*(homes[0].acked[home.node].number for home in homes), flush=True)
+
+
+async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -> bool:
+    """Cut the power during writes, and return whether every node kept what it had acknowledged."""
+    rng, paths = Random(seed), f"PYTHONPATH={os.pathsep.join(sys.path)}"
+    command = [*power.track_writes_prefix(base), paths, sys.executable, __file__, str(base), *more]
+    child = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    try:
+        lines = [await child.stdout.readline() for _ in range(commits)]
+        await asyncio.sleep(rng.random() / 50)  # The power may fail at any moment.
+    finally:
+        child.kill()
+    told = (lines[-1] + (await child.communicate())[0]).split(b"\n")[-2].split()
+    power.lose_unsynced(base, rng if seed % 2 else None)
+    async with three_hosts(base) as homes:
+        has = [(await home.do(FenceVolume, b"")).contents.position.number for home in homes]
+        for home, number in zip(homes, has, strict=True):
+            assert await home.tree() == apply_changes({}, state(number) if number else [])
+    return all(number >= int(said) for number, said in zip(has, told, strict=True))
+
+
+@pytest.mark.parametrize("failures", [2, pytest.param(30, marks=pytest.mark.nightly)])
+async def test_acknowledged_writes_survive_power_loss(tmp_path: Path, failures: int) -> None:
+    for seed in range(failures):
+        assert await survives_power_loss(tmp_path, seed, 5 + seed)
+
+
+async def test_acknowledged_writes_are_lost_without_sync(tmp_path: Path) -> None:
+    assert not await survives_power_loss(tmp_path, 0, 2, "careless")
+
+
+if __name__ == "__main__":
+    if "careless" in sys.argv:
+        store.VolumeStore.sync = lambda self: None
+    asyncio.run(write_forever(Path(sys.argv[1])))

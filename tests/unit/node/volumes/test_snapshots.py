@@ -1,0 +1,409 @@
+"""Volume snapshots: packs, tar export and import, retention, and the snapshot service."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import subprocess
+import tarfile
+import tracemalloc
+from random import Random
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+import zstandard
+from msgspec.structs import replace
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    FILE,
+    PAGE_BYTES,
+    SYMLINK,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+    encode,
+)
+from colla.core.contract.roles import Role
+from colla.core.contract.views import MemberInfo
+from colla.core.objects.names import ObjectNameBody
+from colla.core.services.requests import RemoveService
+from colla.model.errors import CollaError
+from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSpecification
+from colla.model.volume import NO_POSITION, VolumeReplicaStatus
+from colla.node.object_store import ObjectStore
+from colla.node.volumes.snapshots import packs
+from colla.node.volumes.snapshots.retention import (
+    DAY_S,
+    HOUR_S,
+    WEEK_S,
+    SnapshotMetadata,
+    VolumeSnapshot,
+    select_expired,
+)
+from colla.node.volumes.snapshots.rpc import SnapshotChannel, SnapshotRequest, SnapshotResponse, TreeChunk
+from colla.node.volumes.snapshots.service import SnapshotService
+from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
+from colla.node.volumes.snapshots.tree_stream import validated_changes
+
+NOISE = Random(1).randbytes(3 << 20)
+ODD = b"data/\xff\n\\" + b"x" * 200
+TOP = FileEntry(b"data", DIRECTORY, 0o700, 999, 70)
+
+
+def file(path: bytes, content: bytes) -> list:
+    step = 5 * PAGE_BYTES
+    pages = [
+        PageWrite(path, at // PAGE_BYTES, content[at : at + step]) for at in range(0, len(content), step)
+    ]
+    entry = FileEntry(path, FILE, 0o640, 999, 70, 1_700_000_000_123_456_789, len(content))
+    return [entry, *(one for one in pages if one.data.strip(b"\0"))]
+
+
+EDGE_CASE_TREE = [
+    TOP,
+    FileEntry(b"data/empty", DIRECTORY, 0o1777),
+    FileEntry(b"data/link", SYMLINK, 0o777, target=b"/etc/\xfe"),
+    *file(b"data/nothing", b""),
+    *file(ODD, b"my diary"),
+    *file(b"data/large", NOISE + b"end"),
+    *file(b"data/holes", bytes(200_000) + b"middle" + bytes(200_000)),
+]
+
+
+async def as_stream(changes):
+    for change in changes:
+        yield change
+
+
+async def collect_tree(tree) -> dict:
+    found = {}
+    async for change in validated_changes(tree):
+        if isinstance(change, FileEntry):
+            content = found[change] = bytearray(change.size)
+        else:
+            start = change.first_page * PAGE_BYTES
+            content[start : start + len(change.data)] = change.data
+    return found
+
+
+@pytest.fixture
+async def store(tmp_path):
+    opened = await ObjectStore.open(tmp_path / "objects", 1 << 30, print)
+    yield opened
+    await opened.close()
+
+
+@pytest.fixture
+def pack(store, tmp_path, monkeypatch):
+    """Return a function that packs a tree incrementally and checks that it unpacks unchanged."""
+    monkeypatch.setattr(packs, "PACK_BYTES", 2 << 20)
+
+    async def put(path):
+        content = path.read_bytes()
+        assert b"my diary" not in content and NOISE[:32] not in content
+        return (await store.put(path)).object
+
+    async def packed(changes, before=None):
+        old = packs.reusable_blocks(
+            before or packs.SnapshotIndex(), [one.object for one in store.list_objects()]
+        )
+        index = await packs.SnapshotWriter(old, tmp_path / "scratch", put).run(as_stream(changes), 0)
+        index = packs.decode_index(packs.encode_index(index))
+        assert await collect_tree(packs.SnapshotReader(index, store).read_tree()) == await collect_tree(
+            as_stream(changes)
+        )
+        return index
+
+    return packed
+
+
+async def test_incremental_snapshot_stores_only_changes(pack):
+    first = await pack(EDGE_CASE_TREE)
+    second = await pack([*EDGE_CASE_TREE, *file(b"data/again", b"?" + NOISE[1:])], first)
+    (new,) = set(second.packs) - set(first.packs)
+    assert len(first.packs) == 2 and new.size_bytes < BLOCK_BYTES + 100
+
+
+async def test_lost_or_mostly_unused_packs_are_not_reused(pack, store):
+    first = await pack(EDGE_CASE_TREE)
+    await store.delete(first.packs[0].object)
+    little = [TOP, *file(b"data/large", NOISE[:BLOCK_BYTES])]
+    shrunk = await pack(little, await pack(EDGE_CASE_TREE, first))
+    assert (await pack(little, shrunk)).packs[0].size_bytes < 2 * BLOCK_BYTES < shrunk.packs[0].size_bytes
+
+
+async def test_small_packs_are_compacted(pack, monkeypatch):
+    monkeypatch.setattr(packs, "SMALL_MAX", 2)
+    index, changes, counts = None, [TOP], []
+    for number in range(5):
+        changes += file(b"data/%d" % number, b"%d" % number)
+        index = await pack(changes, index)
+        counts.append(len(index.packs))
+    assert counts == [1, 2, 3, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "lie", [{"pack": 1}, {"offset": 99}, {"place": 2**40}, {"hash": bytes(packs.HASH_BYTES)}]
+)
+async def test_invalid_index_is_rejected(pack, store, lie):
+    index = await pack([TOP, *file(ODD, b"text")])
+    index.entries[1].blocks[0] = replace(index.entries[1].blocks[0], **lie)
+    with pytest.raises(CollaError, match="cannot be used"):
+        await collect_tree(
+            packs.SnapshotReader(packs.decode_index(packs.encode_index(index)), store).read_tree()
+        )
+
+
+def of_blocks(count: int) -> packs.SnapshotIndex:
+    blocks = dict.fromkeys(range(count), packs.PackedBlock(bytes(packs.HASH_BYTES), 0, 0, 0, 1))
+    return packs.SnapshotIndex(
+        (packs.SnapshotPack(bytes(32), 1, bytes(32)),), (packs.IndexedFile(b"", blocks),)
+    )
+
+
+@pytest.mark.parametrize("many", ["blocks", "entries", "secrets"])
+def test_index_bomb_is_rejected_with_bounded_memory(many):
+    if many == "blocks":
+        index = of_blocks(400_000)
+    elif many == "entries":
+        index = packs.SnapshotIndex(entries=(packs.IndexedFile(b"", {}),) * 1_000_000)
+    else:
+        index = packs.SnapshotIndex(
+            secrets=(EncryptedSecret("A", b"", (), b"", 0, b"", (b"ab",) * 2_000_000),)
+        )
+    plain = msgspec.msgpack.encode(index)
+    packed = zstandard.compress(plain)
+    tracemalloc.start()
+    try:
+        with pytest.raises(CollaError, match="cannot be used"):
+            packs.decode_index(packed)
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(plain)
+    finally:
+        tracemalloc.stop()
+
+
+def test_index_limit_scales_with_volume_size_limit():
+    index = of_blocks(400_000)
+    assert packs.decode_index(packs.encode_index(index), 400_000 * BLOCK_BYTES) == index
+
+
+async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
+    target = tmp_path / "out.tar"
+    forged = file(SECRETS_FILE, b'{"KEY": "by the program"}')
+    assert (await write_archive(target, as_stream(EDGE_CASE_TREE + forged), {"KEY": "sesame"}, ["/data"]))[
+        0
+    ] == 4
+    assert target.stat().st_mode & 0o777 == 0o600
+    await asyncio.to_thread(
+        subprocess.run, ["tar", "xf", target, "--no-same-owner", "-C", tmp_path], check=True
+    )
+    assert (tmp_path / os.fsdecode(ODD)).read_bytes() == b"my diary" and (tmp_path / "data/empty").is_dir()
+    archive = VolumeArchive(target, ["/data"], keep_owners=True)
+    assert archive.secrets == {"KEY": "sesame"}
+    assert await collect_tree(archive.read_tree()) == await collect_tree(as_stream(EDGE_CASE_TREE))
+    archive.close()
+    with pytest.raises(CollaError, match="exists already"):
+        await write_archive(target, as_stream([]), {}, ["/data"])
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        FileEntry(b"data/link/passwd", FILE),
+        FileEntry(b"data/link", DIRECTORY),
+        FileEntry(b"data/..", DIRECTORY),
+        PageWrite(b"data/nothing", 0, b"x"),
+        PathDeletion(b"data"),
+    ],
+)
+async def test_export_rejects_unsafe_entries_and_leaves_no_partial_file(tmp_path, lie):
+    with pytest.raises(CollaError, match="cannot be used"):
+        await write_archive(tmp_path / "out.tar", as_stream([*EDGE_CASE_TREE[:4], lie]), {}, ["/data"])
+    assert not list(tmp_path.iterdir())
+
+
+async def test_export_confines_paths_and_strips_setuid_bits(
+    tmp_path,
+):
+    planted = [
+        *file(b".bashrc", b"evil"),
+        FileEntry(b".colla", SYMLINK, target=b"/"),
+        TOP,
+        FileEntry(b"data/sh", FILE, 0o6755),
+    ]
+    await write_archive(tmp_path / "out.tar", as_stream(planted), {}, ["/data"])
+    with tarfile.open(tmp_path / "out.tar") as tar:
+        assert [name for name in tar.getnames() if not name.startswith(".colla/")] == ["data", "data/sh"]
+        assert (
+            tar.getmember("data/sh").mode == 0o755 and tar.extractfile(tar.getmembers()[0]).read() == b"evil"
+        )
+    VolumeArchive(tmp_path / "out.tar", ["/data"], keep_owners=True).close()
+
+
+@pytest.mark.parametrize("said", [{"comment": "x" * (2 << 20)}, {"mtime": "1e99999"}], ids=["long", "late"])
+def test_tar_with_extreme_headers_is_rejected(tmp_path, said):
+    info = tarfile.TarInfo("data/a")
+    info.pax_headers = said
+    with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
+        tar.addfile(info)
+    with pytest.raises(CollaError, match="beyond all bounds"):
+        VolumeArchive(tmp_path / "a.tgz", ["/data"], keep_owners=False)
+
+
+async def test_handmade_tar_can_be_imported(tmp_path):
+    (tmp_path / "var/db").mkdir(parents=True)
+    (tmp_path / "var/db/a").write_text("same")
+    (tmp_path / "var/db/b").hardlink_to(tmp_path / "var/db/a")
+    await asyncio.to_thread(
+        subprocess.run, ["tar", "czf", "own.tgz", "--owner=1000", "./var/db"], cwd=tmp_path, check=True
+    )
+    archive = VolumeArchive(tmp_path / "own.tgz", ["/var/db"], keep_owners=False)
+    found = {
+        (entry.path, entry.uid, bytes(content))
+        for entry, content in (await collect_tree(archive.read_tree())).items()
+    }
+    archive.close()
+    assert found == {
+        (b"var", 0, b""),
+        (b"var/db", 0, b""),
+        (b"var/db/a", 0, b"same"),
+        (b"var/db/b", 0, b"same"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "length", "why"),
+    [
+        ("other/a", None, "lies in no"),
+        ("data/../a", None, "lies in no"),
+        (".colla/a", None, "none of"),
+        ("data/a", 1024, "not whole"),
+        ("data/a", 9, "no tar"),
+    ],
+)
+def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
+    made, info = io.BytesIO(), tarfile.TarInfo(name)
+    info.size = 1
+    with tarfile.open(fileobj=made, mode="w") as tar:
+        tar.addfile(info, io.BytesIO(b"x"))
+    (tmp_path / "a.tar").write_bytes(made.getvalue()[:length])
+    with pytest.raises(CollaError, match=why):
+        VolumeArchive(tmp_path / "a.tar", ["/data"], keep_owners=False)
+
+
+def make_snapshot(at_s: int, occasion="hourly") -> VolumeSnapshot:
+    named = ObjectNameBody(str(at_s), at_s.to_bytes(32), 10, 0, 0, False, dependencies=((b"shared", 100),))
+    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, occasion, 1, NO_POSITION))
+
+
+def test_retention_keeps_hourly_daily_and_weekly_snapshots():
+    snapshots = []
+    for now_s in range(30, 6 * WEEK_S, HOUR_S):
+        snapshots.insert(0, make_snapshot(now_s))
+        for one in select_expired(snapshots, now_s, 10**6):
+            snapshots.remove(one)
+    ages = [now_s - one.note.at_s for one in snapshots]
+    for step, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4)):
+        assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count + 1))
+    assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
+
+
+def test_retention_keeps_previous_and_pre_update_snapshots():
+    now_s = 50 * WEEK_S + 600
+    snapshots = [
+        make_snapshot(now_s),
+        make_snapshot(now_s - 60, "update"),
+        make_snapshot(WEEK_S),
+        make_snapshot(DAY_S, "update"),
+    ]
+    assert select_expired(snapshots, now_s, 130) == snapshots[3:]
+    assert select_expired(snapshots, now_s, 129) == select_expired(snapshots, now_s, 0) == snapshots[2:]
+
+
+@pytest.mark.parametrize("hindrance", [None, "early", "seat away", "wrong clock", "just woke", "not ours"])
+async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
+    service, core = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna"), Mock()
+    core.catalogue = Mock(services=lambda: [service], service=lambda _: service)
+    core.setting = Mock(member=lambda: b"anna", others=lambda: [b"cellar"])
+    core.membership.member().has_permission.return_value = hindrance != "not ours"
+    core.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
+    core.presence.is_present.return_value = hindrance != "seat away"
+    ask = AsyncMock(return_value=Mock(seats=[VolumeReplicaStatus(b"cellar", "voter", None)]))
+    snapshot_service = SnapshotService(
+        tmp_path, lambda: core, Mock(services=tuple), None, None, None, Mock(ask=ask), print, print
+    )
+    for awake_s in (0, 60 if hindrance == "just woke" else HOUR_S):
+        await snapshot_service.run_maintenance((29 if hindrance == "early" else 31) * DAY_S, awake_s)
+    assert (RemoveService(b"wiki") in [one.args[0] for one in ask.call_args_list]) == (hindrance is None)
+
+
+async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
+    core = Mock(catalogue=Mock(services=lambda: [Mock(id=b"wiki", binned_ms=0)]))
+    data = Mock(services=lambda: [b"wiki"], seat=lambda _: Mock(role="writes"))
+    snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, None, Mock(), print, print)
+    snapshot_service._prune, snapshot_service._snapshot_if_due = (
+        AsyncMock(side_effect=CollaError("busy", "No.")),
+        AsyncMock(),
+    )
+    await snapshot_service.run_maintenance(DAY_S, 0)
+    snapshot_service._snapshot_if_due.assert_awaited_once()
+
+
+class RecordedStream:
+    """A stream that yields the given bytes and then ends, and that records what is written."""
+
+    def __init__(self, said: bytes = b"") -> None:
+        self.written, reader = bytearray(), asyncio.StreamReader()
+        reader.feed_data(said)
+        reader.feed_eof()
+        self.read, self.write, self.abort = (
+            reader.read,
+            AsyncMock(side_effect=self.written.extend),
+            AsyncMock(),
+        )
+
+
+async def serve_request(asker: bytes, role: Role, data, *said) -> SnapshotChannel:
+    """Send raw requests to a volume replica of Anna's service, which Ben may run, and return the
+    responses.
+    """
+    runs_on, core = AllowedNodes(members=(b"ben".hex(),)), Mock()
+    wiki = SignedSpecification(
+        "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0
+    )
+    core.catalogue.service.return_value = Service(b"wiki", wiki, True, 1)
+    core.membership = Mock(owner_of=lambda node: node, member=lambda one: MemberInfo(one, "", role, 0))
+    asking = RecordedStream()
+    for one in said:
+        await SnapshotChannel(asking, "").send(one)
+    stream = RecordedStream(asking.written)
+    await SnapshotService(None, lambda: core, data, None, None, None, Mock(), print, print).serve(
+        asker, stream
+    )
+    return SnapshotChannel(RecordedStream(stream.written), "")
+
+
+@pytest.mark.parametrize("what", ["read", "replace", "drop"])
+@pytest.mark.parametrize(
+    ("asker", "role"), [(b"ben", Role.MEMBER), (b"eve", Role.ADMINISTRATOR), (b"anna", Role.GUEST)]
+)
+async def test_serving_node_enforces_authorization(asker, role, what):
+    with pytest.raises(CollaError, match="The data of wiki are"):
+        await (await serve_request(asker, role, None, SnapshotRequest(b"wiki", what))).receive(
+            SnapshotResponse
+        )
+
+
+async def test_truncated_restore_stream_is_an_error():
+    data = Mock(replace=lambda service, tree, why: collect_tree(tree))
+    channel = await serve_request(
+        b"anna", Role.MEMBER, data, SnapshotRequest(b"wiki", "replace"), TreeChunk(encode(TOP))
+    )
+    await channel.receive(SnapshotResponse)
+    with pytest.raises(CollaError, match="ended unexpectedly"):
+        await channel.receive(SnapshotResponse)

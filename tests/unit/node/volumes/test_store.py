@@ -1,0 +1,167 @@
+"""The volume store, compared with a simple in-memory model and given invalid or corrupt data."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+from link_streams import stream_pair
+from volume_replicas import Tree, apply_changes, file
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    SYMLINK,
+    FileChange,
+    FileEntry,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    VolumeInventory,
+)
+from colla.model.volume import NO_POSITION
+from colla.node.volumes import store as stores
+from colla.node.volumes import wire
+from colla.node.volumes.store import (
+    EMPTY_VERSION,
+    CorruptStoreError,
+    PageSpan,
+    VolumeStore,
+    VolumeVersion,
+    diff_inventories,
+)
+
+CAPACITY_BYTES = 1 << 30
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[VolumeStore]:
+    with closing(VolumeStore(tmp_path / "seat.db")) as made:
+        yield made
+
+
+def random_changes(rng: Random, tree: Tree) -> list[FileChange]:
+    above = rng.choice([b"", *(path + b"/" for path, (entry, _) in tree.items() if entry.kind == DIRECTORY)])
+    path = above + rng.choice([b"a", b"a.", b"a0", b"\xff\n'"])
+    if rng.random() < 0.35:
+        return [
+            rng.choice(
+                [
+                    PathDeletion(path),
+                    FileEntry(path, DIRECTORY, uid=999),
+                    FileEntry(path, SYMLINK, target=b"/etc"),
+                ]
+            )
+        ]
+    size = rng.choice([0, 1, 4096, 5000, 65536, 70000, 140000])
+    found: list[FileChange] = [FileEntry(path, FILE, 0o4755, mtime_ns=rng.randrange(-1, 2), size=size)]
+    for page in range(-(-size // 4096)):
+        if rng.random() < 0.4:
+            found.append(PageWrite(path, page, bytes([rng.randrange(3)]) * min(4096, size - page * 4096)))
+    return found
+
+
+def read_inventory(store: VolumeStore, version: VolumeVersion) -> VolumeInventory:
+    list(store.fill_inventory(version, inventory := VolumeInventory(), invalidate_corrupt=False))
+    return inventory
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_retained_versions_are_readable_and_diffable(
+    store: VolumeStore, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if seed % 2:
+        monkeypatch.setattr(stores, "SORTED_MAX", 3)
+        monkeypatch.setattr(stores, "BATCH_ROWS", 5)
+    rng, wanted = Random(seed), {EMPTY_VERSION: {}}
+    for _ in range(60):
+        tree = wanted[store.metadata.head]
+        for _ in range(rng.randint(1, 4)):
+            store.write(batch := random_changes(rng, tree), CAPACITY_BYTES)
+            tree = apply_changes(tree, batch)
+            store.collect_garbage([version.number for version in wanted])
+        if rng.random() < 0.2:
+            store.discard()
+            continue
+        wanted = {version: one for version, one in wanted.items() if rng.random() < 0.8}
+        wanted |= {EMPTY_VERSION: {}, store.commit(NO_POSITION): tree}
+        old, new = sorted(rng.choices(list(wanted), k=2), key=lambda version: version.number)
+        assert (
+            apply_changes(
+                wanted[old], store.load_changes(new.number, store.plan_changes(old.number, new.number))
+            )
+            == wanted[new]
+        )
+        back = diff_inventories(had := read_inventory(store, new), read_inventory(store, old))
+        assert apply_changes(wanted[new], store.load_changes(old.number, back)) == wanted[old]
+        for path, (_, data) in wanted[new].items():
+            blocks = [data[at : at + 65536] for at in range(0, len(data), 65536)]
+            assert had.hashes.get(path, b"") == b"".join(map(protocol.hash_block, blocks))
+    assert sorted(path.name for path in store.path.parent.iterdir()) == ["seat.db", "seat.db-wal"]
+    last = store.clear()
+    while store.collect_garbage([last.number]):
+        pass
+    assert store.used_bytes <= 10 * 4096
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        [FileEntry(b"link", SYMLINK, target=b"/etc"), FileEntry(b"link/passwd", FILE)],
+        [FileEntry(b"no/folder", FILE)],
+        [PageWrite(b"nothing", 0, b"x")],
+        [FileEntry(b"f", FILE, size=1), PageWrite(b"f", 1, b"x")],
+        [FileEntry(b"f", FILE, size=9), PageWrite(b"f", 0, b"x")],
+        [FileEntry(b"f", FILE, size=protocol.FILE_BYTES_MAX)],
+    ],
+)
+def test_invalid_tree_changes_are_rejected_atomically(store: VolumeStore, lie: list[FileChange]) -> None:
+    with pytest.raises(MalformedMessageError):
+        store.write(lie, CAPACITY_BYTES)
+    assert (
+        store.commit(NO_POSITION) == EMPTY_VERSION and not read_inventory(store, store.open_version).entries
+    )
+
+
+@pytest.mark.parametrize(
+    ("plan", "size"),
+    [
+        ([PageSpan(b"f", 0, 1 << 40, b"f")], 0),
+        ([PageSpan(b"f", -1, 1)], 1),
+        ([PageSpan(b"f", 0, 2)], 1),
+        ([], 3 << 20),
+        ([protocol.encode(PathDeletion(b"../x"))[4:]], 0),
+        ([protocol.encode(protocol.StartWorkload())[4:]], 0),
+        ("no plan", 0),
+    ],
+)
+def test_invalid_replication_piece_is_rejected(store: VolumeStore, plan: object, size: int) -> None:
+    with pytest.raises(MalformedMessageError):
+        wire.decode_chunk(
+            store, wire.SegmentChunk(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(bytes(size)))
+        )
+
+
+def test_missing_row_is_detected_as_corruption(store: VolumeStore) -> None:
+    store.write(file(b"f", b"x" * 9000), CAPACITY_BYTES)
+    version = store.commit(NO_POSITION)
+    store._db.execute("DELETE FROM items WHERE page = 1")
+    with pytest.raises(CorruptStoreError):
+        read_inventory(store, version)
+
+
+async def test_streams_share_upload_limit_and_commit_overtakes_initial_sync() -> None:
+    upload, clock = wire.UploadLimiter(lambda: 1_000_000), asyncio.get_running_loop().time
+    began_s = clock()
+    copies = asyncio.gather(*(upload.send(stream_pair()[0], bytes(200_000)) for _ in range(2)))
+    await asyncio.sleep(0)
+    await upload.send(stream_pair()[0], b"a commit")
+    assert not copies.done()
+    await copies
+    assert clock() - began_s >= 0.39 - wire.BURST_S

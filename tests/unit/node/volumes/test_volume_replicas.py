@@ -1,0 +1,426 @@
+"""Three volume replicas on real files: replication, fencing, failover, corruption and the output gate."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+import tracemalloc
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from random import randbytes
+
+import pytest
+from hardware_faults import flip_bit
+from volume_replicas import SERVICE, FakeSidecar, VolumeHost, apply_changes, file, real_capture, three_hosts
+from waiting import eventually
+
+from colla.capture import protocol
+from colla.capture.protocol import FILE, ConsistencyPoint, FileChange, FileEntry, PageWrite, PathDeletion
+from colla.core.contract.effects import (
+    BecomePrimary,
+    DropVolumeReplica,
+    FenceVolume,
+    FetchVolumeState,
+    SaveBranch,
+    SetOutputGate,
+)
+from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFailed, WriteAcknowledged
+from colla.model.errors import CollaError
+from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents
+from colla.node.links import LinkError
+from colla.node.volumes import ingest, replication, warm_cache, wire
+from colla.node.volumes import volume_replica as volume_replicas
+
+Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
+PHOTO = randbytes(300_000)
+
+
+@pytest.fixture
+async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
+    """Yield three nodes and the primary's sidecar. The first node is primary, and all hold one file."""
+    monkeypatch.setattr(volume_replicas, "MAINTENANCE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(volume_replicas, "RECENT_S", 0.0)
+    defects: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
+    async with three_hosts(tmp_path) as (a, b, c):
+        await a.become_primary(b, c)
+        program = await a.launch()
+        assert program.fresh
+        await program.commit(*file(b"photo", PHOTO))
+        await a.wait_replicated_to(a, b, c)
+        a.sent_bytes = 0
+        yield a, b, c, program
+    assert not defects
+
+
+async def restart(home: VolumeHost, damaged: bytes = b"") -> VolumeContents:
+    await home.data.close()
+    if damaged:
+        path = home.volume_replica.directory / volume_replicas.STORE_FILE
+        flip_bit(path, path.read_bytes().index(damaged))
+    home.start()
+    return (await home.do(FenceVolume, b"")).contents
+
+
+async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: Path) -> None:
+    a, b, c, program = group
+    with closing(sqlite3.connect(tmp_path / "notes", isolation_level=None)) as notes:
+        notes.executescript("PRAGMA synchronous = OFF; CREATE TABLE notes (text)")
+        for _ in range(30):
+            notes.execute("INSERT INTO notes VALUES (?)", (randbytes(300),))
+            await program.commit(*file(b"notes", (tmp_path / "notes").read_bytes()))
+    await program.commit(PathDeletion(b"photo"), *file(b"moved", PHOTO))
+    await a.wait_replicated_to(b, c)
+    assert 300 < a.sent_bytes / 2 / 30 < 1000
+    assert await b.tree() == await c.tree() == program.tree
+
+
+async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
+    a, b, c, program = group
+    go, syncs = threading.Event(), []
+    for home in (a, b):
+        home.volume_replica.store.sync = lambda home=home: (syncs.append(home), go.wait())
+    try:
+        held = [await program.answer(*file(b"note", b"%d" % number)) for number in range(9)]
+        await eventually(lambda: a.acked[c.node].number == b.volume_replica.head.position.number == 10)
+        assert a.acked[a.node].number == a.acked[b.node].number == 1 and not any(one.done() for one in held)
+        assert c.volume_replica.committed.position.number <= 1
+    finally:
+        go.set()
+    await asyncio.gather(*held)
+    await a.wait_replicated_to(a, b)
+    assert len(syncs) <= 4
+
+
+async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: Group) -> None:
+    a, _, c, program = group
+    go, pieces = asyncio.Event(), []
+
+    async def stalled(to: VolumeHost, data: bytes) -> None:
+        if to is c:
+            pieces.append(await go.wait())
+
+    a.on_write = stalled
+    for number in range(2 * replication.IN_FLIGHT_MAX):
+        await program.commit(*file(b"note", b"%d" % number))
+    go.set()
+    await a.wait_replicated_to(c)
+    assert len(pieces) <= 3 and await c.tree() == program.tree
+
+
+async def test_initial_sync_resumes_during_concurrent_writes(group: Group) -> None:
+    a, b, c, program = group
+    await a.feed(b)
+    await c.do(DropVolumeReplica, True)
+    await program.commit(*file(b"film", randbytes(3_000_000)))
+    a.sent_bytes, go = 0, asyncio.Event()
+
+    async def breaking(to: VolumeHost, data: bytes) -> None:
+        if to is c and a.sent_bytes > 2_500_000 and not go.is_set():
+            await go.wait()
+            raise LinkError("gone")
+
+    a.on_write = breaking
+    await a.feed(b, c)
+    await eventually(lambda: c.volume_replica.disk_bytes > 2_300_000)
+    await program.commit(*file(b"a note", b"meanwhile"))
+    assert (await restart(c)).position == NO_POSITION and await c.tree() == {}
+    go.set()
+    await a.feed(b, c)
+    await a.wait_replicated_to(c)
+    assert await c.tree() == program.tree and a.sent_bytes < 4_300_000
+
+
+async def test_large_batch_uses_little_memory_and_space_is_reclaimed(group: Group) -> None:
+    a, b, _, program = group
+    await a.feed(b)
+    tracemalloc.start()
+    try:
+        await program.send(FileEntry(b"film", FILE, size=24 << 20))
+        for block in range(24 * 16):
+            await program.send(PageWrite(b"film", block * 16, PHOTO[:65536]))
+        await program.commit()
+        assert tracemalloc.get_traced_memory()[1] < 6 << 20 and b.volume_replica.disk_bytes > 24 << 20
+    finally:
+        tracemalloc.stop()
+    await program.commit(PathDeletion(b"film"))
+    await eventually(lambda: b.volume_replica.store.path.stat().st_size < 10 << 20)
+
+
+async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(group: Group) -> None:
+    a, b, c, program = group
+    await c.do(FenceVolume, b"")
+    await program.commit(*file(b"confirmed", b"yes"))
+    truth, newest = program.tree, (await b.do(FenceVolume, c.node)).contents.position
+    held = await program.answer(*file(b"tail", b"no"))
+    await eventually(lambda: a.acked[a.node].number == 3)
+    assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
+    await a.do(FenceVolume, b"")
+    (branch,) = (await a.do(SaveBranch, "it lost", 1, 0)).contents.branches
+    await c.become_primary(a, b)
+    successor = await c.launch()
+    assert successor.tree == truth and not successor.fresh
+    await successor.commit(*file(b"later", b"yes"))
+    await c.wait_replicated_to(a, b)
+    assert c.sent_bytes < 3000, "the photo was compared, not sent"
+    with pytest.raises(CollaError):
+        await held
+    await a.become_primary(b)
+    await a.wait_replicated_to(b)
+    assert "written since" in a.data.gate_closed_reason(SERVICE, program.replica)
+    assert await a.tree() == successor.tree
+    await a.do(DropVolumeReplica, False)
+    await a.volume_replica.collect_garbage()
+    assert (await restart(a)).position == NO_POSITION and await a.tree(branch.name) == program.tree
+    assert (
+        await a.do(DropVolumeReplica, True)
+    ).contents == VolumeContents() and not a.volume_replica.directory.exists()
+
+
+async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> None:
+    a, b, c, _ = group
+    page = wire.PageRequest(SERVICE, (b"photo", 0, protocol.hash_page(PHOTO[:4096])))
+    feeding, fetching = (
+        wire.StartReplication(SERVICE, a.volume_replica.ballot),
+        wire.FetchStateRequest(SERVICE, a.volume_replica.head.position),
+    )
+
+    async def answered(home: VolumeHost, opening: wire.ReplicationMessage) -> bool:
+        try:
+            async with home.volume_replica.connect(b.node, opening) as line:
+                if opening is fetching:
+                    await line.send(wire.ReceiverDigest(b""))
+                return bool(await line.receive(wire.ReplicationMessage))
+        except LinkError:
+            return False
+
+    await a.feed()
+    assert not await answered(a, wire.StartReplication(SERVICE, VolumeBallot(9, 9, a.node)))
+    for named, other, allowed in ((a, c, [True, True, False]), (c, a, [True, False, True])):
+        assert [await answered(named, one) for one in (page, feeding, fetching)] == allowed
+        assert not any([await answered(other, one) for one in (page, feeding, fetching)])
+        await b.do(FenceVolume, c.node)
+
+
+async def test_fencing_aborts_hung_fetch(group: Group) -> None:
+    _, b, c, _ = group
+    c.on_write = lambda to, data: asyncio.Future()
+    fetch = asyncio.ensure_future(c.do(FetchVolumeState, b.node, b.volume_replica.head.position))
+    await eventually(lambda: c.volume_replica.authorized_peers == (b.node,))
+    assert (await c.do(FenceVolume, b"")).contents.position.number == 1
+    assert isinstance(await fetch, VolumeOperationFailed)
+
+
+async def test_corrupt_page_is_repaired_from_other_volume_replica(group: Group) -> None:
+    _, b, c, program = group
+    await restart(b, damaged=PHOTO[9000:9016])
+    await restart(c, damaged=PHOTO[99000:99016])
+    with pytest.raises(CollaError, match="photo"):
+        await b.tree()
+    await b.become_primary(c)
+    assert (await b.launch()).tree == program.tree
+    await c.volume_replica.verify()
+    await restart(c)
+    assert await c.tree() == program.tree
+
+
+async def test_corrupt_page_is_repaired_from_live_files_as_last_resort(group: Group) -> None:
+    a, _, _, program = group
+    await restart(a, damaged=PHOTO[9000:9016])
+    program.attach()
+    await a.become_primary()
+    sound = await program.reconnect()
+    with pytest.raises(CollaError):
+        await a.volume_replica.verify()
+    await program.send(
+        *protocol.diff_inventories(
+            await program.reconnect(), sound, lambda _, at, size: PHOTO[at : at + size]
+        ),
+        ConsistencyPoint(),
+    )
+    await eventually(lambda: not a.volume_replica.store.corrupt_pages)
+    await restart(a)
+    assert await a.tree() == program.tree
+
+
+async def test_corrupt_store_is_quarantined_and_resynced(group: Group) -> None:
+    a, b, c, program = group
+    assert (await restart(b, damaged=b"SQLite format")).position == NO_POSITION
+    assert (
+        b.events_of(VolumeReplicaFailed)[0].corrupted
+        and (b.volume_replica.directory / volume_replicas.CORRUPT_STORE_FILE).exists()
+    )
+    await a.feed(b, c)
+    await eventually(lambda: b.volume_replica.synced.position.number)
+    assert await b.tree() == program.tree
+
+
+async def test_reset_volume_replica_cannot_become_primary_with_empty_state(group: Group) -> None:
+    _, b, _, _ = group
+    had = b.volume_replica.head.position
+    await restart(b, damaged=b"SQLite format")
+    assert isinstance(await b.do(BecomePrimary, VolumeBallot(1, 1, b.node), (had,)), VolumeOperationFailed)
+    assert (await restart(b)).position == NO_POSITION
+
+
+async def test_live_files_are_preserved_when_only_store_is_corrupt(group: Group) -> None:
+    a, _, _, _ = group
+    (live := await a.data.prepare_live_directory(SERVICE)).mkdir()
+    (live / "photo").write_bytes(PHOTO)
+    await restart(a, damaged=b"SQLite format")
+    await a.become_primary()
+    assert (a.volume_replica.directory / "damaged/photo").read_bytes() == PHOTO and a.notices == [
+        "volume_corrupt"
+    ]
+
+
+@pytest.mark.parametrize("full", ["what is given", "the disk"])
+async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group, full: str) -> None:
+    a, b, c, program = group
+    before = program.tree
+    if full == "the disk":
+        await b.volume_replica.run(lambda: b.volume_replica.store._query_value("PRAGMA max_page_count = 220"))
+    else:
+        b.contributed_bytes = 900_000
+    await program.commit(*file(b"film", randbytes(1_000_000)))
+    (broke,) = await eventually(lambda: b.events_of(VolumeReplicaFailed))
+    assert "is full" in broke.why and not broke.corrupted
+    assert await b.tree() == before and b.volume_replica.disk_bytes < 450_000
+    b.contributed_bytes = 1 << 30
+    await restart(b)
+    await a.feed(b, c)
+    await a.wait_replicated_to(b)
+
+
+async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) -> None:
+    a, _, _, program = group
+    a.bytes_max = 400_000
+    await program.commit(*file(b"more", PHOTO[:30_000]))
+    assert await eventually(lambda: a.notices) == ["volume_nearly_full"]
+    with pytest.raises(CollaError, match="max"):
+        await program.commit(FileEntry(b"hole", FILE, size=100_000))
+
+
+async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
+    a, b, _, program = group
+    held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
+    mark = await program.line.receive()
+    await program.send(PathDeletion(b"photo"))
+    assert list((await program.reconnect()).entries) == [b"photo"] and await program.line.receive() == mark
+    await program.send(ConsistencyPoint(), protocol.FlushBarrierAck(mark.number))
+    await held
+    assert (
+        a.volume_replica.head.position.number == len(a.events_of(WriteAcknowledged)) == 1
+        and await b.tree() == program.tree
+    )
+
+
+async def test_last_batch_is_committed_before_exit_and_releases_waiters(group: Group) -> None:
+    a, _, _, program = group
+    held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
+    await program.send(*file(b"last", b"words"), ConsistencyPoint(), protocol.WorkloadExited())
+    program.die()
+    await a.data.on_replica_ended(program.replica)
+    assert a.acked[a.node].number == 2
+    await held
+
+
+@pytest.mark.parametrize("how", ["killed", "lost", "problem", "its disk fails"])
+async def test_waiting_for_replication_fails_when_commit_is_impossible(
+    group: Group, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _, _, program = group
+    held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
+    mark = await program.line.receive()
+    if how == "killed":
+        program.die()
+        await a.data.on_replica_ended(program.replica)
+    elif how == "lost":
+        gate = a.volume_replica.gate
+        for one in (GateState(lost=True), gate):
+            a.data.perform(SetOutputGate(SERVICE, one))
+    elif how == "its disk fails":
+        await program.send(protocol.CaptureStatus("cuts", error="no space"))
+        monkeypatch.setattr(ingest, "GATE_CLOSED_S_MAX", 0.05)
+        program.die()
+    else:
+        await program.send(protocol.FlushBarrierAck(mark.number, "too much"))
+    with pytest.raises(CollaError, match="no space" if "disk" in how else None):
+        await held
+
+
+async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
+    a, b, _, program = group
+    before = program.tree
+
+    async def bad() -> AsyncIterator[FileChange]:
+        yield FileEntry(b"..", FILE)
+
+    with pytest.raises(CollaError):
+        await a.data.replace(SERVICE, bad(), "no")
+    assert not a.requests
+    digest = b.volume_replica.head.totals.digest
+    async with b.data.read_view(SERVICE) as snapshot:
+        await program.commit(PathDeletion(b"photo"), *file(b"mistake", b"oh"))
+        await eventually(
+            lambda: (
+                b.volume_replica.committed.position.number == 2
+                and not b.volume_replica.find_by_digest(digest)
+            )
+        )
+        await b.volume_replica.collect_garbage()
+        assert apply_changes({}, [one async for one in snapshot.changes()]) == before
+        program.die()
+        await a.data.on_replica_ended(program.replica)
+        name = await a.data.replace(SERVICE, snapshot.changes(), "going back")
+    await a.wait_replicated_to(b)
+    assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
+    await a.data.drop_branch(SERVICE, name)
+    await a.do(SaveBranch, "its time is over", 0, 1)
+    await eventually(lambda: not a.volume_replica.branches)
+
+
+async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"BYTES_MIN": 100_000, "SPARE_BYTES": 0, "EVERY_S": 0.02}.items():
+        monkeypatch.setattr(warm_cache, name, value)
+
+    def photo(home: VolumeHost) -> Path:
+        return (
+            home.volume_replica.directory
+            / warm_cache.CACHE_DIRECTORY
+            / protocol.READY_DIR.decode()
+            / protocol.ready_file_name(b"data/photo")
+        )
+
+    async with three_hosts(tmp_path) as (a, b, c):
+        await a.become_primary(b, c)
+        async with real_capture(a) as (directory, _):
+            for name in ("photo", "gone", "cut"):
+                (directory / name).write_bytes(PHOTO)
+            (directory / "link").symlink_to("/etc")
+            await eventually(
+                lambda: all(photo(one).exists() and photo(one).read_bytes() == PHOTO for one in (b, c))
+            )
+            c.contributed_bytes = 1_500_000
+            await eventually(lambda: not photo(c).exists())
+            await restart(b)
+            flip_bit(photo(b), 70_000)
+            await a.feed(b, c)
+            await eventually(lambda: photo(b).read_bytes() == PHOTO)
+            monkeypatch.setattr(warm_cache, "REFRESH_INTERVAL_S", 1000)
+            (directory / "gone").unlink()
+            (directory / "cut").write_bytes(PHOTO[:5])
+        await a.wait_replicated_to(b)
+        await b.become_primary(c)
+        inode, before = photo(b).stat().st_ino, b.volume_replica.head
+        async with real_capture(b) as (directory, confirmed):
+            await confirmed()
+            assert sorted(path.name for path in directory.parent.glob("*/*")) == ["cut", "link", "photo"]
+            assert (directory / "photo").stat().st_ino == inode and (directory / "cut").read_bytes() == PHOTO[
+                :5
+            ]
+        assert b.volume_replica.head == before

@@ -1,0 +1,197 @@
+"""`make screenshots`: record the README's animation and the docs' screenshots from three real nodes.
+
+The animation shows Chromium in real time. The strip below it is drawn from the writes that were sent to the
+wiki meanwhile and their acknowledgments. If a write is lost or resumes too late, no animation is saved.
+
+The invite on `people.webp` is useless once its group is gone, but it contains this machine's addresses.
+Record in a network namespace to avoid publishing them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import io
+import os
+import shutil
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from dashboard_group import CHROMIUM, PAGES, SCREENS, DashboardGroup, dashboard_group
+from PIL import Image, ImageDraw, ImageFont
+from real_nodes import deploy, everything, fetch_front_page
+from waiting import eventually
+
+from colla.model.service import VolumeSpec
+from demo import wiki
+
+DIRECTORY = Path(__file__).parent.parent / "docs" / "pictures"
+FRAMES, FRAME_S, CRASH_AT_S = 80, 0.1, 0.7
+WIDTH, HEIGHT, STRIP, MARGIN = 880, 560, 112, 28
+SITE = "books"
+SENTENCES = (
+    (0.0, "We meet on Friday."),
+    (0.3, "Ben brings soup."),
+    (3.6, "Did the lights just go out?"),
+    (6.6, "Never mind."),
+    (7.0, "Chapter four!"),
+)
+"""Each sentence, with the second at which it is sent."""
+LIGHT, GREEN, AMBER = "#efece6", "#5ecb96", "#f0b35a"
+PAINTED = (
+    "async () => { scrollTo(0, 0); for (let i = 0; i < 5; i++) await new Promise(requestAnimationFrame) }"
+)
+
+
+async def take_screenshots(club: DashboardGroup, victim: str) -> None:
+    """Save one image per dashboard page, with its light, dark and phone views side by side."""
+    for name, place in PAGES.items():
+        await club.visit(place)
+        if name == "home":
+            await club.tab.get_by_role("button", name=f"{victim}: What if").click()
+            await club.tab.locator(".forecast").wait_for()
+        elif name == "people":
+            await club.tab.get_by_role("button", name="Make an invitation").click()
+            await club.tab.get_by_text("Open invitations").wait_for()
+        await club.set_screen(*SCREENS[0], 400)
+        height = await club.tab.evaluate("document.documentElement.scrollHeight")
+        shots = []
+        for theme, width in SCREENS:
+            await club.set_screen(theme, width, height)
+            await club.tab.evaluate(PAINTED)
+            shots.append(Image.open(io.BytesIO(await club.tab.screenshot(animations="disabled"))))
+        sheet = Image.new("RGBA", (sum(one.width + MARGIN for one in shots) - MARGIN, shots[-1].height))
+        for number, one in enumerate(shots):
+            sheet.paste(one, (number * (shots[0].width + MARGIN), 0))
+        sheet.thumbnail((1600, 1600))
+        await asyncio.to_thread(sheet.save, DIRECTORY / f"{name}.webp", quality=60)
+
+
+async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
+    """Deploy the wiki with three volume replicas and return its primary, which is not the dashboard's
+    node.
+    """
+    attic, *others = club.nodes.values()
+    for node in others:
+        await node.ask(lambda client: client.contribute(everything(("static", "process"))))
+    (base / "wiki").mkdir()
+    shutil.copy(wiki.__file__, base / "wiki")
+    await deploy(
+        attic,
+        base / "wiki",
+        "wiki",
+        1,
+        environment="process",
+        command=("python3", "wiki.py"),
+        volume=VolumeSpec(),
+    )
+    await eventually(lambda: fetch_front_page(attic, "wiki"))
+
+    async def find_primary() -> str:
+        report = await attic.ask(lambda client: client.get_volume("wiki"))
+        return (
+            report.primary
+            if sum(volume_replica.role == "voter" for volume_replica in report.replicas) == 3
+            else ""
+        )
+
+    return await eventually(find_primary)
+
+
+async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, bytes]], list[float]]:
+    """Record the dashboard while the primary crashes.
+
+    Returns:
+        The frames with their times, and the time at which each sentence was acknowledged, in seconds.
+    """
+    await club.set_screen("light", WIDTH, HEIGHT)
+    await club.visit("")
+    await club.tab.mouse.move(0, 0)
+    shown = [(0.0, await club.tab.screenshot())]
+    camera = await club.tab.context.new_cdp_session(club.tab)
+    gateway = (await club.nodes["attic"].ask(lambda client: client.get_node())).gateway
+    began_s = time.time()
+
+    async def keep(frame: dict[str, Any]) -> None:
+        shown.append((frame["metadata"]["timestamp"] - began_s, base64.b64decode(frame["data"])))
+        await camera.send("Page.screencastFrameAck", {"sessionId": frame["sessionId"]})
+
+    async def write(at_s: float, sentence: str) -> float:
+        await asyncio.sleep(at_s)
+        async with aiohttp.request(
+            "POST", f"http://{gateway}/", data=sentence, headers={"Host": "wiki.localhost"}
+        ) as answer:
+            answer.raise_for_status()
+        return time.time() - began_s
+
+    camera.on("Page.screencastFrame", keep)
+    await camera.send("Page.startScreencast", {"format": "png"})
+    visits = asyncio.gather(*(write(*one) for one in SENTENCES))
+    await asyncio.sleep(CRASH_AT_S)
+    await asyncio.to_thread(club.nodes[victim].cut_power)
+    acknowledged_s = await visits
+    await asyncio.sleep(began_s + FRAMES * FRAME_S - time.time())
+    await camera.send("Page.stopScreencast")
+    there = await fetch_front_page(club.nodes["attic"], "wiki") or ""
+    if lost := [sentence for _, sentence in SENTENCES if sentence not in there]:
+        raise RuntimeError(f"The wiki lost {lost}. This is a bug in colla.")
+    if max(acknowledged_s) > (FRAMES - 1) * FRAME_S:
+        raise RuntimeError(
+            f"The last sentence was acknowledged after {max(acknowledged_s):.1f} s. Is this machine busy?"
+        )
+    return shown, acknowledged_s
+
+
+def frame(at_s: float, shown: bytes, acknowledged_s: list[float], victim: str) -> Image.Image:
+    image = Image.new("RGB", (WIDTH, HEIGHT + STRIP), "#1d1c1a")
+    image.paste(Image.open(io.BytesIO(shown)))
+    draw, font = ImageDraw.Draw(image), ImageFont.load_default(19)
+    count = sum(one <= at_s for one in acknowledged_s)
+    draw.text(
+        (MARGIN, HEIGHT + 16),
+        f"Anna writes in the wiki: confirmed {count}, lost 0",
+        LIGHT,
+        font.font_variant(size=24),
+    )
+    if at_s >= CRASH_AT_S:
+        text = f"{victim} ran it; killed {at_s - CRASH_AT_S:.0f} s ago"
+        draw.text((WIDTH - MARGIN, HEIGHT + 20), text, AMBER, font, anchor="ra")
+    left = float(MARGIN)
+    for (sent_s, sentence), confirmed_s in zip(SENTENCES, acknowledged_s, strict=True):
+        if sent_s <= at_s:
+            word, color = ("saved", GREEN) if confirmed_s <= at_s else ("saving...", AMBER)
+            draw.text((left, HEIGHT + 56), sentence, LIGHT, font)
+            draw.text((left, HEIGHT + 80), word, color, font)
+        left += draw.textlength(sentence, font) + 10
+    return image
+
+
+async def main(base: Path) -> None:
+    async with dashboard_group(base) as club:
+        victim = max(await club.wait_for_placement(SITE, 2))
+        await take_screenshots(club, victim)
+        victim = await deploy_wiki(club, base)
+        shown, acknowledged_s = await record(club, victim)
+    moments = [number * FRAME_S for number in range(FRAMES)]
+    frames = [
+        frame(at_s, max(one for one in shown if one[0] <= at_s)[1], acknowledged_s, victim)
+        for at_s in moments
+    ]
+    # With a shared palette, the GIF stores only what changes between frames.
+    palette = frames[-1].quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
+    first, *rest = (one.quantize(palette=palette, dither=Image.Dither.NONE) for one in frames)
+    first.save(DIRECTORY / "loop.gif", save_all=True, append_images=rest, duration=1000 * FRAME_S, loop=0)
+    print(f"Review the images before you commit them: {DIRECTORY}")
+
+
+if __name__ == "__main__":
+    if CHROMIUM is None:
+        sys.exit("The screenshots need Chromium. Install it with `apt install chromium fonts-inter`.")
+    os.environ["COLLA_PORT_MAPPING"] = "off"
+    DIRECTORY.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(asyncio.wait_for(main(Path(temporary)), 600))
