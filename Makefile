@@ -50,7 +50,7 @@ format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff check --fix .
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference
-	@$(BIN)/python tools/reference.py
+	@PYTHONPATH=. $(BIN)/python tools/reference.py
 
 docs-site: $(INSTALLED) ## build the documentation site in dist/site; a broken link fails the build
 	@$(BIN)/mkdocs build --strict

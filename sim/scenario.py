@@ -213,7 +213,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise CollaError(
                     "bad_scenario",
                     f"config: there is no {name!r}.",
-                    "The names are those of docs/reference/bounds.md.",
+                    "The names are those of docs/reference/limits.md.",
                 )
             found[entry] = value
         try:

@@ -13,8 +13,8 @@ A repair is traced in the simulator, in the agents only, and the longest path of
 deploy is traced on a real node from the command line through the API and the agents to the replica, and back.
 The transport between nodes and the internals of environments are separate paths.
 
-    tools/call_paths.py deploy            print one line per file, in the order of first visit
-    tools/call_paths.py repair --most 15  the same, but exit with 1 if there are more than 15 files
+    tools/call_paths.py deploy                 print one line per file, in the order of first visit
+    tools/call_paths.py repair --max-files 15  the same, but exit with 1 if there are more than 15 files
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ import argparse
 import ast
 import asyncio
 import contextlib
-import functools
 import gc
 import importlib
 import inspect
@@ -52,10 +51,10 @@ STARTUP_TIMEOUT_S = 30.0
 # The only names of colla that this tool depends on. They may be defined in any module; a `directory/` prefix
 # disambiguates.
 AGENTS, OUTBOX = "Core", "Outbox"
-PAYLOAD_TYPES = ("Event", "Effect", "Message", "Timer")
-READY, ANSWER = "ReplicaReady", "Answer"
-GROUP = "SimGroup"
-NODE, CREATE_GROUP, CONTRIBUTE_ALL, CLIENT, ERROR = "Node", "found_group", "gives_all", "Client", "CollaError"
+PAYLOAD_TYPES = ("CoreEvent", "Effect", "PeerMessage", "Timer")
+READY, RESPOND = "ReplicaReady", "Respond"
+NODE, CREATE_GROUP, CONTRIBUTE_ALL = "NodeDaemon", "node/create_group", "full_contribution"
+CLIENT, ERROR = "Client", "CollaError"
 COMMAND = "colla.cli.app"
 
 SUSPENDING = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -128,7 +127,7 @@ class CallRecorder:
         self.steps: list[RecordedStep] = []
         self.requests: list[RecordedCall] = []
         """The calls that sent an HTTP request. The next attribute holds those that handled one."""
-        self.answers: list[RecordedCall] = []
+        self.handlers: list[RecordedCall] = []
         self.calls_by_payload: dict[int, list[RecordedCall]] = {}
         self._number = 0
         self._live: dict[FrameType, RecordedCall] = {}
@@ -204,7 +203,7 @@ class CallRecorder:
         if parent is not None:
             parent.calls.append(call)
         elif _is_below(frame, REQUEST_HANDLER):
-            self.answers.append(call)
+            self.handlers.append(call)
         for payload in given:
             self.calls_by_payload.setdefault(id(payload), []).append(call)
 
@@ -344,18 +343,17 @@ def _functions(path: str) -> dict[int, int]:
 
 
 @cache
-@functools.cache
 def repair() -> CallPath:
     """Return the longest path, over several seeds, from missed heartbeats to the report of a new replica.
 
     With some seeds the master's own check precedes the group's agreement on the loss, which visits a third
     fewer files. A change that only shifts timing must not look like a shorter path.
     """
-    return max(map(_repair, SEEDS), key=lambda way: len(way.files()))
+    return max(map(_repair, SEEDS), key=lambda call_path: len(call_path.files()))
 
 
 def _repair(seed: int) -> CallPath:
-    group = find_definition(GROUP)(seed=seed)
+    group = importlib.import_module("sim.group").SimGroup(seed=seed)
     group.grow(5)
     group.run(5.0)
     service = group.deploy("web", replicas=3)
@@ -373,9 +371,9 @@ def _repair(seed: int) -> CallPath:
     group.run_until(lambda: group.running(service) == 3, 30.0)
     group.run(0.5)
     recorder.stop()
-    way = CallPath(recorder)
-    way.step(*find_last_step(recorder, master.core))
-    return way
+    call_path = CallPath(recorder)
+    call_path.step(*find_last_step(recorder, master.core))
+    return call_path
 
 
 def find_last_step(recorder: CallRecorder, master: Any) -> tuple[RecordedStep, RecordedCall | None]:
@@ -389,7 +387,6 @@ def find_last_step(recorder: CallRecorder, master: Any) -> tuple[RecordedStep, R
 
 
 @cache
-@functools.cache
 def deploy() -> CallPath:
     """Return the path from the deploy command until the master learns that the replica runs."""
     recorder, output = CallRecorder(), io.StringIO()
@@ -403,15 +400,15 @@ def deploy() -> CallPath:
     recorder.stop()
     if core is None:
         raise SystemExit(f"nothing was deployed:\n{output.getvalue()}")
-    way = CallPath(recorder)
-    way.add_shell_calls(recorder.requests)
-    way.add_shell_calls(recorder.answers)
-    way.step(*find_last_step(recorder, core))
+    call_path = CallPath(recorder)
+    call_path.add_shell_calls(recorder.requests)
+    call_path.add_shell_calls(recorder.handlers)
+    call_path.step(*find_last_step(recorder, core))
     for step in recorder.steps:
         for effect, call in step.effects:
-            if type(effect).__name__ == ANSWER:
-                way.step(step, call)
-    return way
+            if type(effect).__name__ == RESPOND:
+                call_path.step(step, call)
+    return call_path
 
 
 async def _deploy(recorder: CallRecorder, home: Path) -> Any:
@@ -419,9 +416,9 @@ async def _deploy(recorder: CallRecorder, home: Path) -> Any:
     site = home / "web"
     site.mkdir()
     (site / "index.html").write_text("Hello")
-    gives = find_definition(CONTRIBUTE_ALL)(2.0, 1 << 30, 1 << 30, ("static",))
+    contribution = find_definition(CONTRIBUTE_ALL)(2.0, 1 << 30, 1 << 30, ("static",))
     directory = find_definition(CREATE_GROUP)(
-        home / "home", "friends", "hashing", "ana", "n0", gives, gateway_port=0, lan_discovery=False
+        home / "home", "friends", "hashing", "ana", "n0", contribution, gateway_port=0, lan_discovery=False
     )
     node = await find_definition(NODE).open(directory)
     running = asyncio.create_task(node.run())
@@ -455,25 +452,25 @@ async def _wait_until_ready(directory: Path) -> None:
 CALL_PATHS: dict[str, Callable[[], CallPath]] = {"deploy": deploy, "repair": repair}
 
 
-def passed(way: str) -> list[str]:
+def list_files(name: str) -> list[str]:
     """Return the files on a call path, relative to `src/colla`, in the order of first visit."""
-    return list(CALL_PATHS[way]().files())
+    return list(CALL_PATHS[name]().files())
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("way", choices=sorted(CALL_PATHS))
-    parser.add_argument("--most", type=int, help="the maximum number of files on the path")
+    parser.add_argument("name", choices=sorted(CALL_PATHS))
+    parser.add_argument("--max-files", type=int, help="the maximum number of files on the path")
     options = parser.parse_args(arguments)
-    files = CALL_PATHS[options.way]().files()
+    files = CALL_PATHS[options.name]().files()
     for path, functions in files.items():
         print(f"{path}: {', '.join(functions)}")
     print(f"{len(files)} files, {sum(map(len, files.values()))} functions")
-    return int(options.most is not None and len(files) > options.most)
+    return int(options.max_files is not None and len(files) > options.max_files)
 
 
 if __name__ == "__main__":
     # Use this checkout, whichever version is installed.
-    sys.path.insert(0, str(SOURCE))
+    sys.path[:0] = [str(SOURCE), str(ROOT)]
     raise SystemExit(main())

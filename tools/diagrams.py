@@ -141,11 +141,11 @@ def render_state_machines() -> str:
     parts: list[str] = []
     for machine in find_state_machines():
         parts.append(f"## {machine.what[0].upper()}{machine.what[1:]}\n")
-        parts.append(f"{machine.summary} In `core/{machine.module}`.\n")
+        parts.append(f"{machine.summary} Source: `core/{machine.module}`.\n")
         parts.append(f"```mermaid\n{render_mermaid(machine)}\n```\n")
         rows = [
             f"| {one.before} | {one.event} | {one.after} | {one.remark} |".replace("| - |", "| – |")
             for one in machine.transitions
         ]
-        parts.append("| from | when | to | |\n| --- | --- | --- | --- |\n" + "\n".join(rows) + "\n")
+        parts.append("| From | Event | To | Notes |\n| --- | --- | --- | --- |\n" + "\n".join(rows) + "\n")
     return "\n".join(parts)

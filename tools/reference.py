@@ -1,6 +1,6 @@
 """Generate the parts of the reference pages that come from the code.
 
-    python tools/reference.py [--check]
+    PYTHONPATH=. python tools/reference.py [--check]      (or `make docs`)
 
 This tool owns the text between `<!-- generated: NAME -->` and `<!-- end -->` in docs/reference/*.md and
 docs/decisions/index.md. The rest of those pages is written by hand. `--check` writes nothing, lists what is
@@ -59,7 +59,7 @@ class IncompleteReferenceError(Exception):
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a Markdown table."""
-    lines = [columns, ["---"] * len(columns), *rows]
+    lines = [[column[0].upper() + column[1:] for column in columns], ["---"] * len(columns), *rows]
     return "".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |\n" for line in lines)
 
 
@@ -84,7 +84,16 @@ def look_up_descriptions(names: Sequence[str], descriptions: dict[str, str], wha
     return [descriptions[name] for name in names]
 
 
-BOUNDED = {"Bytes": "int", "Seconds": "float", "Folder": "str", "Id": "str"}
+BOUNDED = {
+    "Bytes": "int",
+    "Seconds": "float",
+    "Directory": "str",
+    "Id": "str",
+    "Origin": "str",
+    "Host": "str",
+    "Hosts": "tuple[str, ...]",
+    "Path": "str",
+}
 """The base type of each constrained type alias in the model."""
 
 
@@ -92,7 +101,7 @@ def type_text(kind: Any) -> str:
     """Return a type as it is written in the source, without module names."""
     plain = isinstance(kind, type) and not hasattr(kind, "__origin__")
     text = kind if isinstance(kind, str) else kind.__name__ if plain else str(kind)
-    text = re.sub(r"\b_(Bytes|Seconds|Folder|Id)\b", lambda found: BOUNDED[found[1]], text)
+    text = re.sub(rf"\b_({'|'.join(BOUNDED)})\b", lambda found: BOUNDED[found[1]], text)
     text = re.sub(r"\bAnnotated\[((?:[^\[\]]|\[[^\[\]]*\])+?), \w*Meta\(.*?\)\]", r"\1", text)
     return re.sub(r"\b[\w.]+\.(?=\w)", "", text)
 
@@ -221,7 +230,10 @@ def client_calls() -> dict[tuple[str, str], str]:
             if isinstance(target, ast.Name)
         }
         for call in ast.walk(method):
-            if isinstance(call, ast.Call) and ast.unparse(call.func) in ("self._call", "self._lines"):
+            if isinstance(call, ast.Call) and ast.unparse(call.func) in (
+                "self._call",
+                "self._stream_json_lines",
+            ):
                 path = call.args[1]
                 path = named[path.id] if isinstance(path, ast.Name) else path
                 found[ast.literal_eval(call.args[0]), path_text(path)] = method.name
@@ -245,13 +257,13 @@ def api_calls() -> str:
                 f"colla.Client has no method for {route.method} {route.path}"
             ) from None
         request = "–" if route.request_type is None else type_text(route.request_type)
-        answer = type_text(route.response_type) + (", streamed" if route.is_streaming else "")
+        response = type_text(route.response_type) + (", streamed" if route.is_streaming else "")
         path = code(f"/{types.API_VERSION}/{route.path}")
         errors = ", ".join(map(code, route.errors)) or "–"
-        rows.append((code(route.method), path, code(name), request, answer, route.summary, errors))
+        rows.append((code(route.method), path, code(name), request, response, route.summary, errors))
     if calls:
         raise IncompleteReferenceError(f"colla.Client calls routes that the API does not have: {list(calls)}")
-    return table(("method", "path", "`colla.Client`", "request", "answer", "description", "errors"), rows)
+    return table(("method", "path", "`colla.Client`", "request", "response", "description", "errors"), rows)
 
 
 def api_types() -> str:
@@ -269,7 +281,7 @@ def environment_calls(calls: dict[str, protocol.ProtocolCall]) -> str:
          each.summary + (f" (capability `{each.capability}`)" if each.capability else ""))
         for each in calls.values()
     ]  # fmt: skip
-    return table(("method", "path", "request", "answer", "description"), rows)
+    return table(("method", "path", "request", "response", "description"), rows)
 
 
 def body_text(kind: Any) -> str:
@@ -301,7 +313,7 @@ def specification_types() -> str:
             for attribute, (name, kind, default) in zip(struct.__struct_fields__, fields(struct), strict=True)
         ]
         head = f"### {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
-        parts.append(head + table(("field", "type", "default", "note"), rows))
+        parts.append(head + table(("field", "type", "default", "description"), rows))
     return "\n".join(parts)
 
 
@@ -316,7 +328,7 @@ def limits_tables() -> str:
         ]
         parts.append(
             f"## {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
-            + table(("name", "value", "note"), rows)
+            + table(("name", "value", "description"), rows)
         )
     return "\n".join(parts)
 
@@ -339,13 +351,13 @@ def node_event_kinds() -> list[str]:
     """Return the public kinds of all node events, found in the calls in the source that emit them."""
     kinds: dict[str, None] = {}
     for path in sorted((ROOT / "src/colla").rglob("*.py")):
-        if path.relative_to(ROOT / "src/colla").parts[0] in ("access", "sim"):
+        if path.relative_to(ROOT / "src/colla").parts[0] == "gateway":
             continue  # The gateway's error pages are not node events.
         for call in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(call, ast.Call) and call.args:
                 name = ast.unparse(call.func).rpartition(".")[2]
-                first = call.args[1] if name == "NoticeReport" and len(call.args) > 1 else call.args[0]
-                if name in ("notify", "_notify", "Notice", "NoticeReport"):
+                first = call.args[1] if name == "NodeEventInfo" and len(call.args) > 1 else call.args[0]
+                if name in ("notify", "_notify", "LocalEvent", "NodeEventInfo"):
                     kinds |= dict.fromkeys(texts_of(first))
     return sorted(legacy_names.EVENT_KINDS[kind] for kind in kinds)
 
@@ -364,7 +376,7 @@ def texts_of(node: ast.expr) -> list[str]:
 
 def node_events_table() -> str:
     kinds = node_event_kinds()
-    texts = look_up_descriptions(kinds, words.NODE_EVENTS, "notices")
+    texts = look_up_descriptions(kinds, words.NODE_EVENTS, "node events")
     return table(
         ("kind", "description"), [(code(kind), text) for kind, text in zip(kinds, texts, strict=True)]
     )
@@ -388,7 +400,7 @@ def scenario_keys() -> str:
     )
 
 
-def scenario_acts() -> str:
+def scenario_actions() -> str:
     """Return the table of the actions that a scenario can contain."""
     rows = []
     for kind in get_args(AnyAction):
@@ -399,7 +411,7 @@ def scenario_acts() -> str:
             if name != "at_s"
         )
         rows.append((code(kind.__struct_config__.tag), collapse_whitespace(kind.__doc__), keys))
-    return table(("act", "description", "keys besides `at_s`"), rows)
+    return table(("action", "description", "keys besides `at_s`"), rows)
 
 
 def benchmark(name: str) -> str:
@@ -428,7 +440,7 @@ def decisions() -> str:
     for path in sorted((ROOT / "docs/decisions").glob("[0-9]*.md")):
         number, title = path.name[:4], path.read_text("utf-8").partition("\n")[0].lstrip("# ")
         rows.append((f"[{number}]({path.name})", re.sub(r"^\d+[.:]?\s*", "", title)))
-    return table(("note", "decision"), rows)
+    return table(("record", "decision"), rows)
 
 
 PARTS: dict[str, Callable[[], str]] = {
@@ -436,24 +448,24 @@ PARTS: dict[str, Callable[[], str]] = {
     "exit codes": exit_codes,
     "settings": lambda: settings_table(NodeSettings, words.SETTINGS),
     "settings peers": lambda: settings_table(BootstrapPeer, words.PEER),
-    "settings programs": lambda: settings_table(CustomEnvironmentConfig, words.CUSTOM_ENVIRONMENT),
+    "settings custom_environments": lambda: settings_table(CustomEnvironmentConfig, words.CUSTOM_ENVIRONMENT),
     "settings contribution": lambda: settings_table(Contribution, words.CONTRIBUTION),
     "colla.toml": lambda: settings_table(deploy_plan.CollaTomlSettings, words.PROJECT),
     "colla.toml limits": lambda: settings_table(deploy_plan.LimitsSettings, words.LIMITS),
-    "colla.toml keeps": lambda: settings_table(VolumeSettings, words.VOLUME),
-    "colla.toml health": lambda: settings_table(deploy_plan.HealthSettings, words.HEALTHCHECK),
+    "colla.toml volume": lambda: settings_table(VolumeSettings, words.VOLUME),
+    "colla.toml healthcheck": lambda: settings_table(deploy_plan.HealthSettings, words.HEALTHCHECK),
     "colla.toml python": lambda: settings_table(wheels.PythonSettings, words.PYTHON),
     "API calls": api_calls,
     "API types": api_types,
     "environment calls": lambda: environment_calls(protocol.CALLS),
     "environment types": lambda: environment_types(protocol),
     "specification types": specification_types,
-    "group calls": lambda: environment_calls(workload_api.WORKLOAD_API_CALLS),
-    "group types": lambda: environment_types(workload_api),
-    "bounds": limits_tables,
+    "workload API calls": lambda: environment_calls(workload_api.WORKLOAD_API_CALLS),
+    "workload API types": lambda: environment_types(workload_api),
+    "limits": limits_tables,
     "scenario keys": scenario_keys,
-    "scenario acts": scenario_acts,
-    "notices": node_events_table,
+    "scenario actions": scenario_actions,
+    "node events": node_events_table,
     "decisions": decisions,
     "state machines": diagrams.render_state_machines,
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,11 @@ SKIPPABLE_COMMAND = re.compile(
     r"\w+=\S+)*)?)\s*(#.*)?"
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
+# The README's quick start downloads an application from PyPI and runs it in a sandbox.
+README_MARKS = (
+    pytest.mark.extended,
+    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+)
 
 
 def pages() -> list[Path]:
@@ -31,7 +37,8 @@ def blocks() -> Iterator[Any]:
         name = page.relative_to(ROOT).as_posix()
         for block in documents.read_blocks(name, page.read_text("utf-8")):
             skip = [pytest.mark.skip(reason=f"not run: {block.not_run}")] if block.not_run else []
-            yield pytest.param(name, block, marks=skip, id=f"{name}:{block.line}")
+            marks = [*skip, *(README_MARKS if name == "README.md" else ())]
+            yield pytest.param(name, block, marks=marks, id=f"{name}:{block.line}")
 
 
 @pytest.fixture(scope="module")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import subprocess
 import sys
@@ -24,27 +25,30 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 def test_the_reference_is_up_to_date() -> None:
-    result = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True)
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    result = subprocess.run(
+        [sys.executable, str(TOOL), "--check"], capture_output=True, text=True, env=environment
+    )
     assert result.returncode == 0, result.stderr
 
 
 def test_added_or_removed_event_kind_is_detected(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = "Before.\n<!-- generated: notices -->\nold\n<!-- end -->\nAfter.\n"
-    new = tool.renewed(page)
+    page = "Before.\n<!-- generated: node events -->\nold\n<!-- end -->\nAfter.\n"
+    new = tool.regenerate(page)
     assert new.startswith("Before.\n") and new.endswith("After.\n") and "`master_elected`" in new
-    assert tool.renewed(new) == new
-    monkeypatch.setitem(tool.words.NOTICES, "no_such_kind", "Nothing.")
-    with pytest.raises(tool.Incomplete, match="exist no more: no_such_kind"):
-        tool.renewed(page)
-    monkeypatch.delitem(tool.words.NOTICES, "no_such_kind")
-    monkeypatch.delitem(tool.words.NOTICES, "master_elected")
-    with pytest.raises(tool.Incomplete, match="does not say what these mean: master_elected"):
-        tool.renewed(page)
+    assert tool.regenerate(new) == new
+    monkeypatch.setitem(tool.words.NODE_EVENTS, "no_such_kind", "Nothing.")
+    with pytest.raises(tool.IncompleteReferenceError, match="no longer exist: no_such_kind"):
+        tool.regenerate(page)
+    monkeypatch.delitem(tool.words.NODE_EVENTS, "no_such_kind")
+    monkeypatch.delitem(tool.words.NODE_EVENTS, "master_elected")
+    with pytest.raises(tool.IncompleteReferenceError, match="has no description for: master_elected"):
+        tool.regenerate(page)
 
 
 def test_unknown_generated_section_is_reported(tool: ModuleType) -> None:
-    with pytest.raises(tool.Incomplete, match="no part 'weather'"):
-        tool.renewed("<!-- generated: weather -->\n<!-- end -->")
+    with pytest.raises(tool.IncompleteReferenceError, match="unknown generated part 'weather'"):
+        tool.regenerate("<!-- generated: weather -->\n<!-- end -->")
 
 
 def test_every_command_has_a_section(tool: ModuleType) -> None:

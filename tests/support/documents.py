@@ -36,6 +36,8 @@ FENCE = re.compile(
 )
 NOT_RUN = re.compile(r"<!--\s*not run:\s*(?P<reason>(?:(?!-->).)+?)\s*-->\s*\Z", re.DOTALL)
 SESSION_MARK = "COLLA_DOCUMENT_SESSION"
+PACKAGE_INDEX_VARIABLES = re.compile(r"(?i)UV_\w+|SSL_CERT_\w+|(https?|no)_proxy")
+"""The variables that a session inherits, so that `colla deploy` can reach the developer's package index."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +120,7 @@ class ShellSession:
             "/sbin",
         ]
         return {
+            **{name: value for name, value in os.environ.items() if PACKAGE_INDEX_VARIABLES.fullmatch(name)},
             "COLLA_BUNDLE": "",
             "HOME": str(self.home),
             "PATH": ":".join(programs),

@@ -48,7 +48,7 @@ WRAPPED_KEY_BYTES = 80
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
 _Directory = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
-_VolumeOrigin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
+_Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
@@ -344,7 +344,7 @@ class Specification(msgspec.Struct, frozen=True):
 
     Names are replaced by hexadecimal ids at deploy.
     """
-    allowed_origins: Annotated[tuple[_VolumeOrigin, ...], Meta(max_length=16)] = msgspec.field(
+    allowed_origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = msgspec.field(
         name="origins", default=()
     )
     """Other web origins whose pages may call the service from a member's browser, with that member's
@@ -355,7 +355,7 @@ class Specification(msgspec.Struct, frozen=True):
 
     The first one that is not UDP receives requests to the service's name, and the service's health check.
     """
-    base_url: _VolumeOrigin | None = msgspec.field(name="home", default=None)
+    base_url: _Origin | None = msgspec.field(name="home", default=None)
     """The fixed base URL that the program believes it has.
 
     Gateways rewrite between it and the URL that the client requested.

@@ -433,7 +433,7 @@ class FailureForecast(msgspec.Struct, frozen=True):
 class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
     """The master's explanation of why one node does or does not run a replica.
 
-    `verdict` is one of the words in docs/reference/verdicts.md, such as `runs`, `chosen` or `unfit`.
+    `verdict` is one of the words in docs/reference/status-values.md, such as `runs`, `chosen` or `unfit`.
     """
 
     node: NodeId
