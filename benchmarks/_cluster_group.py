@@ -215,8 +215,7 @@ class BenchmarkCluster:
         for node in self.online.values():
             await eventually(lambda one=node: _sees_nodes(one, count), f"{node.name} sees {count}")
 
-    # -- services
-    # ------------------------------------------------------------------------------------------------
+    # -- services --------------------------------------------------------------------------------------------
 
     def create_site(self, text: str) -> Path:
         """Create a directory that holds a small static site."""

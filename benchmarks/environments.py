@@ -222,8 +222,7 @@ def process_tree(pid: int) -> list[psutil.Process]:
     return [top, *top.children(recursive=True)]
 
 
-# -- bare
-# -----------------------------------------------------------------------------------------------------
+# -- bare ----------------------------------------------------------------------------------------------------
 
 
 class BenchmarkRun:
@@ -285,8 +284,7 @@ class BenchmarkRun:
             process.kill()
             await process.wait()
 
-    # -- as a replica
-    # -----------------------------------------------------------------------------------------
+    # -- as a replica ----------------------------------------------------------------------------------------
 
     async def environment(self, kind: str) -> EnvironmentClient:
         if kind not in self.clients:
@@ -361,8 +359,7 @@ def free_port() -> int:
         return int(sock.getsockname()[1])
 
 
-# -- the table
-# ------------------------------------------------------------------------------------------------
+# -- the table -----------------------------------------------------------------------------------------------
 
 
 async def rows_of(bench: BenchmarkRun) -> AsyncIterator[EnvironmentCase]:

@@ -210,8 +210,7 @@ class Stage:
         self._running: list[asyncio.Task[None]] = []
         self._asker: asyncio.subprocess.Process | None = None
 
-    # -- founding
-    # ---------------------------------------------------------------------------------------------
+    # -- founding --------------------------------------------------------------------------------------------
 
     async def build(self) -> None:
         """Found the group, let everybody join, and begin to watch."""
@@ -263,8 +262,7 @@ class Stage:
         await node.colla("join", *names, *words, said=join_token)
         self.screen.line(f"{node.name} of {node.owner} joined by a ticket of {inviter}")
 
-    # -- services and their client
-    # ----------------------------------------------------------------------------
+    # -- services and their client ---------------------------------------------------------------------------
 
     async def offer(self) -> None:
         """Deploy both services from the laptop, and let the client ask for them from then on."""
@@ -303,8 +301,7 @@ class Stage:
     def _start(self, work: Coroutine[None, None, None]) -> None:
         self._running.append(asyncio.create_task(work))
 
-    # -- what acts do
-    # -----------------------------------------------------------------------------------------
+    # -- what acts do ----------------------------------------------------------------------------------------
 
     @property
     def givers(self) -> list[Node]:
@@ -388,8 +385,7 @@ class Stage:
         found = find(view, service)
         return len(running(found, self.nodes)) if found is not None else 0
 
-    # -- the end
-    # ----------------------------------------------------------------------------------------------
+    # -- the end ---------------------------------------------------------------------------------------------
 
     async def stop_asking(self) -> None:
         """End the client process once its open requests are answered."""

@@ -563,8 +563,7 @@ def generate_chaos_scenario(seed: int) -> Scenario:
     return ChaosScenarioGenerator(seed).generate()
 
 
-# -- running many seeds
-# ---------------------------------------------------------------------------------------
+# -- running many seeds --------------------------------------------------------------------------------------
 
 
 class SeedCase(msgspec.Struct, frozen=True):
@@ -661,8 +660,7 @@ def make_failures_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     return ResultTable("Failures", ("what", "times", "seeds"), rows)
 
 
-# -- shrinking a failure
-# --------------------------------------------------------------------------------------
+# -- shrinking a failure -------------------------------------------------------------------------------------
 
 
 class ScenarioShrinker:
@@ -828,8 +826,7 @@ def _replace_service(services: Sequence[InitialService], number: int, **changes:
     return changed
 
 
-# -- commands
-# -------------------------------------------------------------------------------------------------
+# -- commands ------------------------------------------------------------------------------------------------
 
 
 async def chaos(

@@ -428,8 +428,7 @@ class MembershipWorld:
         self.problems.append("the nodes do not come to hold the same records")
 
 
-# -- invariants
-# -----------------------------------------------------------------------------------------------
+# -- invariants ----------------------------------------------------------------------------------------------
 
 
 class MembershipResult(msgspec.Struct, frozen=True):

@@ -205,8 +205,7 @@ def _make_presence_config(presence: PresenceConfig, iteration_s: float) -> Prese
     )
 
 
-# -- phase 1
-# --------------------------------------------------------------------------------------------------
+# -- phase 1 -------------------------------------------------------------------------------------------------
 
 
 def _make_probability_option(name: str, text: str) -> object:
@@ -387,8 +386,7 @@ class ActivityGenerator:
             host.submit(LocateService(self._rng.choice(active)))
 
 
-# -- one run
-# --------------------------------------------------------------------------------------------------
+# -- one run -------------------------------------------------------------------------------------------------
 
 
 class PaperSetting(enum.StrEnum):
@@ -581,8 +579,7 @@ def _get_convergence_iteration(found: list[str]) -> int:
     return max((number + 1 for number, kinds in enumerate(found) if kinds), default=0)
 
 
-# -- the plan and the result tables
-# ---------------------------------------------------------------------------
+# -- the plan and the result tables --------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)

@@ -271,8 +271,7 @@ def _get_resident_bytes() -> int:
         return 0
 
 
-# -- result tables and figure
-# ---------------------------------------------------------------------------------
+# -- result tables and figure --------------------------------------------------------------------------------
 
 
 Metric = Callable[[ScaleResult], float]

@@ -358,8 +358,7 @@ def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     return ResultTable("Data", (*columns, "peace after s, p50", "p99", "max"), tuple(rows))
 
 
-# -- failover time
-# --------------------------------------------------------------------------------------------
+# -- failover time -------------------------------------------------------------------------------------------
 
 
 class FailoverCase(msgspec.Struct, frozen=True):
@@ -414,8 +413,7 @@ def measure_failover_s(case: FailoverCase) -> float:
     return took_s
 
 
-# -- commands
-# -------------------------------------------------------------------------------------------------
+# -- commands ------------------------------------------------------------------------------------------------
 
 OutOption = Annotated[
     Path, typer.Option("--out", file_okay=False, help="The folder for results and failures.")

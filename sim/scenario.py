@@ -315,8 +315,7 @@ def _add_line_number(message: str, text: str) -> str:
     return f"{message} (line {lines[index]})" if index < len(lines) else message
 
 
-# -- running a scenario
-# ---------------------------------------------------------------------------------------
+# -- running a scenario --------------------------------------------------------------------------------------
 
 
 class ScenarioResult(msgspec.Struct, frozen=True, kw_only=True):

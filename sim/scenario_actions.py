@@ -498,8 +498,7 @@ class ScenarioContext:
             self.restore_contribution(host)
 
 
-# -- host faults
-# ----------------------------------------------------------------------------------------------
+# -- host faults ---------------------------------------------------------------------------------------------
 
 
 class PowerOff(NodeFault, frozen=True, kw_only=True):
@@ -735,8 +734,7 @@ class ChangeAddress(NodeAction, frozen=True, kw_only=True):
         return True
 
 
-# -- network faults
-# -------------------------------------------------------------------------------------------
+# -- network faults ------------------------------------------------------------------------------------------
 
 
 class NetworkFault(Action, frozen=True, kw_only=True):
@@ -871,8 +869,7 @@ class BreakLinks(NodeAction, frozen=True, kw_only=True):
         return True
 
 
-# -- environment and replica faults
-# ---------------------------------------------------------------------------
+# -- environment and replica faults --------------------------------------------------------------------------
 
 
 class ServiceAction(Action, frozen=True, kw_only=True):
@@ -951,8 +948,7 @@ class DetachEnvironments(NodeAction, frozen=True, kw_only=True):
         return True
 
 
-# -- service operations
-# ---------------------------------------------------------------------------------------
+# -- service operations --------------------------------------------------------------------------------------
 
 
 class Create(MemberAction, frozen=True, kw_only=True):
@@ -1033,8 +1029,7 @@ class DeleteService(ServiceChange, frozen=True, kw_only=True):
         return RemoveService(service)
 
 
-# -- volume operations and faults
-# -----------------------------------------------------------------------------
+# -- volume operations and faults ----------------------------------------------------------------------------
 
 
 class WriteNote(Action, frozen=True, kw_only=True):
@@ -1205,8 +1200,7 @@ class FaultTrigger(HostObserver):
         self._remaining -= 1
 
 
-# -- membership, contribution and messaging
-# -------------------------------------------------------------------
+# -- membership, contribution and messaging ------------------------------------------------------------------
 
 
 class ChangeContribution(NodeFault, frozen=True, kw_only=True):

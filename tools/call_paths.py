@@ -84,8 +84,7 @@ def find_definition(name: str) -> Any:
     return getattr(importlib.import_module(modules[0]), bare)
 
 
-# -- recording
-# ------------------------------------------------------------------------------------------------
+# -- recording -----------------------------------------------------------------------------------------------
 
 
 @dataclass(eq=False, slots=True)

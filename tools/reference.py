@@ -53,8 +53,7 @@ class IncompleteReferenceError(Exception):
     """A part cannot be generated, because the descriptions and the code do not match."""
 
 
-# -- tables
-# ---------------------------------------------------------------------------------------------------
+# -- tables --------------------------------------------------------------------------------------------------
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -161,8 +160,7 @@ def struct_section(struct: type[msgspec.Struct]) -> str:
     return head + (table(("field", "type", "default"), rows) if rows else "No fields.\n")
 
 
-# -- the command line
-# -----------------------------------------------------------------------------------------
+# -- the command line ----------------------------------------------------------------------------------------
 
 
 def commands() -> Iterator[tuple[str, Any]]:
@@ -212,8 +210,7 @@ def exit_codes() -> str:
     return table(("code", "meaning", "error codes"), rows)
 
 
-# -- the local API
-# --------------------------------------------------------------------------------------------
+# -- the local API -------------------------------------------------------------------------------------------
 
 
 def client_calls() -> dict[tuple[str, str], str]:
@@ -270,8 +267,7 @@ def api_types() -> str:
     return "\n".join(map(struct_section, structs_of(types)))
 
 
-# -- the rest
-# -------------------------------------------------------------------------------------------------
+# -- the rest ------------------------------------------------------------------------------------------------
 
 
 def environment_calls(calls: dict[str, protocol.ProtocolCall]) -> str:

@@ -60,8 +60,7 @@ class ComparisonError(Exception):
     """The two versions could not be compared. The message says why."""
 
 
-# -- The two versions
-# -----------------------------------------------------------------------------------------
+# -- The two versions ----------------------------------------------------------------------------------------
 
 
 class CodeVersion:
@@ -197,8 +196,7 @@ def run_git(*arguments: str) -> bytes:
     return process.stdout
 
 
-# -- Comparing
-# ------------------------------------------------------------------------------------------------
+# -- Comparing -----------------------------------------------------------------------------------------------
 
 
 def select_runs(kinds: list[str], seed_counts: Mapping[str, int], files: list[str], quick: bool) -> list[str]:
@@ -243,8 +241,7 @@ def compare_runs(
     return None, steps
 
 
-# -- Reporting a difference
-# -----------------------------------------------------------------------------------
+# -- Reporting a difference ----------------------------------------------------------------------------------
 
 
 def describe_difference(run: str, before: CodeVersion, after: CodeVersion, directory: Path) -> Iterator[str]:

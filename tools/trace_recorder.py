@@ -78,8 +78,7 @@ RENAMED_CODES = {
 Without `--ignore-text`, this does not apply inside messages, whose bytes must not change.
 """
 
-# -- End of the names.
-# ----------------------------------------------------------------------------------------
+# -- End of the names. ---------------------------------------------------------------------------------------
 
 SEED = 1
 TEXT_PLACEHOLDER = "some text"
@@ -154,8 +153,7 @@ def find_core_class(root: Path) -> tuple[type, str, str]:
     return found[0]
 
 
-# -- Ignoring text
-# --------------------------------------------------------------------------------------------
+# -- Ignoring text -------------------------------------------------------------------------------------------
 
 
 def normalize_string(value: str, *, ignore_text: bool) -> str:
@@ -196,8 +194,7 @@ def strip_text_when_encoding() -> None:
     vars(msgspec.msgpack).update(Encoder=TextStrippingEncoder, encode=encode_without_text)
 
 
-# -- Recording
-# ------------------------------------------------------------------------------------------------
+# -- Recording -----------------------------------------------------------------------------------------------
 
 encode_plain = msgspec.msgpack.encode
 """The original encoder, which `strip_text_when_encoding` does not affect."""

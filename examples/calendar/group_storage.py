@@ -277,8 +277,7 @@ class Storage(BaseStorage):
         with self.acquire_lock("r"):
             return all(self._door.read(name)[0] for name in self.look.names)
 
-    # -- what collections ask
-    # ---------------------------------------------------------------------------------
+    # -- what collections ask --------------------------------------------------------------------------------
 
     def parsed(self, name: Name, collection: Collection) -> Parsed | None:
         """The item that a name leads to; None when it was removed since this request looked."""

@@ -324,8 +324,7 @@ def _sandbox_socket_path(socket: str, in_bubblewrap: bool) -> str:
     return f"{sandbox.WORKLOAD_API_DIR}/{Path(socket).name}" if in_bubblewrap else socket
 
 
-# -- one replica
-# ----------------------------------------------------------------------------------------------
+# -- one replica ---------------------------------------------------------------------------------------------
 
 
 STATUS_POLL_S: Final = 0.005
@@ -625,8 +624,7 @@ class ProcessReplica:
         )
 
 
-# -- the environment
-# ------------------------------------------------------------------------------------------
+# -- the environment -----------------------------------------------------------------------------------------
 
 
 INFO_TIMEOUT_S: Final = 10.0

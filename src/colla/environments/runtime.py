@@ -292,8 +292,7 @@ def remove_tree(path: Path) -> None:
             raise
 
 
-# -- artifacts
-# ------------------------------------------------------------------------------------------------
+# -- artifacts -----------------------------------------------------------------------------------------------
 
 
 def check_artifact(artifact: str) -> Path:
@@ -346,8 +345,7 @@ async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
     yield PrepareProgress(done=True, files=files, size_bytes=size)
 
 
-# -- processes
-# ------------------------------------------------------------------------------------------------
+# -- processes -----------------------------------------------------------------------------------------------
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):

@@ -147,8 +147,7 @@ def list_exhaustion_threats(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
     return tuple(threat for threat, limit in EXHAUSTION_THREATS.items() if limit not in limits)
 
 
-# -- bubblewrap
-# -----------------------------------------------------------------------------------------------
+# -- bubblewrap ----------------------------------------------------------------------------------------------
 
 
 def interpreter() -> Path:
@@ -334,8 +333,7 @@ def open_filter() -> int | None:
     return read
 
 
-# -- Landlock
-# -------------------------------------------------------------------------------------------------
+# -- Landlock ------------------------------------------------------------------------------------------------
 
 
 READ: Final = (

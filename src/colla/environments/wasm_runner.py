@@ -426,8 +426,7 @@ def parse_cgi_output(output: bytes) -> CgiResponse:
     return CgiResponse(status, tuple(headers), body)
 
 
-# -- compiling
-# ------------------------------------------------------------------------------------------------
+# -- compiling -----------------------------------------------------------------------------------------------
 
 
 def make_engine() -> Engine:

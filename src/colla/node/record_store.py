@@ -174,8 +174,7 @@ class RecordStore:
             self._disconnect()
         self._lock_file.close()
 
-    # -- the thread
-    # -------------------------------------------------------------------------------------------
+    # -- the thread ------------------------------------------------------------------------------------------
 
     def _commit_loop(self) -> None:
         while True:
@@ -264,8 +263,7 @@ class RecordStore:
         self._needs_checkpoint = True
         return ""
 
-    # -- the database
-    # -----------------------------------------------------------------------------------------
+    # -- the database ----------------------------------------------------------------------------------------
 
     def _read(self) -> DurableState:
         self._disconnect()

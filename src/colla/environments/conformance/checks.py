@@ -632,8 +632,7 @@ def _files_with(directory: Path, secret: str) -> Iterator[str]:
                 yield str(path.relative_to(directory))
 
 
-# -- events and log lines
-# -------------------------------------------------------------------------------------
+# -- events and log lines ------------------------------------------------------------------------------------
 
 
 QUIET_S_MAX: Final = 10.0

@@ -297,8 +297,7 @@ def has_init(info: dict[str, Any], is_podman: bool) -> bool:
     )
 
 
-# -- commands inside a container
-# ------------------------------------------------------------------------------
+# -- commands inside a container -----------------------------------------------------------------------------
 
 
 UNIX: Final = "unix://"

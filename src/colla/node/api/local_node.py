@@ -151,8 +151,7 @@ async def _remove_environment(call: ApiCall[None]) -> types.EmptyResponse:
     return types.EmptyResponse()
 
 
-# -- reports
-# --------------------------------------------------------------------------------------------------
+# -- reports -------------------------------------------------------------------------------------------------
 
 
 def _describe_environment(

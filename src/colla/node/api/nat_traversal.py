@@ -53,8 +53,7 @@ POLL_S = 0.2
 routes = RouteTable()
 
 
-# -- inviter
-# ----------------------------------------------------------------------------------------------------
+# -- inviter -------------------------------------------------------------------------------------------------
 
 
 async def prepare_invite(node: NodeComponents, external_relay: str) -> None:
@@ -158,8 +157,7 @@ def parse_connect_back_code(code: str) -> tuple[NodeId, tuple[str, ...]]:
     return NodeId(bytes.fromhex(found[1])), addresses
 
 
-# -- joiner
-# -----------------------------------------------------------------------------------------------------
+# -- joiner --------------------------------------------------------------------------------------------------
 
 
 def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | None:
@@ -225,8 +223,7 @@ def explain_no_response(
     )
 
 
-# -- doctor checks
-# ----------------------------------------------------------------------------------------------
+# -- doctor checks -------------------------------------------------------------------------------------------
 
 
 def check_reachability(node: NodeComponents) -> types.DoctorCheck:

@@ -158,8 +158,7 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
         )
 
 
-# -- status
-# ---------------------------------------------------------------------------------------------------
+# -- status --------------------------------------------------------------------------------------------------
 
 
 @routes.get("services/{name}/volume", "not_found", "no_volume")
@@ -332,8 +331,7 @@ async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
     )
 
 
-# -- restore and rollback
-# -------------------------------------------------------------------------------------
+# -- restore and rollback ------------------------------------------------------------------------------------
 
 
 async def snapshot_before_change(
@@ -525,8 +523,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     return types.RollbackResponse(name, before.version, undo_branch, warning)
 
 
-# -- export, clone, removal and failover
-# ----------------------------------------------------------------------
+# -- export, clone, removal and failover ---------------------------------------------------------------------
 
 
 @routes.post(

@@ -92,8 +92,7 @@ UNKNOWN_INCARNATION = bytes(INCARNATION_BYTES)
 """The incarnation of a peer that has never been connected."""
 
 
-# -- link negotiation
-# -------------------------------------------------------------------------------------------
+# -- link negotiation ----------------------------------------------------------------------------------------
 
 
 class LinkVerdict(enum.Enum):

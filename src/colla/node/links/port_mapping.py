@@ -273,8 +273,7 @@ async def _try_request(request: Callable[..., Awaitable[T]], *arguments: object)
         return None
 
 
-# -- PCP and NAT-PMP: one packet each way
-# ---------------------------------------------------------------------
+# -- PCP and NAT-PMP: one packet each way --------------------------------------------------------------------
 
 
 async def _pmp_external_ip(route: DefaultRoute) -> str:
@@ -393,8 +392,7 @@ async def _fetch(
     return response.status, page.decode(errors="replace")
 
 
-# -- default routes
-# ---------------------------------------------------------------------------------------------
+# -- default routes ------------------------------------------------------------------------------------------
 
 
 def default_routes() -> tuple[DefaultRoute, DefaultRoute]:

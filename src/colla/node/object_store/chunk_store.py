@@ -247,8 +247,7 @@ class ChunkStore:
         self._unsynced: dict[Path, None] = {}
         self._temporary_names = itertools.count()
 
-    # -- opening
-    # ----------------------------------------------------------------------------------------------
+    # -- opening ---------------------------------------------------------------------------------------------
 
     def open(self) -> None:
         """Create or scan the store's directory and report missing chunks.
@@ -327,8 +326,7 @@ class ChunkStore:
                 self._remove_chunk(chunk)
         return len(orphans)
 
-    # -- chunks
-    # -----------------------------------------------------------------------------------------------
+    # -- chunks ----------------------------------------------------------------------------------------------
 
     def add(self, chunk: ChunkId, data: bytes) -> bool:
         """Durably store `data`, whose hash must be `chunk`. An existing corrupt copy is repaired.
@@ -400,8 +398,7 @@ class ChunkStore:
         with self._lock:
             return sorted(self._index.present)
 
-    # -- objects
-    # ----------------------------------------------------------------------------------------------
+    # -- objects ---------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
         """Check in advance that a put of `total_bytes` can fit.
@@ -540,8 +537,7 @@ class ChunkStore:
         else:
             raise CollaError("not_a_directory", "The object is a single file, not a directory.")
 
-    # -- helpers
-    # ----------------------------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------------------------
 
     def _register(self, object_id: ObjectId) -> None:
         local_object = LocalObject(object_id, False)

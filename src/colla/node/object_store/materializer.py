@@ -403,8 +403,7 @@ def _read_boot_id() -> str:
         return str(int(psutil.boot_time()))
 
 
-# -- encrypted objects
-# -----------------------------------------------------------------------------------------
+# -- encrypted objects ---------------------------------------------------------------------------------------
 
 
 class EncryptedObjectIndex(msgspec.Struct, frozen=True, array_like=True):

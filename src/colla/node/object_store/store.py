@@ -131,8 +131,7 @@ class StoredObject(msgspec.Struct, frozen=True):
     is_directory: bool = False
 
 
-# -- reading source files
-# -----------------------------------------------------------------------------------------
+# -- reading source files ------------------------------------------------------------------------------------
 
 
 class SourceFile(NamedTuple):
@@ -279,8 +278,7 @@ def _emit(pieces: Iterable[ChunkData], sink: ChunkSink) -> None:
         sink(piece)
 
 
-# -- puts
-# ---------------------------------------------------------------------------------------------------------
+# -- puts ----------------------------------------------------------------------------------------------------
 
 
 class PutJournal:
@@ -508,8 +506,7 @@ class PutOperation:
             self._loop.call_soon_threadsafe(self._on_progress, TransferProgress(done_bytes, total_bytes))
 
 
-# -- the store
-# ----------------------------------------------------------------------------------------------------
+# -- the store -----------------------------------------------------------------------------------------------
 
 
 class ObjectStore:
@@ -615,8 +612,7 @@ class ObjectStore:
         finally:
             del self._puts[put]
 
-    # -- stored objects
-    # ---------------------------------------------------------------------------------------
+    # -- stored objects --------------------------------------------------------------------------------------
 
     def has(self, object_id: ObjectId) -> bool:
         """Return whether the object is completely stored here, without verifying its data."""
@@ -678,8 +674,7 @@ class ObjectStore:
         """Return the sorted IDs of all stored chunks."""
         return self._chunk_store.chunks()
 
-    # -- reading
-    # ----------------------------------------------------------------------------------------------
+    # -- reading ---------------------------------------------------------------------------------------------
 
     async def scrub_chunk(self, chunk: ChunkId) -> int:
         """Verify a chunk, bypassing the page cache, and return its size. Raises like `read_chunk`."""
@@ -843,8 +838,7 @@ class ObjectStore:
         raise CollaError("no_such_file", f"The object has no file {path!r}.")
 
 
-# -- scrubbing
-# ----------------------------------------------------------------------------------------------------
+# -- scrubbing -----------------------------------------------------------------------------------------------
 
 
 class ScrubResult(msgspec.Struct, frozen=True):

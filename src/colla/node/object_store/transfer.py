@@ -102,8 +102,7 @@ OpenStream = Callable[[NodeId], Awaitable[LinkStream]]
 """Opens a stream that the given node handles with `serve_objects`. Raises `LinkError`."""
 
 
-# -- serving
-# -------------------------------------------------------------------------------------------------------
+# -- serving -------------------------------------------------------------------------------------------------
 
 
 class ChunkSource(Protocol):
@@ -174,8 +173,7 @@ async def _send_chunk(stream: LinkStream, source: ChunkSource, chunk: ChunkId, s
     served.size += len(data)
 
 
-# -- fetching
-# ------------------------------------------------------------------------------------------------------
+# -- fetching ------------------------------------------------------------------------------------------------
 
 
 class FetchResult(msgspec.Struct, frozen=True):
@@ -352,8 +350,7 @@ class _Fetch:
         )
         return "; ".join(reasons)
 
-    # -- one holder
-    # -------------------------------------------------------------------------------------------
+    # -- one holder ------------------------------------------------------------------------------------------
 
     async def _run_holder(self, holder: _Holder) -> None:
         try:

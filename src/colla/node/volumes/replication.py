@@ -35,8 +35,7 @@ COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
 
 
-# -- sending
-# --------------------------------------------------------------------------------------------------
+# -- sending -------------------------------------------------------------------------------------------------
 
 
 class ReplicationSender:
@@ -192,8 +191,7 @@ async def _send_segment(
         await channel.send(wire.SegmentChunk(*packed, end, _committed_segment(volume_replica)))
 
 
-# -- receiving
-# ------------------------------------------------------------------------------------------------
+# -- receiving -----------------------------------------------------------------------------------------------
 
 
 async def receive_from_primary(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
