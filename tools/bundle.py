@@ -2,7 +2,7 @@
 
 Only packages from the lock file are fetched. `installer.sh` unpacks the bundle as a virtual environment that
 contains its own Python (`python/`). Libraries are found through relative RPATHs, so no environment variable
-has to reach a sandbox. The build is reproducible. See docs/decisions/0041-an-invitation-installs.md.
+has to reach a sandbox. The build is reproducible. See docs/decisions/0041-self-installing-invites.md.
 """
 
 from __future__ import annotations

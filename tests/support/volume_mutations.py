@@ -169,30 +169,33 @@ def freeze_hangs(seed: int) -> None:
 
 
 FIRST_SEED = 2000
-LOST_WRITE_VIOLATION = ("data (1): an answer lacks a note that was confirmed", r"\([12]\) n\d")
-GATE_VIOLATION = ("data (4): two doors are open, or an older one after a newer", r"\(4\) the door")
+LOST_WRITE_VIOLATION = ("volume (1): a response lacks an acknowledged note", r"\([12]\) n\d")
+GATE_VIOLATION = (
+    "volume (4): two output gates are open, or an older one opens after a newer one",
+    r"\(4\) the door",
+)
 VOLUME_MUTATIONS = (
     (
-        "anybody makes the first list of seats",
+        "any node may create the first configuration",
         *GATE_VIOLATION,
         patch_attribute(quorum, "may_found", lambda *_: True),
         bootstrap_messages_are_lost,
     ),
     (
-        "a first seat that lost its disk begins again",
-        "data (1), (4): a second, empty history is served",
+        "a bootstrap node that lost its disk bootstraps again",
+        "volume (1), (4): a second, empty history is served",
         r"\([14]\) ",
         patch_attribute(quorum, "unheard_before_birth", lambda *_: []),
         isolated_tie_breaker_loses_disk,
     ),
     (
-        "either half of the seats is enough",
+        "either half of the voters is a quorum",
         *GATE_VIOLATION,
         patch_attribute(quorum, "breaks_tie", lambda *_: True),
         two_nodes_are_partitioned,
     ),
     (
-        "seats change without enough of the old ones",
+        "reconfiguration does not need a quorum of the old voters",
         *GATE_VIOLATION,
         patch_attribute(
             quorum, "binding", lambda configuration: [configuration.voter_set] * configuration.consistent
@@ -200,43 +203,43 @@ VOLUME_MUTATIONS = (
         primary_is_partitioned_during_reconfiguration,
     ),
     (
-        "seats change before the new ones have the data",
+        "reconfiguration finishes before the new voters have the data",
         *LOST_WRITE_VIOLATION,
         patch_attribute(quorum, "may_stand_alone", lambda *_: True),
         primary_hands_over_to_lagging_standby,
     ),
     (
-        "a seat follows a ballot below its promise",
+        "a volume replica accepts a ballot below its promise",
         *GATE_VIOLATION,
         patch_attribute(quorum, "is_fenced_off", lambda *_: False),
         primary_stalls_and_resumes,
     ),
     (
-        "a new holder goes on from its own state",
+        "a new primary continues from its own state",
         *LOST_WRITE_VIOLATION,
         keep_own_state,
         only_lagging_standby_is_eligible,
     ),
     (
-        "the holder answers without echoes",
+        "the primary responds without lease acknowledgments",
         *GATE_VIOLATION,
         patch_attribute(quorum, "lease_from_s", lambda _, echoed_s: max(echoed_s.values())),
         partitioned_primary_is_replaced_quickly,
     ),
     (
-        "a seat promises while a lease runs",
+        "a voter makes a promise while a lease is valid",
         *GATE_VIOLATION,
         patch_attribute(quorum, "is_bound", lambda *_: False),
         partitioned_primary_is_replaced_quickly,
     ),
     (
-        "an old disk votes",
+        "a node with a stale disk votes",
         *LOST_WRITE_VIOLATION,
         patch_attribute(quorum, "has_old_disk", lambda *_: False),
         only_restored_and_lagging_voters_remain,
     ),
     (
-        "a witness counts for writes",
+        "a witness counts toward the write quorum",
         *LOST_WRITE_VIOLATION,
         patch_attribute(
             quorum,
@@ -246,35 +249,35 @@ VOLUME_MUTATIONS = (
         primary_dies_with_unreplicated_write,
     ),
     (
-        "a seat that has lost its disk follows whoever beats",
-        "data (4): an older door opens after a newer one",
+        "a volume replica that lost its disk accepts any primary",
+        "volume (4): an older output gate opens after a newer one",
         r"\(4\) ",
         patch_attribute(quorum, "may_rejoin", lambda *_, leased: True),
         old_primary_wakes_after_successor_is_wiped,
     ),
     (
-        "answers are not held",
+        "the output gate does not hold responses",
         *LOST_WRITE_VIOLATION,
         patch_attribute(volumes.SimVolumeReplica, "_may_leave", lambda *_: True),
         primary_dies_with_unreplicated_write,
     ),
     (
-        "a state that loses is not put aside",
-        "data (3): the last copy of a confirmed note is overwritten",
+        "a losing state is not saved as a branch",
+        "volume (3): the last copy of an acknowledged note is overwritten",
         r"\(3\) n\d throws away",
         patch_attribute(branches, "loss", lambda *_: None),
         both_sides_of_partition_write,
     ),
     (
-        "a holder never gives way to a program",
-        "data (5): nobody can write after peace",
+        "an idle primary never steps down for a node that has the program",
+        "volume (5): no write succeeds after the faults have ended",
         r"\(5\) ",
         patch_attribute(VolumeController, "_would_give_way", lambda *_: False),
         primary_withdraws_its_environments,
     ),
     (
-        "no watchdog thaws",
-        "data (6): a program is frozen for more than a second",
+        "no watchdog resumes a frozen program",
+        "volume (6): a program is frozen for more than a second",
         r"\(6\) ",
         patch_attribute(volumes, "THAW_S", 60.0),
         freeze_hangs,

@@ -9,8 +9,8 @@ Invariants:
   same response.
 - A token is accepted only from the LAN, or through a proxy on this machine that reports HTTPS. Replicas never
   see its password.
-- Cross-origin requests are rejected. Over plain HTTP, browsers send only `VolumeOrigin`, so a request with a cookie
-  but without `VolumeOrigin` may only read.
+- Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
+  but without `Origin` may only read.
 - When a token expires or is revoked, its active requests are aborted by the next `reconcile`.
 """
 
@@ -102,7 +102,7 @@ _FORM = f"""<form method="post" action="{TOKEN_PATH}"><label>Access token passwo
 _HEADERS = PAGE_HEADERS | {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'self'; "
     f"script-src 'sha256-{b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}'",
-    # With `no-referrer`, a form's `VolumeOrigin` header would be "null".
+    # With `no-referrer`, a form's `Origin` header would be "null".
     "Referrer-Policy": "same-origin",
     "Server": "colla",
 }
