@@ -42,7 +42,7 @@ class StateMachine:
     """One transition table.
 
     `module` is its file, relative to `src/colla/core`. `what` names the thing that changes state, and
-    `summary` is the first line of the docstring.
+    `summary` is the first paragraph of the docstring.
     """
 
     module: str
@@ -88,7 +88,11 @@ def parse_state_machines(module: str, doc: str) -> list[StateMachine]:
             if not row.strip():
                 break
             transitions += _transitions(module, row)
-        found.append(StateMachine(module, title["what"], doc.splitlines()[0], tuple(transitions)))
+        found.append(
+            StateMachine(
+                module, title["what"], " ".join(doc.partition("\n\n")[0].split()), tuple(transitions)
+            )
+        )
     return found
 
 

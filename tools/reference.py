@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import inspect
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -40,7 +41,7 @@ from colla.model.public_json import public_name
 from colla.node.api import ROUTES
 from colla.node.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
 from sim.network import NetworkProfile
-from sim.scenario import AnyAction, InitialContribution, InitialService, PresencePattern, Scenario
+from sim.scenario import AnyAction, InitialContribution, InitialService, PresencePattern, Scenario, SiteSpec
 from sim.scenario_actions import ContributionOverrides
 from sim.volumes import VolumeWorkload
 
@@ -88,6 +89,8 @@ BOUNDED = {
     "Seconds": "float",
     "Directory": "str",
     "Id": "str",
+    "Hash": "str",
+    "Port": "int",
     "Origin": "str",
     "Host": "str",
     "Hosts": "tuple[str, ...]",
@@ -101,8 +104,8 @@ def type_text(kind: Any) -> str:
     plain = isinstance(kind, type) and not hasattr(kind, "__origin__")
     text = kind if isinstance(kind, str) else kind.__name__ if plain else str(kind)
     text = re.sub(rf"\b_({'|'.join(BOUNDED)})\b", lambda found: BOUNDED[found[1]], text)
-    text = re.sub(r"\bAnnotated\[((?:[^\[\]]|\[[^\[\]]*\])+?), \w*Meta\(.*?\)\]", r"\1", text)
-    return re.sub(r"\b[\w.]+\.(?=\w)", "", text)
+    text = re.sub(r"\bAnnotated\[(.+?), [\w.]*Meta\(.*?\)\]", r"\1", text)
+    return re.sub(r"\b[\w.]+\.(?=\w)", "", text).removesuffix(" | UnsetType")
 
 
 def default_text(field: msgspec.structs.FieldInfo) -> str:
@@ -136,7 +139,7 @@ def settings_table(struct: type[msgspec.Struct], descriptions: dict[str, str]) -
         (code(name), code(kind), default, text)
         for (name, kind, default), text in zip(known, texts, strict=True)
     ]
-    return table(("key", "type", "default", "meaning"), rows)
+    return table(("key", "type", "default", "description"), rows)
 
 
 def structs_of(module: ModuleType) -> Iterator[type[msgspec.Struct]]:
@@ -154,10 +157,34 @@ def collapse_whitespace(text: str | None) -> str:
     return " ".join((text or "").split())
 
 
+def parse_docstring(docstring: str | None) -> tuple[str, dict[str, str]]:
+    """Split a class docstring into Markdown paragraphs and the entries of its `Attributes` section."""
+    prose, _, section = inspect.cleandoc(docstring or "").partition("\n\nAttributes:\n")
+    paragraphs = "\n\n".join(map(collapse_whitespace, prose.split("\n\n")))
+    entries = re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", section, re.MULTILINE)
+    return paragraphs, {name: collapse_whitespace(text) for name, text in entries}
+
+
 def struct_section(struct: type[msgspec.Struct]) -> str:
-    rows = [(code(name), code(kind), default) for name, kind, default in fields(struct)]
-    head = f"### {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
-    return head + (table(("field", "type", "default"), rows) if rows else "No fields.\n")
+    """Return a struct's docstring and a table of its fields, with descriptions if any field has one."""
+    prose, descriptions = parse_docstring(struct.__doc__)
+    notes = attribute_notes(Path(inspect.getfile(struct)))
+    rows = [
+        (
+            code(name),
+            code(kind),
+            default,
+            descriptions.pop(attribute, "") or notes.get((struct.__name__, attribute), ""),
+        )
+        for attribute, (name, kind, default) in zip(struct.__struct_fields__, fields(struct), strict=True)
+    ]
+    if descriptions:
+        raise IncompleteReferenceError(
+            f"the docstring of {struct.__name__} describes unknown fields: {', '.join(descriptions)}"
+        )
+    columns = ("field", "type", "default", "description")[: 4 if any(row[3] for row in rows) else 3]
+    body = table(columns, (row[: len(columns)] for row in rows)) if rows else "No fields.\n"
+    return f"### {struct.__name__}\n\n{prose}\n\n{body}"
 
 
 # -- the command line ----------------------------------------------------------------------------------------
@@ -271,12 +298,12 @@ def api_types() -> str:
 
 
 def environment_calls(calls: dict[str, protocol.ProtocolCall]) -> str:
-    rows = [
-        (code(each.method), code(each.path + "".join(f"{'?&'[n > 0]}{key}=" for n, key in enumerate(each.query))),
-         body_text(each.body), body_text(each.response) + (", streamed" if each.streams else ""),
-         each.summary + (f" (capability `{each.capability}`)" if each.capability else ""))
-        for each in calls.values()
-    ]  # fmt: skip
+    rows = []
+    for call in calls.values():
+        query = "".join(f"{'?&'[index > 0]}{key}=" for index, key in enumerate(call.query))
+        response = body_text(call.response) + (", streamed" if call.streams else "")
+        summary = call.summary + (f" (capability `{call.capability}`)" if call.capability else "")
+        rows.append((code(call.method), code(call.path + query), body_text(call.body), response, summary))
     return table(("method", "path", "request", "response", "description"), rows)
 
 
@@ -295,22 +322,15 @@ def environment_types(module: ModuleType) -> str:
 
 def specification_types() -> str:
     """Return the tables of the types that the API and the environments share, with their field docstrings."""
-    notes, parts = attribute_notes(Path(str(service.__file__))), []
-    for struct in (
+    structs = (
         service.Specification,
         service.ResourceLimits,
         service.HealthCheck,
         service.VolumeSpec,
         service.AllowedNodes,
         service.ContainerSpec,
-    ):
-        rows = [
-            (code(name), code(kind), default, notes.get((struct.__name__, attribute), ""))
-            for attribute, (name, kind, default) in zip(struct.__struct_fields__, fields(struct), strict=True)
-        ]
-        head = f"### {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
-        parts.append(head + table(("field", "type", "default", "description"), rows))
-    return "\n".join(parts)
+    )
+    return "\n".join(map(struct_section, structs))
 
 
 def limits_tables() -> str:
@@ -323,12 +343,13 @@ def limits_tables() -> str:
             if default != "see below"
         ]
         parts.append(
-            f"## {struct.__name__}\n\n{collapse_whitespace(struct.__doc__)}\n\n"
+            f"## {struct.__name__}\n\n{parse_docstring(struct.__doc__)[0]}\n\n"
             + table(("name", "value", "description"), rows)
         )
     return "\n".join(parts)
 
 
+@cache
 def attribute_notes(path: Path) -> dict[tuple[str, str], str]:
     """Return the attribute docstrings of a source file, by class and attribute name."""
     found = {}
@@ -390,6 +411,7 @@ def scenario_keys() -> str:
                 ContributionOverrides,
                 PresencePattern,
                 NetworkProfile,
+                SiteSpec,
                 VolumeWorkload,
             ),
         )
@@ -406,7 +428,8 @@ def scenario_actions() -> str:
             for name, type_name, default in fields(kind)
             if name != "at_s"
         )
-        rows.append((code(kind.__struct_config__.tag), collapse_whitespace(kind.__doc__), keys))
+        text = re.sub(r"^An action (that|in which) ", "", collapse_whitespace(kind.__doc__))
+        rows.append((code(kind.__struct_config__.tag), text[0].upper() + text[1:], keys))
     return table(("action", "description", "keys besides `at_s`"), rows)
 
 

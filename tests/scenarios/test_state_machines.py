@@ -91,14 +91,14 @@ def _questions(core: Core) -> States:
 
 
 PROBES: dict[str, Callable[[Core], States]] = {
-    "one object that was asked for": _keeping,
-    "one placing": _placings,
-    "one mastery": _masterships,
-    "one service's floor": _floors,
+    "one requested object": _keeping,
+    "one placement of an object's copies": _placings,
+    "one mastership": _masterships,
+    "one service's ballot floor": _floors,
     "one node's presence": _presence,
-    "one replica's question": _questions,
+    "one replica's key request": _questions,
     "one replica": _replicas,
-    "one session with one peer": _sessions,
+    "one anti-entropy session": _sessions,
     "one offer": _offers,
 }
 """Table title -> function that reads the states on one node.

@@ -496,7 +496,7 @@ def _calls() -> dict[str, ProtocolCall]:
         ProtocolCall(name="inspect", method="GET", path=one, response=ReplicaStatus, summary="Get a replica's status"),
         ProtocolCall(name="stop", method="POST", path=f"{one}/stop", body=StopReplicaRequest, response=ReplicaStatus, summary=("Signal a replica, kill it after the grace period, and wait " "for its exit")),
         ProtocolCall(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), response=ReplicaStatus, summary=("Wait until a replica exits or the " "timeout expires")),
-        ProtocolCall(name="delete", method="DELETE", path=one, query=("purge",), response=EmptyProtocolResponse, summary=("Kill a replica and delete its records and logs; with `data`, also its " "volume directory")),
+        ProtocolCall(name="delete", method="DELETE", path=one, query=("purge",), response=EmptyProtocolResponse, summary=("Kill a replica and delete its records and logs; with `purge`, also its " "volume directory")),
         ProtocolCall(name="signal", method="POST", path=f"{one}/signal", body=SignalReplicaRequest, response=EmptyProtocolResponse, capability="signal", summary="Send a signal to a replica's program"),
         ProtocolCall(name="exec", method="POST", path=f"{one}/exec", body=ReplicaExecRequest, response=ReplicaExecOutput, streams=True, capability="exec", summary=("Run a command beside a replica's program and " "stream its output")),
         ProtocolCall(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, response=FreezeStatus, streams=True, capability="freeze", summary=("Freeze a replica's program until the caller disconnects or " "the time is up")),

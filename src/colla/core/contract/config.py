@@ -19,12 +19,19 @@ class IterationConfig(msgspec.Struct, frozen=True):
     """
 
     length_s: float = 0.0
+    """The length of one iteration, in seconds. 0 disables iterations."""
     aligned: bool = False
+    """Whether iterations follow the wall clock on all nodes."""
     presence_at_s: float = 2.5
+    """The offset, in seconds, at which failure detection runs."""
     sessions_at_s: float = 7.0
+    """The offset, in seconds, at which anti-entropy runs."""
     supervision_at_s: float = 11.5
+    """The offset, in seconds, at which masters check their replicas."""
     orphans_at_s: float = 15.0
+    """The offset, in seconds, at which executors report replicas that have no master."""
     access_at_s: float = 16.5
+    """The offset, in seconds, at which user agents refresh replica locations."""
 
     @property
     def is_enabled(self) -> bool:
@@ -44,15 +51,23 @@ class RecordConfig(msgspec.Struct, frozen=True):
     """Settings for records, anti-entropy sessions and multicast."""
 
     body_bytes_max: int = 48 * 1024
+    """The largest record body, in bytes."""
     seen_entries_max: int = 64
+    """The most entries in a record's version vector."""
     ahead_numbers_max: int = 4096
+    """How far a received record's sequence number may be beyond the complete part of its log."""
     delta_bytes_max: int = 96 * 1024
+    """The most bytes of records in one anti-entropy message."""
     delta_records_max: int = 128
     """The most records in one message. Verifying 128 signatures blocks the event loop for about 15 ms."""
     sessions_open_max: int = 64
+    """The most concurrent anti-entropy sessions."""
     session_timeout_s: float = 5.0
+    """A session that makes no progress for this many seconds is abandoned."""
     session_interval_s: float = 10.0
+    """The mean interval, in seconds, between rounds of anti-entropy."""
     sessions_per_interval: int = 1
+    """How many peers a node syncs with in each round."""
     session_at_contact: bool = True
     """Whether to start a session as soon as a peer connects or returns.
 
@@ -63,11 +78,15 @@ class RecordConfig(msgspec.Struct, frozen=True):
     too. This is pure overhead if a returning node syncs with every peer at once.
     """
     first_session_wait_s: float = 5.0
+    """How long, in seconds, a starting node waits for its first session."""
     multicast_direct_max: int = 64
+    """The most recipients that a node sends to directly. Larger multicasts are forwarded along a tree."""
     multicast_batch_records_max: int = 64
+    """The most records in one multicast message."""
     copies_wanted: int = 2
     """A write is acknowledged when this many nodes store it. The author asks `copies_asked` other nodes."""
     copies_asked: int = 3
+    """How many other nodes are asked to acknowledge a write."""
     copies_timeout_s: float = 2.0
     """How long a write waits for copies, in seconds, from when it is on the author's disk or a peer last
     reported that it is waiting for its own disk.
@@ -77,13 +96,16 @@ class RecordConfig(msgspec.Struct, frozen=True):
     nodes.
     """
     writes_pending_max: int = 1024
+    """The most writes that may wait for acknowledgments."""
     session_messages_max: int = 20_000
     """The most messages in one session, so that no peer can keep it open forever.
 
     Syncing a million records takes about 8,000 queries.
     """
     segments_asked_max: int = 256
+    """The most ranges of missing records in one request."""
     inventory_entries_max: int = 2048
+    """The most entries in one page of a log's inventory."""
     summary_logs_max: int = 4096
     """The most log frontiers in one message.
 
@@ -105,6 +127,7 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     """
 
     membership_records: int = 8192
+    """The most records in one membership log."""
     services: int = 4096
     """The most services and secrets, including removed ones, in one catalog log, and also per node."""
     names: int = 16_384
@@ -138,33 +161,52 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     they were first seen.
     """
     receipts_body_bytes: int = 8 * 1024
+    """The largest record of message receipts, in bytes."""
     events_body_bytes: int = 24 * 1024
+    """The largest record of an application event, in bytes."""
     group_events_body_bytes: int = 24 * 1024
+    """The largest record of a group event, in bytes."""
 
 
 class MembershipConfig(msgspec.Struct, frozen=True):
     """Settings for the handshake, membership proofs and join tokens."""
 
     proof_bytes_max: int = 256 * 1024
+    """The largest membership proof, in bytes."""
     proof_page_bytes_max: int = 48 * 1024
+    """The most bytes in one page of a proof."""
     proof_page_records_max: int = 128
+    """The most records in one page of a proof."""
     greeting_timeout_s: float = 5.0
+    """How long, in seconds, a peer has to complete the handshake."""
     greeting_repeat_s: float = 1.0
+    """The interval, in seconds, at which an unanswered handshake message is resent."""
     handshake_messages_max: int = 64
+    """The most messages that a peer may send before it is authenticated."""
     peers_pending_max: int = 64
+    """The most unauthenticated peers at a time."""
     untrusted_per_address_max: int = 8
+    """The most connection attempts by unknown peers from one address within `untrusted_window_s`."""
     untrusted_window_s: float = 60.0
+    """The window, in seconds, of that rate limit."""
     unknown_dial_s: float = 8.0
+    """The minimum interval, in seconds, between dials of a discovered node that is not a known member."""
     addresses_remembered_max: int = 1024
+    """The most addresses that the rate limiter tracks."""
     refusal_chars_max: int = 300
+    """The most characters shown of a peer's reason for a rejection."""
     join_timeout_s: float = 10.0
+    """How long, in seconds, one attempt to join may take."""
     join_repeat_s: float = 2.0
+    """The interval, in seconds, between retries within an attempt to join."""
     referred_addresses_max: int = 12
     """The most addresses that a joining node dials in one attempt because a refusing node suggested them,
     beyond those in its join token.
     """
     join_token_expiry_max_s: float = 366 * 24 * 3600.0
+    """The longest lifetime of a join token, in seconds."""
     members_max: int = 10_000
+    """The most nodes in a group."""
     nodes_per_member_max: int = 64
     """Only this many of a member's oldest nodes get full quotas.
 
@@ -190,6 +232,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     If not, each watched node is probed once per interval, and only an unanswered probe counts as silence.
     """
     heartbeat_interval_s: float = 1.0
+    """The interval, in seconds, between heartbeats."""
     nonce_interval_s: float = 0.5
     """How often, in seconds, a node proves to a peer that it receives the peer's messages (see
     `core/presence/liveness_proof.py`).
@@ -201,6 +244,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     late_after_s: float = 1.2
     """A node that has been silent for this many seconds is probed. No other node is informed yet."""
     probe_interval_s: float = 0.2
+    """The interval, in seconds, between probes of a silent node."""
     silence_s: float = 3.2
     """After this many seconds of silence, a node's watchers query each other, and suspect the node if they
     agree.
@@ -214,9 +258,13 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     measured so far is discarded.
     """
     news_repeats: int = 3
+    """How many times a node sends a presence update that it originated."""
     news_repeat_s: float = 0.3
+    """The interval, in seconds, between those repetitions."""
     news_pending_max: int = 512
+    """The most presence updates that may wait to be sent."""
     news_batch_s: float = 0.1
+    """The minimum interval, in seconds, between batches of presence updates."""
     news_items_max: int = 64
     """The most presence updates in one message. Verifying 64 signatures takes about 8 ms."""
     news_spread_max: int = 64
@@ -225,6 +273,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     A node that forwards the update uses `forward_links_max`.
     """
     forward_links_max: int = 12
+    """How many peers a node forwards a presence update to."""
     ask_interval_s: float = 0.4
     """The interval, in seconds, between queries to the other watchers of a silent node."""
     answer_wait_s: float = 1.0
@@ -242,12 +291,14 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     reach.
     """
     clock_interval_s: float = 600.0
+    """The interval, in seconds, between comparisons of clocks with a neighbor."""
     clock_wrong_s: float = 120.0
     """Users are warned if a neighbor's clock differs by more than this many seconds.
 
     Clocks are compared every `clock_interval_s`.
     """
     duplicate_node_flips: int = 6
+    """How many times two instances of a node must alternate before its key counts as running twice."""
     duplicate_node_window_s: float = 300.0
     """A node key counts as running twice when two instances alternate `duplicate_node_flips` times, each
     within this many seconds of the last.
@@ -255,8 +306,11 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     table_interval_s: float = 30.0
     """The interval, in seconds, between comparisons of the whole presence table with another node."""
     table_retry_s: float = 2.0
+    """An unfinished comparison of presence tables is retried after this many seconds."""
     table_retries_max: int = 5
+    """The most retries of such a comparison."""
     table_index_max: int = 512
+    """The most entries of the presence table in one index message."""
     fresh_s: float = 10.0
     """For this many seconds after it starts, a node does not forward entries from other nodes' tables,
     because they are new only to itself.
@@ -264,16 +318,27 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     link_grace_s: float = 1.0
     """Extra seconds before silence counts for a newly watched node to which there is no link yet."""
     link_retry_s: float = 3.0
+    """The interval, in seconds, between dials of a node to which a link is needed."""
     absences_kept_max: int = 16
+    """How many recent outages are remembered per node."""
     dial_interval_s: float = 10.0
+    """The initial interval, in seconds, between dials of an offline node."""
     dial_interval_max_s: float = 60.0
+    """That interval grows up to this many seconds."""
     addresses_max: int = 16
+    """The most addresses stored per node."""
     partners_max: int = 256
+    """The most nodes to which other subsystems can ask to keep links open."""
     departed_kept_max: int = 4096
+    """The most absent nodes that stay in the presence table."""
     introduction_interval_s: float = 5.0
+    """The minimum interval, in seconds, between NAT traversal introductions for the same node."""
     introduction_asked_max: int = 2
+    """How many nodes are asked to act as the intermediary of an introduction."""
     introductions_remembered_max: int = 256
+    """The most recent introductions that the rate limiter tracks."""
     seen_interval_s: float = 60.0
+    """The interval, in seconds, between updates of last-seen times and uptime."""
 
 
 class ElectionConfig(msgspec.Struct, frozen=True):
@@ -307,12 +372,15 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     Each outage within `absences_within_s` doubles the time.
     """
     settled_max_s: float = 3600.0
+    """The upper limit, in seconds, of the doubled `settled_s`."""
     absences_within_s: float = 3600.0
+    """How long, in seconds, an outage counts against a node."""
     handover_interval_s: float = 5.0
     """The interval, in seconds, between attempts to hand a service over to its preferred master."""
     reclaim_interval_s: float = 5.0
     """When two masters meet, the better one claims a higher ballot, but at most once in this many seconds."""
     contention_wait_max_s: float = 0.6
+    """The longest random delay, in seconds, before a candidate claims a service in a contention election."""
     contention_hold_s: float = 0.6
     """A candidate that yielded to another waits this many seconds longer than that candidate's own delay for
     its claim.
@@ -345,7 +413,9 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     time.
     """
     witnesses_max: int = 16
+    """The most nodes that a candidate asks whether the master is still alive."""
     entries_per_message_max: int = 512
+    """The most services in one message that compares known masters."""
 
 
 class SupervisionConfig(msgspec.Struct, frozen=True):
@@ -356,8 +426,11 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     starts any.
     """
     check_interval_s: float = 2.0
+    """The longest interval, in seconds, between a master's checks of a service."""
     check_soonest_s: float = 0.05
+    """The shortest delay, in seconds, before a scheduled check."""
     offer_timeout_s: float = 1.0
+    """How long, in seconds, a master waits for the response to an offer."""
     capacity_refresh_s: float = 3.0
     """The interval, in seconds, at which executors are asked for their free capacity while replicas are
     missing.
@@ -372,7 +445,9 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     `preparing_timeout_s` applies while its files are fetched.
     """
     preparing_timeout_s: float = 900.0
+    """How long, in seconds, fetching a replica's files may take."""
     unhealthy_timeout_s: float = 10.0
+    """A replica that stays unhealthy for this many seconds is replaced."""
     spare_after_s: float = 2.0
     """After this many seconds without contact with its node, a replica gets no new requests, and a spare may
     start in its place.
@@ -391,6 +466,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     drain_s: float = 1.0
     """How long, in seconds, a replica gets no new requests before it is stopped."""
     starts_at_once: int = 2
+    """The most replicas that start at the same time on one node."""
     start_slot_s: float = 15.0
     """The longest time, in seconds, that a started replica that is not ready keeps other replicas from
     starting.
@@ -402,29 +478,43 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     held_offer_s: float = 0.5
     """How long, in seconds, an executor holds an offer for a version that its catalog does not know yet."""
     held_offers_max: int = 64
+    """The most offers that an executor holds for unknown versions."""
     backoff_first_s: float = 1.0
+    """The delay, in seconds, before a failed replica is restarted. It doubles with each further failure."""
     backoff_max_s: float = 60.0
+    """The longest such delay, in seconds."""
     backoff_reset_s: float = 60.0
+    """The delay is reset after a replica has run for this many seconds."""
     backoffs_max: int = 1024
+    """The most restart delays that a node remembers."""
     stop_grace_max_s: float = 60.0
+    """The upper limit, in seconds, of a service's `stop_grace_s`."""
     stop_retries_max: int = 5
+    """How many times a failed attempt to stop a replica is retried."""
     stop_retry_s: float = 2.0
+    """The interval, in seconds, between those retries."""
     survey_interval_s: float = 60.0
     """The interval, in seconds, between comparisons of the replica table with what the environments actually
     run.
     """
     survey_retry_s: float = 2.0
+    """A failed comparison with the environments is retried after this many seconds."""
     orphans_interval_s: float = 3.0
+    """The interval, in seconds, between checks for replicas that have no master."""
     orphan_after_s: float = 6.0
     """A replica that no master has claimed for this many seconds is reported to all dispatchers."""
     services_max: int = 2048
     """The most active services. It also keeps the longest list of mastered services within one frame."""
     services_per_inventory_max: int = 64
+    """The most services in one inventory request or response."""
     holders_max: int = 8
     """How many nodes an executor is given as sources for a service's object."""
     history_max: int = 20
+    """How many recent events a master keeps per service for `colla why`."""
     why_lines_max: int = 64
+    """The most nodes that `colla why` lists."""
     detail_chars_max: int = 200
+    """The most characters in the status message of a replica."""
     preseed_interval_s: float = 10.0
     """The interval, in seconds, at which a healthy service's object is prefetched to the most likely next
     executor.
@@ -435,40 +525,56 @@ class CopiesConfig(msgspec.Struct, frozen=True):
     """Settings for the copies of objects on repository agents."""
 
     copies: int = 3
+    """The desired number of copies of each object."""
     check_interval_s: float = 60.0
+    """The interval, in seconds, between counts of the copies."""
     repair_after_s: float = 3600.0
     """A missing copy is replaced after this many seconds, or at once if fewer than `urgent_copies` remain."""
     query_timeout_s: float = 2.0
+    """How long, in seconds, a count waits for responses."""
     put_timeout_s: float = 30.0
     """A node that was asked to store a copy is given up after this many seconds of silence."""
     progress_interval_s: float = 2.0
+    """The interval, in seconds, at which a node that is fetching a copy reports its progress."""
     retry_s: float = 5.0
     """A silent node is asked again after this many seconds.
 
     It must exceed `progress_interval_s`, at which a working node reports progress.
     """
     fetches_at_once: int = 2
+    """The most copies that a node fetches at the same time."""
     objects_per_query_max: int = 256
+    """The most objects in one query about copies."""
     objects_counted_max: int = 4096
     """How many objects have their copies counted in one check. The rest are counted in later checks."""
     check_soon_s: float = 1.0
+    """The delay, in seconds, of an extra count after a relevant change."""
     extra_asked: int = 2
+    """How many nodes beyond `copies` a count queries for each object."""
     urgent_copies: int = 2
+    """An object with fewer copies than this is repaired at once."""
     unreferenced_kept_s: float = 3600.0
+    """An object is deleted after nothing has referenced it for this many seconds."""
     place_timeout_s: float = 5.0
+    """How long, in seconds, a node without online peers waits for one before it places copies."""
     repairs_at_once: int = 8
+    """The most objects that a node repairs at the same time."""
     repair_bytes_per_s: float = 2_000_000.0
     """The average rate, in bytes per second, at which a node serves copies that are not urgent."""
     repair_burst_bytes: float = 64_000_000.0
+    """The burst size, in bytes, of the `repair_bytes_per_s` limit."""
     surplus_kept_s: float = 3600.0
     """A surplus copy is deleted after there have been enough other copies for this many seconds."""
     healers_asked_max: int = 16
+    """The most nodes that are asked for an intact copy of a corrupt object."""
     lost_after_start_s: float = 10.0
     """For this many seconds after a start, no object is reported lost while nodes are offline, because they
     may not have been contacted yet.
     """
     counts_open_max: int = 64
+    """The most counts in progress at a time."""
     counted_per_request_max: int = 4096
+    """The most objects in one request to count copies."""
 
 
 class MessagingConfig(msgspec.Struct, frozen=True):
@@ -480,16 +586,25 @@ class MessagingConfig(msgspec.Struct, frozen=True):
     It fits in one record together with all wrapped keys and recipients.
     """
     recipients_named_max: int = 64
+    """The most named recipients of one message."""
     keys_per_message_max: int = 128
+    """The most wrapped keys in one message record."""
     nodes_max: int = 512
     """The most nodes of all recipients together. Wrapping the key takes about 0.1 ms per node."""
     messages_kept: int = 256
+    """The most message records retained per log."""
     messages_bytes: int = 1024 * 1024
+    """The most bytes of message records retained per log."""
     receipts_kept: int = 128
+    """The most receipt records retained per log."""
     receipts_bytes: int = 128 * 1024
+    """The most bytes of receipt records retained per log."""
     receipt_delay_s: float = 0.3
+    """How long, in seconds, a node collects receipts before it sends them together."""
     receipt_ids_max: int = 256
+    """The most messages that one receipt covers."""
     receipts_pending_max: int = 4096
+    """The most receipts that may wait to be sent."""
 
 
 class GroupEventsConfig(msgspec.Struct, frozen=True):
@@ -498,29 +613,45 @@ class GroupEventsConfig(msgspec.Struct, frozen=True):
     publish_group_events: bool = True
     """Whether changes to members and services are published as group events."""
     data_bytes_max: int = 16 * 1024
+    """The largest payload of an application event, in bytes."""
     topic_chars_max: int = 64
+    """The most characters in a topic name."""
     text_chars_max: int = 300
+    """The most characters in the text of a group event."""
     events_kept: int = 256
+    """The most application events retained per log."""
     events_bytes: int = 256 * 1024
+    """The most bytes of application events retained per log."""
     group_kept: int = 128
+    """The most group events retained per log."""
     group_bytes: int = 64 * 1024
+    """The most bytes of group events retained per log."""
     publish_burst_max: int = 4
+    """How many events of one kind about one service may be published in a burst."""
     publish_interval_s: float = 60.0
     """After a burst of `publish_burst_max` events of one kind about one service, only one is published in
     this many seconds, so that a flapping service cannot flood the history.
     """
     rate_limits_max: int = 1024
+    """The most pairs of kind and subject that the rate limiter tracks."""
     publish_pending_max: int = 64
+    """The most group events that may wait to be published."""
     audit_entries_kept: int = 1000
     """How many executed commands, and how many key transfers, a node keeps in its own audit log, in addition
     to the group events.
     """
     audit_entry_chars_max: int = 1000
+    """The most characters in the text of an audit entry."""
     subscribers_max: int = 256
+    """The most named subscribers on one node."""
     results_max: int = 256
+    """The most events or messages in one page of results."""
     result_bytes_max: int = 1024 * 1024
+    """The most bytes in one page of results."""
     wait_s_max: float = 25.0
+    """The longest time, in seconds, that a long poll waits for new results."""
     waiting_max: int = 128
+    """The most long polls that may wait at a time."""
 
 
 class AccessConfig(msgspec.Struct, frozen=True):
@@ -529,17 +660,23 @@ class AccessConfig(msgspec.Struct, frozen=True):
     location_ttl_s: float = 10.0
     """How long, in seconds after a query, a master keeps pushing location changes to the user agent."""
     refresh_interval_s: float = 3.0
+    """The interval, in seconds, between refreshes of the locations of a service in use."""
     locate_timeout_s: float = 1.0
+    """How long, in seconds, a lookup of locations may take."""
     full_disks_asked_max: int = 8
     """If no master knows of a replica, this many nodes with full disks are asked whether they still
     run one.
     """
     subscribers_max: int = 1024
+    """The most subscriptions to location changes that a master keeps."""
     interest_s: float = 120.0
     """How long, in seconds after their last use, a service's locations are kept fresh."""
     services_watched_max: int = 1024
+    """The most services whose locations a node keeps fresh."""
     failed_refresh_s: float = 0.3
+    """The minimum interval, in seconds, between refreshes that failed requests trigger."""
     retry_s: float = 0.15
+    """An unanswered lookup is retried after this many seconds."""
     push_changes: bool = True
     """Whether masters push location changes to subscribed user agents.
 
@@ -558,6 +695,7 @@ class SecretsConfig(msgspec.Struct, frozen=True):
     With the command and configuration, they fit in a request to an environment.
     """
     retry_s: float = 1.0
+    """An unanswered request for keys is repeated after this many seconds."""
     wait_s: float = 20.0
     """How long, in seconds, a replica waits for the keys of its secrets.
 
@@ -580,6 +718,7 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     `idle_renew_interval_s` applies while no program runs.
     """
     idle_renew_interval_s: float = 2.0
+    """The interval, in seconds, between lease renewals while no program runs."""
     lease_s: float = 3.0
     """How long, in seconds, the primary may serve after it sent a lease renewal that a quorum
     acknowledged.
@@ -590,6 +729,8 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     `start_bound_s` applies after the voter's own start.
     """
     start_bound_s: float = 3.5
+    """How long, in seconds after its own start, a voter refuses promises, because it may have granted a lease
+    before."""
     prepare_interval_s: float = 0.25
     """The interval, in seconds, between a candidate's `Prepare` messages, and also how long it waits for
     responses that it does not need.
@@ -612,6 +753,7 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     For a larger volume, an offline volume replica is replaced only after `replace_after_s`.
     """
     replace_after_s: float = 600.0
+    """An offline volume replica larger than `quick_copy_bytes` is replaced after this many seconds."""
     lag_max_s: float = 2.0
     """A volume replica that lags by more than this many seconds is not promoted to voter, and writes wait for
     it only if the quorum needs it.
@@ -632,12 +774,14 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     renewals carry.
     """
     reconcile_interval_s: float = 3.0
+    """The interval, in seconds, between routine checks of a volume."""
     status_timeout_s: float = 0.5
     """How long, in seconds, a master waits for volume replicas to report their positions.
 
     A user's request waits `describe_timeout_s`.
     """
     describe_timeout_s: float = 2.0
+    """How long, in seconds, `colla volume inspect` waits for the volume replicas to respond."""
     branch_retention_s: float = 7 * 86400.0
     """How long, in seconds, a branch is kept if none of its writes were acknowledged to a client."""
     surplus_retention_s: float = 86400.0
@@ -651,6 +795,7 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     it joined.
     """
     stable_window_s: float = 7 * 86400.0
+    """The period, in seconds, over which a node's uptime is measured."""
     downtime_allowance_s: float = 900.0
     """Downtime, in seconds, that does not count against a node.
 
@@ -675,10 +820,15 @@ class CoreConfig(msgspec.Struct, frozen=True):
     secrets: SecretsConfig = SecretsConfig()
     volumes: VolumeConfig = VolumeConfig()
     frame_bytes_max: int = 256 * 1024
+    """The largest message between nodes, in bytes."""
     trace_entries_max: int = 256
+    """How many recent steps the core remembers for diagnosing an internal error."""
     requests_pending_max: int = 256
+    """The most local requests that may be deferred at a time."""
     request_timeout_s: float = 30.0
+    """A deferred request fails after this many seconds."""
     goodbye_s: float = 0.5
+    """How long, in seconds, a stopping node waits for the core to announce its departure."""
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if an interval is not positive or contradicts another setting."""

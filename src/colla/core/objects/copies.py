@@ -216,7 +216,7 @@ class LocalObjects:
 class CopyPlacer:
     """Asks repository agents to store copies of an object until there are enough.
 
-    Transitions of one placement:
+    Transitions of one placement of an object's copies:
         -      place                                     -> asked  the highest-ranked repository agents
         asked  StoreCopyResponse: stored                 -> asked  the copy is counted
         asked  StoreCopyResponse: rejected               -> asked  the next candidate is tried

@@ -25,7 +25,7 @@ class BallotFloors:
     """The highest ballot per service that this node has claimed or followed, persisted before it takes
     effect.
 
-    Transitions of one service's floor:
+    Transitions of one service's ballot floor:
 
         -        raise_to         -> pledged  the write is requested
         pledged  Persisted        -> obeyed

@@ -559,7 +559,7 @@ SLOW_RETRY_S = 30.0
 class SecretKeyFetcher:
     """Requests the keys of the secrets that local replicas need from the master, until they arrive.
 
-    Transitions of one replica's question:
+    Transitions of one replica's key request:
 
         -      a local replica lacks keys               -> asked  `KeysQuery` goes to the master
         asked  `KeysDue`, and keys are still missing    -> asked  repeated until `wait_s` is over
