@@ -98,7 +98,7 @@ lock: $(INSTALLED) ## update requirements.lock after editing pyproject.toml (UPG
 
 clean: ## remove .venv, build output and caches
 	@rm -rf .venv dist htmlcov .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	@find src lab tests benchmarks tools -name __pycache__ -type d -prune -exec rm -rf {} +
+	@find src sim demo lab tests benchmarks tools -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(INSTALLED): requirements.lock pyproject.toml tools/bootstrap.py
 	@for python in "$(PYTHON)" python3.14 python3.13 python3.12 python3.11 python; do \

@@ -62,7 +62,7 @@ async def sample_memory(node: RealNode, samples_mb: list[float]) -> None:
     process = psutil.Process(node.process.pid)
     while True:
         memory = process.memory_info()
-        samples_mb.append((memory.rss - memory.double_nat_ip) / 1e6)
+        samples_mb.append((memory.rss - memory.shared) / 1e6)
         await asyncio.sleep(MEMORY_SAMPLE_INTERVAL_S)
 
 

@@ -84,11 +84,11 @@ WAT = f"""
 """
 BARE_MODULE = """
 import sys, time
-from colla.environments.wasm_runner import Instances, RunnerConfig
-config = RunnerConfig(module=sys.argv[1], name="app.wasm", folder=sys.argv[2], arguments=(), env={},
-                      memory_bytes=32 << 20, processes=1)
-instances = Instances(config)
-instances.keep_time()
+from colla.environments.wasm_runner import WasmInstanceRunner, WasmRunnerConfig
+config = WasmRunnerConfig(module=sys.argv[1], name="app.wasm", directory=sys.argv[2], arguments=(), env={},
+                          memory_bytes=32 << 20, processes=1)
+instances = WasmInstanceRunner(config)
+instances.start_epoch_ticker()
 assert len(instances.call({}, b"")[0]) > 10_000
 print("answered", flush=True)
 count, began = 0, time.monotonic()

@@ -128,9 +128,9 @@ def measure_catch_up(nodes: int, returns: int, loss: float) -> list[float]:
         away.start()
 
         def complete(away: SimHost = away) -> bool:
-            both = away.core.communication
-            events = sum(1 for _, one in both.group_events.journal.after(0) if one.key.kind == "published")
-            return len(list(both.mailbox.inbox(0))) == AWAY_MESSAGES and events == AWAY_EVENTS
+            core = away.core
+            events = sum(1 for _, one in core.group_events.journal.after(0) if one.key.kind == "published")
+            return len(list(core.mailbox.inbox(0))) == AWAY_MESSAGES and events == AWAY_EVENTS
 
         took_s = group.world.run_until(complete, TIMEOUT_S, poll_interval_s=0.01)
         latencies.append(float("inf") if took_s is None else took_s)

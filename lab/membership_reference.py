@@ -44,12 +44,12 @@ class _OwnershipClaim(NamedTuple):
     role: Role | None
 
 
-class _UndecidedError(Exception):
+class _ReferenceUndecidedError(Exception):
     def __init__(self, on: Sequence[Digest]) -> None:
         self.on = frozenset(on)
 
 
-class _InvalidFactError(Exception):
+class _ReferenceInvalidFactError(Exception):
     pass
 
 
@@ -105,7 +105,7 @@ class _ReferenceResolver:
         self.ignored = None
         try:
             self.status[one] = self.judge(one)
-        except _UndecidedError:
+        except _ReferenceUndecidedError:
             return False
         return True
 
@@ -117,7 +117,7 @@ class _ReferenceResolver:
         while True:
             try:
                 return self.judge(one), self.ignored
-            except _UndecidedError as waits:
+            except _ReferenceUndecidedError as waits:
                 self.ignored |= waits.on
 
     def _break_cycle(self, cycle: dict[Digest, bool]) -> dict[Digest, bool]:
@@ -157,7 +157,7 @@ class _ReferenceResolver:
     def judge(self, one: Digest) -> bool:
         """Return whether the fact with this digest is valid.
 
-        Raises `_UndecidedError` if that depends on undecided facts.
+        Raises `_ReferenceUndecidedError` if that depends on undecided facts.
         """
         try:
             self._wait_for(
@@ -173,14 +173,14 @@ class _ReferenceResolver:
                 [other_digest for other_digest in invalidating if self.status[other_digest] is None]
             )
             self._check_token_uses(one)
-        except _InvalidFactError:
+        except _ReferenceInvalidFactError:
             return False
         return True
 
     def _wait_for(self, undecided: Sequence[Digest]) -> None:
         waits = [one for one in undecided if self.ignored is None or one not in self.ignored]
         if waits:
-            raise _UndecidedError(waits)
+            raise _ReferenceUndecidedError(waits)
 
     def _get_requirements(self, one: Digest) -> list[Requirement]:
         fact = self.facts[one]
@@ -190,7 +190,7 @@ class _ReferenceResolver:
         mine = self.get_owner(fact.author)
         if isinstance(body, JoinTokenBody):
             if body.inviter != mine or (body.member and not body.own_node):
-                raise _InvalidFactError
+                raise _ReferenceInvalidFactError
             return [(fact.author, mine, required_inviter_role(body), past)]
         if isinstance(body, AdmissionBody):
             token_fact = self._find_join_token_fact(body)
@@ -225,7 +225,7 @@ class _ReferenceResolver:
     def _check_requirement(self, requirement: Requirement) -> None:
         node, member, role, past = requirement
         if self.get_owner(node) != member:
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
         self._wait_for(
             [
                 one
@@ -236,11 +236,11 @@ class _ReferenceResolver:
         if self.role(member, past).rank >= role.rank:
             return
         if role is not Role.ADMINISTRATOR or self._is_founder_administrator(past):
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
         if self.ignored is None:
-            raise _UndecidedError(())
+            raise _ReferenceUndecidedError(())
         if self.get_successor(past) != member:
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
 
     def _get_invalidating_facts(self, one: Digest, requirements: Sequence[Requirement]) -> list[Digest]:
         fact = self.facts[one]
@@ -304,7 +304,7 @@ class _ReferenceResolver:
             if self.status[one] and token_covers_admission(_as_join_token(self.facts[one]), admitted)
         ]
         if not good:
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
         return min(good, key=lambda one: (self.facts[one].record.log, self.facts[one].number, one))
 
     def _check_token_uses(self, one: Digest) -> None:
@@ -320,7 +320,7 @@ class _ReferenceResolver:
             if self.status[other] and node not in holders:
                 holders.append(node)
         if body.claim.node not in holders[:uses] and len(holders) >= uses:
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
 
     def _settled_before(self, one: Digest, body: AdmissionBody) -> list[Digest]:
         counting = self._get_settling_facts(body)
@@ -361,7 +361,7 @@ class _ReferenceResolver:
         ]
         self._wait_for(undecided)
         if not claims:
-            raise _InvalidFactError
+            raise _ReferenceInvalidFactError
         return self._pick_owner(claims)
 
     def _get_ownership_claims(self, node: NodeId | None) -> list[_OwnershipClaim]:

@@ -210,7 +210,7 @@ def pack(directory: Path, glibc: str) -> bytes:
         "NAME": f"{colla.__version__}-{sha256[:8]}",
         "SHA256": sha256,
         "ARCHIVE_BYTES": len(archive),
-        "ROOM_MB": (unpacked.tell() + len(archive)) // 10**6,
+        "REQUIRED_MB": (unpacked.tell() + len(archive)) // 10**6,
     }.items():
         script = script.replace(f"@{word}@", str(value))
     # The size includes this number, so it is padded to the width of its placeholder.

@@ -212,7 +212,7 @@ def run_scenario(directory: Path, bundle: Path) -> None:
     root.run("install -m 644 home/ben/join-club.sh home/carla")
     cut = carla.attempt("head -c 9000000 join-club.sh > cut.sh; sh cut.sh")
     expect(
-        cut.returncode != 0 and "not whole" in cut.stderr, f"a truncated file is not rejected: {cut.stderr}"
+        cut.returncode != 0 and "incomplete" in cut.stderr, f"a truncated file is not rejected: {cut.stderr}"
     )
     join_and_serve(carla, "sh join-club.sh", "the invite file")
     log("passed")

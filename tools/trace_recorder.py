@@ -59,7 +59,7 @@ SIMULATOR_PACKAGES = ("src/colla/sim", "sim", "lab")
 SCENARIO_FILES = "tests/scenarios/files"
 
 RENAMED_CODES = {
-    "no_pen": "no_primary",
+    "no_pen": "no_primary",  # pinned
     "no_cut": "no_snapshot",
     "no_room": "no_capacity",
     "no_way": "no_route",
@@ -68,10 +68,10 @@ RENAMED_CODES = {
     "bad_pass": "bad_token",
     "not_sealed": "not_encrypted",
     "folder_empty": "directory_empty",
-    "ticket_mangled": "invite_malformed",
-    "ticket_too_long": "invite_too_long",
-    "ticket_truncated": "invite_truncated",
-    "ticket_version": "invite_version",
+    "ticket_mangled": "invite_malformed",  # pinned
+    "ticket_too_long": "invite_too_long",  # pinned
+    "ticket_truncated": "invite_truncated",  # pinned
+    "ticket_version": "invite_version",  # pinned
 }
 """Error codes, event kinds and verdicts, old -> new. Both spellings count as the same string.
 

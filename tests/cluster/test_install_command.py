@@ -34,7 +34,7 @@ pytestmark = [
 @pytest.fixture(autouse=True)
 def bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     file = tmp_path / "colla.sh"
-    file.write_text('#!/bin/sh\n# needs: a shell\nread -r piped; echo "$* $piped$colla_ticket"\n')
+    file.write_text('#!/bin/sh\n# needs: a shell\nread -r piped; echo "$* $piped$colla_join_token"\n')
     monkeypatch.setenv("COLLA_BUNDLE", str(file))
     return file
 

@@ -23,7 +23,7 @@ BAD, CLEAN = fake_audit_script(vulns=[{"id": "PYSEC-1"}]), fake_audit_script(vul
         (f"case $0 in *.lock) {CLEAN};; *) {BAD};; esac", 600, 0, "0 of 1 audited"),
         (CLEAN, 600, 0, "NOT audited: the index offers no advisories"),
         ("echo no network >&2", 600, 0, "NOT audited: no network"),
-        ("exec sleep 600", 0.1, 0, "NOT audited: no answer"),
+        ("exec sleep 600", 0.1, 0, "NOT audited: no response"),
     ],
     ids=["vulnerable", "clean", "no-advisories", "no-index", "hanging"],
 )

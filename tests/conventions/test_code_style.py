@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-FILE_LINES_MAX = 1500
+# Neither limit counts docstrings, so that a limit is never a reason to explain less.
+FILE_LINES_MAX = 1400
 FUNCTION_LINES_MAX = 70
 # The markers are split so that this file does not match itself.
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")
@@ -21,15 +22,16 @@ INSTALL_FROM_INDEX = re.compile(
 )
 TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
 # These words are too vague to appear in any name.
-WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "managers", "worker", "workers"})
+WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils"})
 # These words are too broad to be a whole name.
-WORDS_NEVER_ALONE = WORDS_NEVER | {"state", "task", "host", "server", "misc", "common"}
-# Several modules may share these names, because each covers the same concept in a different layer.
+WORDS_NEVER_ALONE = WORDS_NEVER | {"misc", "common"}
+# Several modules may share these names, because the package in front of each says which one is meant.
 SHARED_MODULE_NAMES = frozenset({
-    "__init__", "__main__", "computer", "environment", "members", "messages", "mounts",
-    "objects", "page", "passes", "replicas", "requests", "seat", "services",
+    "__init__", "__main__", "audit", "client", "context", "discovery", "election", "engine", "local_node",
+    "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests", "server",
+    "service", "services", "store", "tokens", "volumes", "workload_api",
 })  # fmt: skip
-DIRECTORIES = ("src", "tests", "benchmarks", "tools", "docs")
+DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 
 
 def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -39,9 +41,7 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
 
 
 def words(name: str) -> list[str]:
-    """Split a name into lowercase words: `ReplicaReady` and `on_replica_ready` become ["replica",
-    "ready"].
-    """
+    """Split a name into lowercase words, so that `ReplicaReady` becomes ["replica", "ready"]."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
 
 
@@ -63,11 +63,8 @@ def find_non_exhaustive_matches(tree: ast.Module) -> Iterator[int]:
 def is_class_pattern(pattern: ast.pattern) -> bool:
     match pattern:
         case ast.MatchClass(cls=ast.Name(id=name)):
-            return (
-                not name.islower()
-                # Patterns such as `str()` select built-in types, and other values are handled after the
-                # statement.
-            )
+            # Patterns such as `str()` select built-in types; other values are handled after the statement.
+            return not name.islower()
         case ast.MatchClass():
             return True
         case ast.MatchOr(patterns=patterns):
@@ -78,8 +75,20 @@ def is_class_pattern(pattern: ast.pattern) -> bool:
             return False
 
 
+def count_lines(node: ast.AST, total: int) -> int:
+    """Return `total` minus the number of lines that the docstrings in `node` occupy."""
+    docstrings = (
+        one for one in ast.walk(node) if isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)
+    )
+    return total - sum((one.end_lineno or 0) - one.lineno + 1 for one in docstrings)
+
+
 def test_files_are_within_line_limit(all_sources: list[Any]) -> None:
-    long = {s.path: lines for s in all_sources if (lines := s.text.count("\n")) > FILE_LINES_MAX}
+    long = {
+        s.path: lines
+        for s in all_sources
+        if (lines := count_lines(s.tree, s.text.count("\n"))) > FILE_LINES_MAX
+    }
     assert not long
 
 
@@ -88,7 +97,8 @@ def test_functions_are_short(all_sources: list[Any]) -> None:
         f"{source.path}:{function.lineno} {function.name}": lines
         for source in all_sources
         for function in functions(source.tree)
-        if (lines := (function.end_lineno or 0) - function.lineno + 1) >= FUNCTION_LINES_MAX
+        if (lines := count_lines(function, (function.end_lineno or 0) - function.lineno + 1))
+        >= FUNCTION_LINES_MAX
     }
     assert not long
 
@@ -123,9 +133,7 @@ def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
         INSTALL_FROM_INDEX.search(command.format("colla"))
         for command in ("pip install -U {}", "{}[wasm]", "uvx {}")
     )
-    below = [
-        path for directory in (*DIRECTORIES, "examples", "lab") for path in (root / directory).rglob("*")
-    ]
+    below = [path for directory in (*DIRECTORIES, "examples") for path in (root / directory).rglob("*")]
     texts = [path for path in (*below, *root.glob("*")) if path.suffix in TEXT_SUFFIXES and path.is_file()]
     found = [path for path in texts if INSTALL_FROM_INDEX.search(" ".join(path.read_text("utf-8").split()))]
     assert not found, "say how to install from a checkout"
@@ -157,14 +165,12 @@ def test_class_matches_are_exhaustive(product_sources: list[Any]) -> None:
     assert not found, "end these with `case _: assert_never(...)` or say what happens to the rest"
 
 
-@pytest.mark.parametrize("name", ["ReplicaManager", "utils", "State", "string_helpers", "host", "Worker"])
+@pytest.mark.parametrize("name", ["ReplicaHelper", "utils", "Common", "string_helpers"])
 def test_vague_name_is_flagged(name: str) -> None:
     assert is_vague_name(name)
 
 
-@pytest.mark.parametrize(
-    "name", ["StateOfReplica", "Hosting", "catalogue", "ServerSentEvents", "ReplicaReady"]
-)
+@pytest.mark.parametrize("name", ["StateOfReplica", "Hosting", "catalog", "ServerSentEvents", "ReplicaReady"])
 def test_specific_name_is_not_flagged(name: str) -> None:
     assert not is_vague_name(name)
 

@@ -29,16 +29,16 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 def test_transition_table_is_parsed(tool: ModuleType) -> None:
-    (machine,) = tool.machines_of("part/thing", TABLE)
-    assert machine.status == "one thing" and machine.states == ("early", "late")
-    assert [(one.previous, one.after, one.remark) for one in machine.transitions] == [
+    (machine,) = tool.parse_state_machines("part/thing", TABLE)
+    assert machine.what == "one thing" and machine.states == ("early", "late")
+    assert [(one.before, one.after, one.remark) for one in machine.transitions] == [
         ("-", "early", "by chance"),
         ("-", "late", "by chance"),
         ("early", "late", ""),
         ("early", "late", ""),
         ("late", "-", ""),
     ]
-    assert tool.mermaid(machine).splitlines() == [
+    assert tool.render_mermaid(machine).splitlines() == [
         "stateDiagram-v2",
         "    [*] --> early: it begins, with care",
         "    [*] --> late: it begins, with care",
@@ -51,12 +51,12 @@ def test_transition_table_is_parsed(tool: ModuleType) -> None:
     "line", ["    early  Tick", "    Early bird  Tick  -> late", "    early  Tick  -> the other one"]
 )
 def test_malformed_transition_is_reported(tool: ModuleType, line: str) -> None:
-    with pytest.raises(tool.BadTable, match="part/thing"):
-        tool.machines_of("part/thing", f"It.\n\nTransitions of one thing:\n\n{line}\n")
+    with pytest.raises(tool.TransitionTableError, match="part/thing"):
+        tool.parse_state_machines("part/thing", f"It.\n\nTransitions of one thing:\n\n{line}\n")
 
 
 def test_every_table_has_a_diagram(tool: ModuleType) -> None:
     texts = [path.read_text("utf-8") for path in sorted(tool.CORE.rglob("*.py"))]
     titles = [what for text in texts for what in re.findall(r"ransitions of (.+):$", text, re.MULTILINE)]
-    assert [machine.status for machine in tool.machines()] == titles
+    assert [machine.what for machine in tool.find_state_machines()] == titles
     assert "one replica" in titles and "one session with one peer" in titles

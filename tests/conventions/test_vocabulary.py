@@ -1,4 +1,4 @@
-"""The project uses the field's standard terms (docs/reference/glossary.md), and each class name means one thing.
+"""The project uses the standard terms of docs/reference/glossary.md, and each class name means one thing.
 
 Old words survive only where they are data: in wire tags, stored names and the tables that translate old keys.
 """

@@ -80,8 +80,8 @@ def write_invite_file(directory: Path, group_name: str, join_token: str, bundle:
         number += 1
         target = directory / f"join-{group_name}-{number}.sh"
     head = (
-        "#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_ticket\n"
-        f"colla_ticket={join_token}\n"
+        "#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_join_token\n"
+        f"colla_join_token={join_token}\n"
     )
     try:
         target.touch(0o600, exist_ok=False)

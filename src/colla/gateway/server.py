@@ -1246,7 +1246,7 @@ class _ListenerServer(web.Server):
         """
         if len(self._addresses) >= self._connections_max:
             if not self._first_request_timers:
-                return _RejectingProtocol()
+                return _OverLimitProtocol()
             self._abort_client(next(iter(self._first_request_timers)))
         return self()
 
@@ -1287,7 +1287,7 @@ class _ListenerServer(web.Server):
             handler.transport.abort()
 
 
-class _RejectingProtocol(asyncio.Protocol):
+class _OverLimitProtocol(asyncio.Protocol):
     """Closes a connection that exceeds the listener's limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -393,7 +393,7 @@ class DirectoryBuilder:
 
         Raises:
             BadPathError: The path is invalid.
-            CollaError: `file_too_large` or `too_many_files_error`.
+            CollaError: `file_too_large` or `too_many_files`.
         """
         check_path(path)
         check_size(path, size)
@@ -421,7 +421,7 @@ class DirectoryBuilder:
         """Finish the current file, and return the chunks that were completed.
 
         Raises:
-            CollaError: `file_changed_error` if the file's size differs from the size passed to `begin`.
+            CollaError: `changed_meanwhile` if the file's size differs from the size passed to `begin`.
         """
         entry = self._entries[-1]
         if self._fed != entry.size:
@@ -508,12 +508,12 @@ def check_size(path: str, size: int) -> None:
 
 
 def too_many_files_error() -> CollaError:
-    """Return the `too_many_files_error` error for a directory with more files than an object can hold."""
+    """Return the `too_many_files` error for a directory with more files than an object can hold."""
     return CollaError("too_many_files", f"The folder has more than {FILES_MAX} files.", "Divide it.")
 
 
 def file_changed_error(path: str) -> CollaError:
-    """Return the `file_changed_error` error for a file that changed while it was being read."""
+    """Return the `changed_meanwhile` error for a file that changed while it was being read."""
     return CollaError("changed_meanwhile", f"The file {path!r} changed while it was read.", "Try again.")
 
 

@@ -46,7 +46,7 @@ RESET_KEYS_MARKER: Final = "x-anew"
 
 
 def bad_compose_error(path: Path, why: str) -> CollaError:
-    """Return the `bad_compose_error` error for an invalid Compose file."""
+    """Return the `bad_compose` error for an invalid Compose file."""
     return CollaError("bad_compose", f"{path.name} is invalid: {why}.", "Fix the file and deploy again.")
 
 
@@ -62,7 +62,7 @@ class ComposeLoader:
         """Return the merged Compose document, with variables interpolated and profiles applied.
 
         Raises:
-            CollaError: `bad_compose_error` if a file is invalid, or `not_installed` if PyYAML is missing.
+            CollaError: `bad_compose` if a file is invalid, or `not_installed` if PyYAML is missing.
         """
         compose_context, path = self._compose_context, self._compose_context.path
         overrides = [

@@ -154,7 +154,7 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
     """Translate the Compose file at `path` into a deployable project, without pulling or building images.
 
     Raises:
-        CollaError: `bad_compose_error` (with the line), `compose_unsupported` (with every offending key),
+        CollaError: `bad_compose` (with the line), `compose_unsupported` (with every offending key),
             `bad_name`, `bad_volume` or `not_installed`.
     """
     try:

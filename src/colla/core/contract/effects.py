@@ -309,7 +309,7 @@ class RequestRefusal(msgspec.Struct, frozen=True, tag=True):
 class LocalEvent(msgspec.Struct, frozen=True):
     """A node event for users and logs.
 
-    `kind` is a stable identifier such as `on_replica_ready` or `on_became_master`.
+    `kind` is a stable identifier such as `replica_ready` or `took_over`.
     """
 
     kind: str

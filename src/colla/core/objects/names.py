@@ -302,7 +302,7 @@ class ObjectNames:
                 skips the check.
             replace: Allow overwriting another member's version.
         Raises:
-            CollaError: `bad_name`, `not_allowed`, `file_changed_error` if `expected` does not match, or
+            CollaError: `bad_name`, `not_allowed`, `changed_meanwhile` if `expected` does not match, or
                 `name_taken`.
         """
         path = self.check_write(binding.path, author, expected, replace=replace)

@@ -233,7 +233,7 @@ def _check_may_modify_key(call: ApiCall[Any], name: str) -> None:
 
 
 def parse_absolute_path(text: str) -> Path:
-    """Convert a local path from a request into a `NetworkPath`.
+    """Convert a local path from a request into a `Path`.
 
     Raises:
         CollaError: `bad_request` if the path is relative or contains a NUL character.

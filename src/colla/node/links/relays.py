@@ -84,7 +84,7 @@ class RelayCounters(msgspec.Struct):
     malformed: int = 0
 
 
-class _Client:
+class _RelayClient:
     """A connected node and its queue of outgoing packets."""
 
     def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, is_v2: bool) -> None:
@@ -119,7 +119,7 @@ class RelayServer:
 
     def __init__(self, admits: Callable[[NodeId], bool]) -> None:
         self._is_allowed = admits
-        self._clients: dict[NodeId, _Client] = {}
+        self._clients: dict[NodeId, _RelayClient] = {}
         self._handshakes = 0
         self._counters = RelayCounters()
         self._runner: web.AppRunner | None = None
@@ -185,7 +185,7 @@ class RelayServer:
             self._counters.refused += 1
             await socket.close()
             return socket
-        await self._serve_client(_Client(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
+        await self._serve_client(_RelayClient(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
         return socket
 
     async def _authenticate(self, socket: web.WebSocketResponse) -> NodeId | None:
@@ -211,7 +211,7 @@ class RelayServer:
         await socket.send_bytes(bytes((CONFIRMED,)))
         return NodeId(key)
 
-    async def _serve_client(self, client: _Client) -> None:
+    async def _serve_client(self, client: _RelayClient) -> None:
         older = self._clients.get(client.node_id)
         self._clients[client.node_id] = client
         if older is not None:
@@ -234,7 +234,7 @@ class RelayServer:
                     logger.debug("%s disconnected: %s", short_id(client.node_id), task.exception())
             self._on_disconnected(client)
 
-    async def _read(self, client: _Client) -> None:
+    async def _read(self, client: _RelayClient) -> None:
         while True:
             try:
                 message = await client.socket.receive(timeout=2 * PING_INTERVAL_S)
@@ -248,7 +248,7 @@ class RelayServer:
                 await client.socket.close()
                 return
 
-    def _handle_message(self, client: _Client, message: WSMessage) -> bool:
+    def _handle_message(self, client: _RelayClient, message: WSMessage) -> bool:
         """Handle one message from a client. Return False if it is malformed."""
         data: bytes = message.data
         kind = data[0] if data else -1
@@ -263,7 +263,7 @@ class RelayServer:
             return True
         return kind == PONG and len(data) == 1 + PING_BYTES
 
-    def _forward(self, client: _Client, kind: int, to: NodeId, packets: bytes) -> None:
+    def _forward(self, client: _RelayClient, kind: int, to: NodeId, packets: bytes) -> None:
         receiver = self._clients.get(to)
         relayed = RELAYED_DATAGRAM if kind == CLIENT_DATAGRAM else RELAYED_BATCH
         if receiver is None or not receiver.put(bytes((relayed,)) + client.node_id + packets):
@@ -274,13 +274,13 @@ class RelayServer:
         self._counters.packets += 1
         self._counters.bytes += len(packets)
 
-    async def _ping(self, client: _Client) -> None:
+    async def _ping(self, client: _RelayClient) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
             if not client.put(bytes((PING,)) + os.urandom(PING_BYTES)):
                 self._counters.dropped += 1
 
-    def _on_disconnected(self, client: _Client) -> None:
+    def _on_disconnected(self, client: _RelayClient) -> None:
         if self._clients.get(client.node_id) is not client:
             return
         del self._clients[client.node_id]
