@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 
 FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
 SEEDS = {
-    "a-clock-of-the-future-at-the-door": 9792,
+    "admitting-node-clock-ahead": 9792,
     "orders-for-what-is-eliminated": 7021,
     "answers-that-wait-for-a-slow-disk": 8554,
     "an-elimination-that-was-not-written-down": 18634,
