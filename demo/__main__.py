@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from colla.cli.command import Here, command
+from colla.cli.command import CommandContext, register_command
 from colla.cli.up import ElectionName
 from demo.play import play
 
 
 async def demo(
-    here: Here,
+    here: CommandContext,
     site: Annotated[
         Path | None,
         typer.Option(
@@ -40,5 +40,5 @@ async def demo(
 
 if __name__ == "__main__":
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-    command(app, "Commands", shared=("json",))(demo)
+    register_command(app, "Commands", shared=("json",))(demo)
     app(prog_name="python -m demo")

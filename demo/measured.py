@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from colla.cli.output import Output
+from colla.cli.output import CommandOutput
 from demo.asker import Asked
 
 SITE, APP = "site", "app"
@@ -121,24 +121,24 @@ def tally_acts(acts: Sequence[Act], log: RequestLog, dark: Sequence[Dark]) -> li
     return [tally(log.asked, act.began_s, end_s, dark) for act, end_s in zip(acts, ends, strict=True)]
 
 
-def show(out: Output, acts: Sequence[Act], tallies: Sequence[Tally], whole: Tally, dark_s: float) -> None:
+def show(out: CommandOutput, acts: Sequence[Act], tallies: Sequence[Tally], whole: Tally, dark_s: float) -> None:
     """Print the table and the sums."""
     rows = [_row(act, each) for act, each in zip(acts, tallies, strict=True)]
     columns = ("ACT", "DETECTED", "TAKEN OVER", "FULL NUMBER", "TARGET", "SENT", "FAILED", "P99", "LONGEST")
-    out.table(columns, rows)
-    out.say("")
-    out.say(
+    out.print_table(columns, rows)
+    out.print_text("")
+    out.print_text(
         f"{whole.sent} requests, {whole.failed} failed, answered by {whole.replicas} replicas; half within "
         f"{whole.p50_ms:.0f} ms, 99 % within {whole.p99_ms:.0f} ms, the longest took "
         f"{whole.longest_ms:.0f} ms."
     )
     if dark_s:
-        out.say(
+        out.print_text(
             f"Not counted: {dark_s:.1f} s in which every computer was off, until the first replica "
             "lived again."
         )
     for text in whole.examples:
-        out.say(f"  failed: {text}", "red")
+        out.print_text(f"  failed: {text}", "red")
 
 
 def _row(act: Act, each: Tally) -> tuple[str, ...]:

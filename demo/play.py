@@ -6,7 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
-from colla.cli.output import Output
+from colla.cli.output import CommandOutput
 from colla.client.deploy_plan import STATIC, DeployOptions, plan_deploy
 from colla.model.errors import CollaError
 from demo.acts import ACTS, how_to_look
@@ -16,7 +16,7 @@ from demo.stage import Stage, short_root, site_paths
 COUNT_S = 0.5
 
 
-async def play(out: Output, election: str, site: Path | None, *, keep: bool) -> None:
+async def play(out: CommandOutput, election: str, site: Path | None, *, keep: bool) -> None:
     """Play all acts. Raises `CollaError` when a service was lost, or a request failed while a
     replica lived.
     """
@@ -105,12 +105,12 @@ def _result(stage: Stage, took_s: float) -> Result:
     )
 
 
-def _present(out: Output, result: Result) -> None:
+def _present(out: CommandOutput, result: Result) -> None:
     if out.json:
-        out.answer(result)
+        out.print_json(result)
         return
     show(out, result.acts, result.tallies, result.whole, result.dark_s)
-    out.say(str(result.sentences))
+    out.print_text(str(result.sentences))
     for text in result.missed:
-        out.say(f"target missed: {text}", "yellow")
-    out.say(f"{SITE} and {APP} live. The demo took {result.took_s:.0f} s.")
+        out.print_text(f"target missed: {text}", "yellow")
+    out.print_text(f"{SITE} and {APP} live. The demo took {result.took_s:.0f} s.")

@@ -23,7 +23,7 @@ from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_g
 from typer.testing import CliRunner, Result
 from waiting import eventually
 
-from colla.cli.app import program
+from colla.cli.app import build_cli
 from colla.uv_program import find_uv
 
 pytestmark = [
@@ -55,7 +55,7 @@ def attic(lone: RealNode) -> Iterator[RealNode]:
 
 
 def colla(node: RealNode, *words: object) -> Result:
-    result = CliRunner().invoke(program(str(words[0])), [*map(str, words), "--home", str(node.home)])
+    result = CliRunner().invoke(build_cli(str(words[0])), [*map(str, words), "--home", str(node.home)])
     print(result.output)
     return result
 

@@ -27,7 +27,7 @@ from typer.testing import CliRunner
 from waiting import eventually
 
 from colla.api import types
-from colla.cli.app import program
+from colla.cli.app import build_cli
 from colla.model.contribution import NO_CONTRIBUTION
 from demo import wiki
 
@@ -57,7 +57,7 @@ class SnapshotCluster:
 
     async def colla(self, line: str, at: str = "laptop", code: int = 0, typed: str = "") -> str:
         words = [*line.split(), "--home", str(self.nodes[at].home)]
-        result = await asyncio.to_thread(CliRunner().invoke, program(words[0]), words, typed)
+        result = await asyncio.to_thread(CliRunner().invoke, build_cli(words[0]), words, typed)
         print(f"$ colla {line}\n{result.output}")
         assert result.exit_code == code, result.output
         return result.output

@@ -1,4 +1,4 @@
-"""The `colla` command line, built on `colla.Client`. Only `cli.up` and `cli.demo` start nodes."""
+"""The `colla` command line, built on `colla.Client`. Only `cli.up` starts nodes."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ More
 
 def main() -> None:
     """Run the command that `sys.argv` names."""
-    words = sys.argv[1:]
-    # A shell asks for completions by a variable, without any word.
-    if words in ([], ["--help"], ["-h"]) and "_COLLA_COMPLETE" not in os.environ:
+    arguments = sys.argv[1:]
+    # A shell requests completions through an environment variable and passes no arguments.
+    if arguments in ([], ["--help"], ["-h"]) and "_COLLA_COMPLETE" not in os.environ:
         _print_first_help()
         return
-    # What is not needed is not imported: a command shall begin at once.
-    # What is imported stays to the end, so looking for garbage in it, now and at exit, is time lost.
+    # Imports are lazy so that commands start quickly. Imported objects live until exit, so the garbage
+    # collector is told not to scan them.
     gc.disable()
-    from colla.cli.app import program
+    from colla.cli.app import build_cli
 
-    if words[:1] == ["help"]:
-        words = [*words[1:], "--help"]
-    app = program(*words[:3])
+    if arguments[:1] == ["help"]:
+        arguments = [*arguments[1:], "--help"]
+    app = build_cli(*arguments[:3])
     gc.freeze()
     gc.enable()
-    app(words, prog_name="colla")
+    app(arguments, prog_name="colla")
 
 
 def _print_first_help() -> None:

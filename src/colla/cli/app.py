@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from colla.cli.command import CommandGroup, command, commands
+from colla.cli.command import CommandGroup, create_command_group, register_command
 
 HELP = """\
 colla keeps a group's services running on the computers that its members own.
@@ -58,18 +58,18 @@ COMMANDS = {
     "service ls": "services.list_services",
     "service ps": "services.list_replicas",
     "service inspect": "services.inspect_service",
-    "service logs": "services.logs",
-    "service exec": "use.execute",
-    "service stats": "services.stats",
+    "service logs": "services.show_logs",
+    "service exec": "service_access.execute",
+    "service stats": "services.show_stats",
     "service scale": "services.scale",
     "service activate": "services.activate",
     "service deactivate": "services.deactivate",
     "service restart": "services.restart",
     "service rollback": "snapshots.rollback",
     "service rm": "services.remove_service",
-    "service why": "services.why",
-    "service open": "use.open_service",
-    "service port-forward": "use.port_forward",
+    "service why": "services.explain_service",
+    "service open": "service_access.open_service",
+    "service port-forward": "service_access.port_forward",
     "service rename": "services.rename_service",
     "service transfer": "services.transfer_service",
     "service delegate": "services.delegate",
@@ -102,7 +102,7 @@ COMMANDS = {
     "group leave": "groups.leave",
     "group ls": "groups.list_groups",
     "group inspect": "groups.inspect_group",
-    "group audit": "groups.audit",
+    "group audit": "groups.show_audit_log",
     "member ls": "members.list_members",
     "member role": "members.set_role",
     "member rename": "members.rename_member",
@@ -123,8 +123,8 @@ COMMANDS = {
     "node resume": "local_node.resume",
     "node connect": "local_node.connect",
     "node autostart": "autostart.autostart",
-    "node logs": "local_node.node_logs",
-    "node events": "event_streams.node_events",
+    "node logs": "local_node.show_node_logs",
+    "node events": "event_streams.show_node_events",
     "object put": "objects.put",
     "object get": "objects.get",
     "object ls": "objects.list_objects",
@@ -139,9 +139,9 @@ COMMANDS = {
     "environment rm": "environment.remove_environment",
     "environment check": "environment.check",
     "status": "nodes.status",
-    "dashboard": "use.dashboard",
+    "dashboard": "service_access.open_dashboard",
     "doctor": "doctor.doctor",
-    "events": "event_streams.group_events",
+    "events": "event_streams.show_group_events",
     "up": "up.up",
     "down": "local_node.down",
     "version": "doctor.show_version",
@@ -177,7 +177,7 @@ def main(
     """Declare the options that precede the command."""
 
 
-def program(*words: str) -> typer.Typer:
+def build_cli(*arguments: str) -> typer.Typer:
     """Build the Typer application.
 
     Args:
@@ -195,31 +195,33 @@ def program(*words: str) -> typer.Typer:
     )
     app.callback()(main)
     groups = {"": app}
-    for path in _select_commands(words):
+    for path in _select_commands(arguments):
         parent, _, name = path.rpartition(" ")
         target = ALIASES.get(path, path)
         module, _, function = COMMANDS[target].partition(".")
-        body = getattr(importlib.import_module(f"colla.cli.{module}"), function)
+        handler = getattr(importlib.import_module(f"colla.cli.{module}"), function)
         is_shortcut = not parent and target.startswith("service ")
         section = "Shortcuts for `colla service`" if is_shortcut else "Commands"
         verb = target.rpartition(" ")[2]
         summary = "" if verb == name else f"Alias of `{verb}`."
-        command(_command_group(groups, parent), section, name=name, summary=summary)(body)
+        register_command(_ensure_command_group(groups, parent), section, name=name, summary=summary)(handler)
     return app
 
 
-def _select_commands(words: tuple[str, ...]) -> list[str]:
+def _select_commands(arguments: tuple[str, ...]) -> list[str]:
     paths = [*COMMANDS, *ALIASES]
     return (
-        [path for path in paths if tuple(path.split()) == words[: len(path.split())]]
-        or [path for path in paths if path.split()[:1] == list(words[:1])]
+        [path for path in paths if tuple(path.split()) == arguments[: len(path.split())]]
+        or [path for path in paths if path.split()[:1] == list(arguments[:1])]
         or paths
     )
 
 
-def _command_group(groups: dict[str, typer.Typer], path: str) -> typer.Typer:
+def _ensure_command_group(groups: dict[str, typer.Typer], path: str) -> typer.Typer:
     if path not in groups:
         parent, _, name = path.rpartition(" ")
-        groups[path] = commands(COMMAND_GROUPS[path], DEFAULT_SUBCOMMANDS.get(path, ""))
-        _command_group(groups, parent).add_typer(groups[path], name=name, rich_help_panel="Command groups")
+        groups[path] = create_command_group(COMMAND_GROUPS[path], DEFAULT_SUBCOMMANDS.get(path, ""))
+        _ensure_command_group(groups, parent).add_typer(
+            groups[path], name=name, rich_help_panel="Command groups"
+        )
     return groups[path]

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import WAIT_S, Here, TimeoutOption, WaitOption, YesOption, understood
+from colla.cli.command import WAIT_S, CommandContext, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.deploy import (
+    AllowOption,
     ConsistencyOption,
     DomainOption,
     InternetOption,
     MemoryOption,
     PublicOption,
-    RunsOnOption,
     SecretsOption,
     deploy_compose,
 )
-from colla.cli.output import count_text, list_text, parse_pairs, parse_size, size_text
-from colla.cli.secret import read_values
+from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
+from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
 
 if TYPE_CHECKING:
@@ -32,16 +32,16 @@ FromOption = Annotated[
 ]
 
 
-def _app_catalog(here: Here) -> AppCatalogStore:
+def _open_app_catalog(context: CommandContext) -> AppCatalogStore:
     from colla.client.app_catalog import AppCatalogStore
 
-    return AppCatalogStore(here.home)
+    return AppCatalogStore(context.home)
 
 
-def _apps(here: Here, source: str, only: str = "") -> list[CatalogApp]:
+def load_apps(context: CommandContext, source: str, only: str = "") -> list[CatalogApp]:
     from colla.client.app_catalog import CATALOG_HINT, find_app, read_catalog
 
-    apps = list(read_catalog(source, only).apps) if source else _app_catalog(here).list_apps()
+    apps = list(read_catalog(source, only).apps) if source else _open_app_catalog(context).list_apps()
     if not apps:
         raise CollaError(
             "not_found",
@@ -52,7 +52,7 @@ def _apps(here: Here, source: str, only: str = "") -> list[CatalogApp]:
 
 
 async def list_apps(
-    here: Here,
+    context: CommandContext,
     word: Annotated[
         str, typer.Argument(help="List only apps with this word in the name, description or tags.")
     ] = "",
@@ -65,55 +65,56 @@ async def list_apps(
         colla app ls wiki
     """
     apps = [
-        one
-        for one in _apps(here, source)
-        if word.lower() in " ".join((one.name, one.slogan, *one.tags)).lower()
+        item
+        for item in load_apps(context, source)
+        if word.lower() in " ".join((item.name, item.slogan, *item.tags)).lower()
     ]
-    here.out.rows(
-        [replace(one, compose="") for one in apps],
+    context.out.print_rows(
+        [replace(item, compose="") for item in apps],
         ("APP", "NEEDS", "VOLUMES", "DESCRIPTION"),
-        lambda one: (
-            one.name,
-            _needs(one),
-            count_text(len(one.volumes), "volume") if one.volumes else "–",
-            one.slogan,
+        lambda item: (
+            item.name,
+            format_requirements(item),
+            format_count(len(item.volumes), "volume") if item.volumes else "–",
+            item.slogan,
         ),
     )
 
 
-def _needs(app: CatalogApp) -> str:
-    answers = sum(one.required for one in app.variables)
+def format_requirements(app: CatalogApp) -> str:
+    required_settings = sum(item.required for item in app.variables)
     return (
         "unsupported"
         if app.unsupported
-        else size_text(app.memory_bytes) + (f", {count_text(answers, 'setting')}" if answers else "")
+        else format_size(app.memory_bytes)
+        + (f", {format_count(required_settings, 'setting')}" if required_settings else "")
     )
 
 
-async def inspect_app(here: Here, app: AppArgument, source: FromOption = "") -> None:
+async def inspect_app(context: CommandContext, app: AppArgument, source: FromOption = "") -> None:
     """Show the images, memory, volumes and settings of an app.
 
     Examples:
         colla app inspect ghost
     """
-    (found,) = _apps(here, source, app)
-    if here.out.json:
-        here.out.answer(found)
+    (found,) = load_apps(context, source, app)
+    if context.out.json:
+        context.out.print_json(found)
         return
     lines = [("app", found.name), ("description", found.slogan), ("documentation", found.documentation)]
-    lines += [("unsupported", one) for one in found.unsupported] or [
-        ("images", list_text(found.images)),
-        ("memory", f"{size_text(found.memory_bytes)} (estimated; change it with --memory)"),
-        ("volumes", list_text(found.volumes, "only those that its images declare")),
-        ("generated secrets", list_text(found.generated)),
-        *(("required setting", one.name) for one in found.variables if one.required),
-        *(("--env", f"{one.name}={one.default}") for one in found.variables if not one.required),
+    lines += [("unsupported", item) for item in found.unsupported] or [
+        ("images", format_list(found.images)),
+        ("memory", f"{format_size(found.memory_bytes)} (estimated; change it with --memory)"),
+        ("volumes", format_list(found.volumes, "only those that its images declare")),
+        ("generated secrets", format_list(found.generated)),
+        *(("required setting", item.name) for item in found.variables if item.required),
+        *(("--env", f"{item.name}={item.default}") for item in found.variables if not item.required),
     ]
-    here.out.pairs(line for line in lines if line[1])
+    context.out.print_pairs(line for line in lines if line[1])
 
 
 async def install(
-    here: Here,
+    context: CommandContext,
     app: AppArgument,
     source: FromOption = "",
     name: Annotated[
@@ -125,8 +126,8 @@ async def install(
     secrets: SecretsOption = None,
     memory: MemoryOption = "",
     internet: InternetOption = None,
-    who: RunsOnOption = None,
-    writes: ConsistencyOption = "",
+    allowed: AllowOption = None,
+    consistency: ConsistencyOption = "",
     public: PublicOption = None,
     domain: DomainOption = None,
     yes: YesOption = False,
@@ -136,8 +137,7 @@ async def install(
     """Install an app as a service.
 
     The command asks for required settings, generates passwords, fetches the images and deploys the app. Run
-    it
-    again to update the app; its volume, passwords and settings are kept.
+    it again to update the app; its volume, passwords and settings are kept.
 
     Examples:
         colla app install ghost
@@ -146,65 +146,67 @@ async def install(
     from colla.client.app_catalog import unpack_app
     from colla.client.deploy_plan import DeployOptions
 
-    (found,) = _apps(here, source, app)
-    values = read_values([], None, secrets) if secrets is not None else {}
-    said = DeployOptions(
+    (found,) = load_apps(context, source, app)
+    values = read_secret_values([], None, secrets) if secrets is not None else {}
+    options = DeployOptions(
         name=name or found.name,
-        env=understood(parse_pairs, env or [], "--env") | values,
-        memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
+        env=parse_option(parse_pairs, env or [], "--env") | values,
+        memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
-        runs_on=tuple(who or ()),
-        consistency=writes,
+        runs_on=tuple(allowed or ()),
+        consistency=consistency,
         public=public,
         domains=tuple(domain or ()),
     )
-    async with here.client() as client:
-        if any(one.name == said.name for one in await client.list_services()):
-            there = f"A service named {said.name} already exists"
-            here.confirm(
-                f"{there}. Replace it with this app and keep its volume?",
+    async with context.open_client() as client:
+        if any(item.name == options.name for item in await client.list_services()):
+            conflict = f"A service named {options.name} already exists"
+            context.confirm(
+                f"{conflict}. Replace it with this app and keep its volume?",
                 yes,
-                f"{there}. Use --name to choose another name.",
+                f"{conflict}. Use --name to choose another name.",
             )
-    with unpack_app(found, said) as (path, known):
+    with unpack_app(found, options) as (path, inputs):
         await deploy_compose(
-            here, path, replace(known, secret_names=tuple(values)), timeout if wait else None
+            context, path, replace(inputs, secret_names=tuple(values)), timeout if wait else None
         )
 
 
-async def add_catalog(here: Here, source: SourceArgument) -> None:
+async def add_catalog(context: CommandContext, source: SourceArgument) -> None:
     """Add an app catalog in Coolify's format.
 
     Examples:
         colla app catalog add https://example.org/apps.json
     """
-    with here.out.progress(f"Reading {source}"):
-        catalog = _app_catalog(here).add(source)
-    fit = sum(not one.unsupported for one in catalog.apps)
-    text = f"Added {count_text(len(catalog.apps), 'app')}, of which {fit} can run in a group."
+    with context.out.show_progress(f"Reading {source}"):
+        catalog = _open_app_catalog(context).add(source)
+    supported = sum(not item.unsupported for item in catalog.apps)
+    text = f"Added {format_count(len(catalog.apps), 'app')}, of which {supported} can run in a group."
     if catalog.left_out:
-        here.out.warn(
-            f"Skipped {count_text(catalog.left_out, 'app')}, because another catalog uses the same names. "
+        context.out.warn(
+            f"Skipped {format_count(catalog.left_out, 'app')}, because another catalog uses the same names. "
             "To use this catalog's versions, remove the other catalog and add this one again."
         )
-    here.out.result({"source": catalog.source, "apps": len(catalog.apps), "accepted": fit}, text)
+    context.out.print_result(
+        {"source": catalog.source, "apps": len(catalog.apps), "accepted": supported}, text
+    )
 
 
-async def update_catalogs(here: Here) -> None:
+async def update_catalogs(context: CommandContext) -> None:
     """Reload all app catalogs. Installed apps are not changed.
 
     Examples:
         colla app catalog update
     """
-    for catalog in _app_catalog(here).list_catalogs():
-        await add_catalog(here, catalog.source)
+    for catalog in _open_app_catalog(context).list_catalogs():
+        await add_catalog(context, catalog.source)
 
 
-async def remove_catalog(here: Here, source: SourceArgument) -> None:
+async def remove_catalog(context: CommandContext, source: SourceArgument) -> None:
     """Remove an app catalog. Installed apps are not changed.
 
     Examples:
         colla app catalog rm ./apps.json
     """
-    _app_catalog(here).remove(source)
-    here.out.result({"source": source}, f"Removed the catalog {source}.")
+    _open_app_catalog(context).remove(source)
+    context.out.print_result({"source": source}, f"Removed the catalog {source}.")

@@ -1,7 +1,6 @@
 """`colla node autostart`: starts the node at login, through a systemd user unit or a launchd agent.
 
-Writes files that the system reads when the user logs in; runs nothing itself, so that its only effect is what
-it shows.
+The command only writes the files that it lists. It never runs `systemctl` or `launchctl`.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.model.errors import CollaError
 
-SYSTEMD_RUNS = Path("/run/systemd/system")
-UNIT = """\
+SYSTEMD_RUNTIME_DIRECTORY = Path("/run/systemd/system")
+SYSTEMD_UNIT_TEMPLATE = """\
 [Unit]
 Description=colla node for the group {group}
 After=network-online.target
@@ -37,81 +36,102 @@ WantedBy=default.target
 """
 
 
-class Autostart(msgspec.Struct, frozen=True):
-    """Files to write (path → content), links to make (link → target), and what the person still has to do."""
+class AutostartPlan(msgspec.Struct, frozen=True):
+    """The changes that make a node start at login.
+
+    Attributes:
+        files: The files to write, as path -> content.
+        links: The symbolic links to create, as path -> target.
+        instructions: What the user can do next, one sentence each.
+    """
 
     files: dict[str, bytes]
     links: dict[str, str]
-    then: tuple[str, ...]
+    instructions: tuple[str, ...]
 
 
 async def autostart(
-    here: Here,
+    context: CommandContext,
     remove: Annotated[bool, typer.Option("--remove", help="Turn automatic start off.")] = False,
 ) -> None:
     """Start this node automatically when you log in.
 
     The command writes a systemd user unit on Linux or a launchd agent on macOS. It does not start the node
-    now.
-    Without --group, it applies to all groups on this computer.
+    now. Without --group, it applies to all groups on this computer.
 
     Examples:
         colla node autostart
         colla node autostart --remove
     """
     names: list[str] = []
-    then: list[str] = []
-    for directory in here.directories():
+    instructions: list[str] = []
+    for directory in context.find_group_directories():
         plan = plan_autostart(sys.platform, Path.home(), directory, sys.executable)
         if plan is None:
             raise CollaError(
                 "not_supported",
                 "Automatic start is not supported on this operating system.",
                 "Configure the system to run this at login: "
-                f"{shlex.join(node_command(sys.executable, directory))}",
+                f"{shlex.join(build_node_command(sys.executable, directory))}",
             )
         if remove:
-            _remove(plan)
+            _undo_plan(plan)
         else:
-            _write(plan)
+            _apply_plan(plan)
         names += [*plan.files, *plan.links]
-        then += [line for line in plan.then if line not in then]
-    if here.out.json:
-        here.out.answer({"removed" if remove else "written": names})
+        instructions += [line for line in plan.instructions if line not in instructions]
+    if context.out.json:
+        context.out.print_json({"removed" if remove else "written": names})
         return
     for name in names:
-        here.out.say(f"{'Removed' if remove else 'Wrote'} {name}")
-    for line in () if remove else then:
-        here.out.note(line)
+        context.out.print_text(f"{'Removed' if remove else 'Wrote'} {name}")
+    for line in () if remove else instructions:
+        context.out.note(line)
 
 
-def offer_autostart(here: Here, directory: Path) -> None:
-    """Ask who has just founded or joined, where somebody can answer and the system would heed it."""
+def offer_autostart(context: CommandContext, directory: Path) -> None:
+    """Ask whether the new node in `directory` should start at login, and set that up if the user agrees.
+
+    Does nothing without an interactive terminal or a supported service manager.
+    """
     plan = plan_autostart(sys.platform, Path.home(), directory.absolute(), sys.executable)
-    if plan is None or not here.out.can_ask or (sys.platform == "linux" and not SYSTEMD_RUNS.exists()):
+    if (
+        plan is None
+        or not context.out.can_ask
+        or (sys.platform == "linux" and not SYSTEMD_RUNTIME_DIRECTORY.exists())
+    ):
         return
-    if here.out.ask("Start this node automatically when you log in?", default=True):
-        _write(plan)
-        here.out.note("Automatic start is on. Turn it off with `colla node autostart --remove`.")
+    if context.out.ask_yes_no("Start this node automatically when you log in?", default=True):
+        _apply_plan(plan)
+        context.out.note("Automatic start is on. Turn it off with `colla node autostart --remove`.")
 
 
-def node_command(python: str, directory: Path) -> list[str]:
-    """What starts the node of this folder."""
+def build_node_command(python: str, directory: Path) -> list[str]:
+    """Return the command line that runs the node of the group directory `directory` in the foreground."""
     return [python, "-m", "colla", "up", "--home", str(directory.parent), "--group", directory.name]
 
 
-def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> Autostart | None:
-    """What to write on this kind of system; None where there is no way."""
-    words = node_command(python, directory)
+def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> AutostartPlan | None:
+    """Return the files that start a node at login, or None if `platform` is not supported.
+
+    Args:
+        platform: A value of `sys.platform`.
+        home: The user's home directory.
+        directory: The node's group directory.
+        python: The path of the Python interpreter.
+    """
+    arguments = build_node_command(python, directory)
     if platform.startswith("linux"):
         name = f"colla-{directory.name}.service"
         units = home / ".config" / "systemd" / "user"
-        unit = UNIT.format(group=directory.name, command=" ".join(_unit_word(word) for word in words))
-        return Autostart(
+        unit = SYSTEMD_UNIT_TEMPLATE.format(
+            group=directory.name, command=" ".join(_quote_for_systemd(word) for word in arguments)
+        )
+        return AutostartPlan(
             files={str(units / name): unit.encode()},
-            # This link is what `systemctl --user enable` makes.
+            # `systemctl --user enable` would create the same link.
             links={str(units / "default.target.wants" / name): str(units / name)},
-            then=(
+            instructions=(
                 "The node starts when you log in. To start it at boot instead, run `loginctl enable-linger`.",
                 f"To start it now, run `systemctl --user daemon-reload && systemctl --user start {name}`.",
             ),
@@ -124,27 +144,27 @@ def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> A
         content = plistlib.dumps(
             {
                 "Label": label,
-                "ProgramArguments": words,
+                "ProgramArguments": arguments,
                 "RunAtLoad": True,
                 "KeepAlive": {"SuccessfulExit": False},
                 "AbandonProcessGroup": True,
             }
         )
-        then = (
+        instructions = (
             "The node starts when you log in. To start it now, run `launchctl load "
             f"{shlex.quote(str(path))}`.",
         )
-        return Autostart({str(path): content}, {}, then)
+        return AutostartPlan({str(path): content}, {}, instructions)
     return None
 
 
-def _unit_word(word: str) -> str:
-    """A word as systemd reads it: % and $ mean something to it, and quotes hold spaces together."""
+def _quote_for_systemd(word: str) -> str:
+    """Escape one argument for `ExecStart=`, where `%` and `$` are special and spaces need quotes."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return f'"{escaped}"' if any(character in word for character in " \t'\"\\;") else escaped
 
 
-def _write(plan: Autostart) -> None:
+def _apply_plan(plan: AutostartPlan) -> None:
     for name, content in plan.files.items():
         path = Path(name)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -156,6 +176,6 @@ def _write(plan: Autostart) -> None:
         link.symlink_to(target)
 
 
-def _remove(plan: Autostart) -> None:
+def _undo_plan(plan: AutostartPlan) -> None:
     for name in (*plan.links, *plan.files):
         Path(name).unlink(missing_ok=True)

@@ -1,17 +1,11 @@
-"""How a command is declared and run: shared options, help with examples, waiting, errors, exit codes.
+"""The framework for commands: registration, global options, polling, error reporting and exit codes.
 
-A command is an `async` function whose first parameter is `Here`; what follows are its own arguments and
-options. The
-decorator adds `--group`, `--home` and `--json`, runs it, and turns errors into a message, a hint and an exit
-code.
+A command is an `async` function whose first parameter is a `CommandContext`. Its other parameters are its
+arguments and options. `register_command` adds `--group`, `--home` and `--json`, and turns errors into a
+message, a hint and an exit code (see `EXIT_CODE_MEANINGS` in `cli/app.py`).
 
-Exit codes: 0 done; 1 refused or failed; 2 used wrongly; 3 no node of the group runs on this computer; 4 what
-was named is
-not there; 5 it did not happen in time; 130 interrupted (Ctrl-C or SIGTERM).
-
-Invariants: everything is waited for by asking whether it has come true, never by time alone, and nothing for
-ever. A command shall
-begin at once: what only some need and takes long to import is imported where it is used.
+Every wait polls for a condition and has a timeout. To keep start-up fast, modules that are slow to import are
+imported in the function that needs them.
 """
 
 from __future__ import annotations
@@ -43,29 +37,29 @@ from colla.api.types import (
 )
 from colla.cli.completion import complete_services
 from colla.cli.help_text import format_help
-from colla.cli.output import Output, stored_on_text
+from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
-OK, FAILED, WRONG_USE, NOT_RUNNING, NOT_THERE, TOO_LATE, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
+OK, FAILED, BAD_USAGE, NOT_RUNNING, NOT_FOUND, TIMED_OUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
 EXIT_CODES = {
     "not_running": NOT_RUNNING,
-    "no_group": NOT_THERE,
-    "unknown_group": NOT_THERE,
-    "not_found": NOT_THERE,
-    "service_unknown": NOT_THERE,
-    "directory_missing": NOT_THERE,
-    "timeout": TOO_LATE,
-    "bad_usage": WRONG_USE,
-    "which_group": WRONG_USE,
+    "no_group": NOT_FOUND,
+    "unknown_group": NOT_FOUND,
+    "not_found": NOT_FOUND,
+    "service_unknown": NOT_FOUND,
+    "directory_missing": NOT_FOUND,
+    "timeout": TIMED_OUT,
+    "bad_usage": BAD_USAGE,
+    "which_group": BAD_USAGE,
 }
 DEBUG_VARIABLE = "COLLA_DEBUG"
 WAIT_S = 60.0
 
 T = TypeVar("T")
-Given = TypeVar("Given")
+RawValue = TypeVar("RawValue")
 
-SHARED_PANEL = "Global options"
+GLOBAL_OPTIONS_PANEL = "Global options"
 
 GroupOption = Annotated[
     str | None,
@@ -73,7 +67,7 @@ GroupOption = Annotated[
         "--group",
         "-g",
         help="The group to use, if this computer is in several.",
-        rich_help_panel=SHARED_PANEL,
+        rich_help_panel=GLOBAL_OPTIONS_PANEL,
     ),
 ]
 HomeOption = Annotated[
@@ -86,12 +80,12 @@ HomeOption = Annotated[
             "data directory."
         ),
         envvar=directories.DATA_DIRECTORY_VARIABLE,
-        rich_help_panel=SHARED_PANEL,
+        rich_help_panel=GLOBAL_OPTIONS_PANEL,
     ),
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.", rich_help_panel=SHARED_PANEL)]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.", rich_help_panel=GLOBAL_OPTIONS_PANEL)]
 
-SHARED: dict[str, tuple[object, object]] = {
+GLOBAL_OPTIONS: dict[str, tuple[object, object]] = {
     "group": (None, GroupOption),
     "home": (None, HomeOption),
     "json": (False, JsonOption),
@@ -112,39 +106,54 @@ VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show inter
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
-class Here:
-    """What a command knows of where it is called."""
+class CommandContext:
+    """The global options and the output of one command invocation.
 
-    def __init__(self, home: Path, group: str | None, output: Output) -> None:
+    Attributes:
+        home: The data directory, which has one subdirectory per group.
+        group: The value of `--group`, or None.
+        out: Prints results and diagnostics.
+    """
+
+    def __init__(self, home: Path, group: str | None, output: CommandOutput) -> None:
         self.home = home
         self.group = group
         self.out = output
 
-    def directory(self) -> Path:
-        """The group's folder. Raises `CollaError` as `colla.api.paths.find_group`."""
+    def find_group_directory(self) -> Path:
+        """Return the directory of the selected group.
+
+        Raises:
+            CollaError: `no_group`, `unknown_group`, or `which_group` if there are several and none is
+                selected.
+        """
         return directories.find_group(self.home, self.group)
 
-    def directories(self) -> list[Path]:
-        """The folders that a command means that can be for all groups: the named one, or every one.
+    def find_group_directories(self) -> list[Path]:
+        """Return the directory of the group that `--group` selects, or else those of all groups.
 
-        Raises `CollaError` as `folder`, but not for there being several.
+        Raises:
+            CollaError: `no_group` or `unknown_group`.
         """
         found = directories.list_group_directories(self.home)
-        return [self.directory()] if self.group is not None or not found else found
+        return [self.find_group_directory()] if self.group is not None or not found else found
 
-    def client(self) -> Client:
-        """A client of this computer's node, to be opened with `async with`."""
-        return Client(self.directory())
+    def open_client(self) -> Client:
+        """Return a client for the local node of the selected group. Use it with `async with`."""
+        return Client(self.find_group_directory())
 
     def confirm(self, question: str, yes: bool, unchanged: str = "Nothing was changed.") -> None:
-        """Go on only if the person wants it; `yes` says so beforehand. Raises
-        `CollaError("not_confirmed")`.
+        """Ask the user to confirm an action, unless `yes` (the `--yes` flag) is set.
+
+        Raises:
+            CollaError: `not_confirmed`, with the message `unchanged`, if the user declines or stdin is no
+                terminal.
         """
-        if not yes and not self.out.ask(question, default=False):
+        if not yes and not self.out.ask_yes_no(question, default=False):
             raise CollaError("not_confirmed", unchanged, "Confirm the prompt, or pass --yes.")
 
 
-Body = Callable[..., Awaitable[None]]
+CommandHandler = Callable[..., Awaitable[None]]
 
 
 class WrappedHelpCommand(TyperCommand):
@@ -161,15 +170,15 @@ class CommandGroup(TyperGroup):
         formatter.write(format_help(self, ctx))
 
 
-def command(
+def register_command(
     app: typer.Typer,
     panel: str,
     *,
     examples: tuple[str, ...] = (),
     name: str | None = None,
     summary: str = "",
-    shared: Iterable[str] = SHARED,
-) -> Callable[[Body], Body]:
+    shared: Iterable[str] = GLOBAL_OPTIONS,
+) -> Callable[[CommandHandler], CommandHandler]:
     """Return a decorator that registers a function as a command of `app`. Its docstring is the help text.
 
     Args:
@@ -179,23 +188,23 @@ def command(
         shared: The global options that the command accepts.
     """
 
-    def declare(body: Body) -> Body:
-        text, _, documented = (inspect.getdoc(body) or "").partition("\n\nExamples:\n")
+    def declare(handler: CommandHandler) -> CommandHandler:
+        text, _, documented = (inspect.getdoc(handler) or "").partition("\n\nExamples:\n")
         lines = [f"  $ {example.strip()}" for example in examples or documented.splitlines()]
         app.command(
-            name=name or body.__name__.replace("_", "-"),
+            name=name or handler.__name__.replace("_", "-"),
             cls=WrappedHelpCommand,
-            help=_flowing(text),
-            short_help=summary or _first_sentence(text),
+            help=_unwrap_paragraphs(text),
+            short_help=summary or _extract_first_sentence(text),
             epilog="\n".join(["Examples:", *lines]),
             rich_help_panel=panel,
-        )(_entry(body, shared))
-        return body
+        )(_wrap_handler(handler, shared))
+        return handler
 
     return declare
 
 
-def commands(about: str, default: str = "") -> typer.Typer:
+def create_command_group(help_text: str, default: str = "") -> typer.Typer:
     """Create a command group. If no subcommand is given, it runs `default` or else prints its help."""
 
     class GroupWithDefault(CommandGroup):
@@ -206,102 +215,106 @@ def commands(about: str, default: str = "") -> typer.Typer:
             return super().parse_args(ctx, [default, *args] if omitted and not completing else args)
 
     cls = GroupWithDefault if default else CommandGroup
-    return typer.Typer(cls=cls, help=about, no_args_is_help=True, rich_markup_mode="rich")
+    return typer.Typer(cls=cls, help=help_text, no_args_is_help=True, rich_markup_mode="rich")
 
 
-def understood(parse: Callable[[Given], T], given: Given, option: str) -> T:
-    """What `parse` makes of what was given. Raises `typer.BadParameter` where it raises `ValueError`."""
+def parse_option(parse: Callable[[RawValue], T], value: RawValue, option: str) -> T:
+    """Return `parse(value)`, and report a `ValueError` as an invalid value of the flag `option`.
+
+    Raises:
+        typer.BadParameter: If `parse` raises `ValueError`.
+    """
     try:
-        return parse(given)
+        return parse(value)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=option) from None
 
 
-def node_stopped(what: str = "The node stopped.") -> CollaError:
-    """Why a stream that goes on until Ctrl-C has ended."""
-    return CollaError("not_running", what, "Start it with `colla up -d`.")
+def node_stopped_error(message: str = "The node stopped.") -> CollaError:
+    """Return the error for a stream that ended because the local node stopped."""
+    return CollaError("not_running", message, "Start it with `colla up -d`.")
 
 
-def report_group_change(here: Here, answer: GroupChangeResponse, text: str) -> None:
-    """Print `text`, how many nodes have stored the change, and the warnings in `answer`."""
-    here.out.result(answer, f"{text} {stored_on_text(answer.durable_nodes)}")
-    for warning in () if here.out.json else answer.warnings:
-        here.out.warn(warning)
+def report_group_change(context: CommandContext, response: GroupChangeResponse, text: str) -> None:
+    """Print `text`, how many nodes have stored the change, and the warnings in `response`."""
+    context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
+    for warning in () if context.out.json else response.warnings:
+        context.out.warn(warning)
 
 
-def _flowing(text: str) -> str:
-    """Paragraphs that the terminal breaks, not the source."""
+def _unwrap_paragraphs(text: str) -> str:
+    """Join the lines of each paragraph, so that the text can be wrapped to the terminal's width."""
     return "\n\n".join(" ".join(paragraph.split()) for paragraph in text.split("\n\n"))
 
 
-def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=[.:])\s", _flowing(text), maxsplit=1)[0].removesuffix(":")
+def _extract_first_sentence(text: str) -> str:
+    return re.split(r"(?<=[.:])\s", _unwrap_paragraphs(text), maxsplit=1)[0].removesuffix(":")
 
 
-def _entry(body: Body, names: Iterable[str]) -> Callable[..., None]:
-    """The function that typer calls: with the shared options, and every error understood."""
-    hints = get_type_hints(body, include_extras=True)
+def _wrap_handler(handler: CommandHandler, names: Iterable[str]) -> Callable[..., None]:
+    """Return the synchronous function that Typer calls. It adds the global options in `names`."""
+    hints = get_type_hints(handler, include_extras=True)
     own: list[inspect.Parameter] = []
-    bundles: dict[str, type[Any]] = {}
-    for parameter in list(inspect.signature(body).parameters.values())[1:]:
+    option_groups: dict[str, type[Any]] = {}
+    for parameter in list(inspect.signature(handler).parameters.values())[1:]:
         hint = hints[parameter.name]
         if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-            bundles[parameter.name] = hint
-            own += _fields(hint)
+            option_groups[parameter.name] = hint
+            own += _expand_option_group(hint)
         else:
             own.append(parameter.replace(annotation=hint, kind=inspect.Parameter.KEYWORD_ONLY))
     shared = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
-        for name, (default, annotation) in SHARED.items()
+        for name, (default, annotation) in GLOBAL_OPTIONS.items()
         if name in names
     ]
 
-    def entry(json: bool, group: str | None = None, home: Path | None = None, **given: Any) -> None:
-        here = Here(directories.find_data_directory(home), group, Output(json=json))
-        for name, bundle in bundles.items():
-            given[name] = bundle(
-                **{field.name: given.pop(field.name) for field in dataclasses.fields(bundle)}
+    def entry(json: bool, group: str | None = None, home: Path | None = None, **arguments: Any) -> None:
+        context = CommandContext(directories.find_data_directory(home), group, CommandOutput(json=json))
+        for name, option_group in option_groups.items():
+            arguments[name] = option_group(
+                **{field.name: arguments.pop(field.name) for field in dataclasses.fields(option_group)}
             )
-        code = run(here, lambda: body(here, **given))
+        code = run_command(context, lambda: handler(context, **arguments))
         if code:
             raise typer.Exit(code)
 
-    entry.__name__ = body.__name__
+    entry.__name__ = handler.__name__
     entry.__annotations__ = {parameter.name: parameter.annotation for parameter in (*own, *shared)}
     entry.__signature__ = inspect.Signature([*own, *shared])  # type: ignore[attr-defined]
     return entry
 
 
-def _fields(bundle: type[Any]) -> list[inspect.Parameter]:
-    """Options that several commands share are the fields of a dataclass; each is an option of the command."""
-    hints = get_type_hints(bundle, include_extras=True)
+def _expand_option_group(option_group: type[Any]) -> list[inspect.Parameter]:
+    """Return one parameter per field of a dataclass of options that several commands share."""
+    hints = get_type_hints(option_group, include_extras=True)
     return [
         inspect.Parameter(
             field.name, inspect.Parameter.KEYWORD_ONLY, default=field.default, annotation=hints[field.name]
         )
-        for field in dataclasses.fields(bundle)
+        for field in dataclasses.fields(option_group)
     ]
 
 
-def run(here: Here, body: Callable[[], Awaitable[None]]) -> int:
-    """Run a command's body; the exit code tells how it went."""
+def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]]) -> int:
+    """Run `handler` in a new event loop, print any error, and return the process exit code."""
 
-    async def outer() -> None:
-        # As Ctrl-C: what is half done is undone, and what was opened is closed.
+    async def run_until_sigterm() -> None:
+        # Treat SIGTERM like Ctrl-C, so that cleanup code runs.
         running = asyncio.current_task()
         if running is not None and threading.current_thread() is threading.main_thread():
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
-        await body()
+        await handler()
 
     try:
-        asyncio.run(outer())
+        asyncio.run(run_until_sigterm())
     except CollaError as error:
-        here.out.fail(error)
+        context.out.print_error(error)
         return EXIT_CODES.get(error.code, FAILED)
     except (KeyboardInterrupt, asyncio.CancelledError):
         return INTERRUPTED
     except BrokenPipeError:
-        # Whoever read our output wants no more of it, as `head` does; nothing may be written at exit either.
+        # The reader closed the pipe, as `head` does. Redirect stdout so that the flush at exit cannot fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return OK
     except (typer.Exit, typer.BadParameter, typer.Abort):
@@ -309,12 +322,12 @@ def run(here: Here, body: Callable[[], Awaitable[None]]) -> int:
     except OSError as error:
         _raise_if_debugging(error)
         name = f" ({error.filename})" if error.filename else ""
-        here.out.fail(CollaError("failed", f"{error.strerror or error}{name}.", _debug_hint()))
+        context.out.print_error(CollaError("failed", f"{error.strerror or error}{name}.", _debug_hint()))
         return FAILED
     except Exception as error:
         _raise_if_debugging(error)
         text = f"Internal error (this is a bug in colla): {type(error).__name__}: {error}"
-        here.out.fail(CollaError("fault", text, _debug_hint()))
+        context.out.print_error(CollaError("fault", text, _debug_hint()))
         return FAILED
     return OK
 
@@ -328,30 +341,40 @@ def _debug_hint() -> str:
     return f"Run the command again with {DEBUG_VARIABLE}=1 to see the traceback."
 
 
-ASK_S = 0.05
-"""Between two questions to our own node, which answers from memory."""
-SETTLED_S = 10.0
-"""With fewer replicas than wanted, and no change for so long, the rest is not going to come."""
+POLL_INTERVAL_S = 0.05
+"""The time between two polls of the local node, which responds from memory."""
+STALL_TIMEOUT_S = 10.0
+"""Stop waiting for the remaining replicas when the set of ready replicas is unchanged for this long."""
 
 
-async def until(
-    ask: Callable[[], Awaitable[T]], good: Callable[[T], bool], timeout_s: float, interval_s: float = ASK_S
+async def poll_until(
+    fetch: Callable[[], Awaitable[T]],
+    is_done: Callable[[T], bool],
+    timeout_s: float,
+    interval_s: float = POLL_INTERVAL_S,
 ) -> T:
-    """Ask until the answer is good or the time is over; returns the last answer."""
+    """Call `fetch` every `interval_s` seconds until `is_done` accepts the result or `timeout_s` has passed.
+
+    Returns:
+        The last result, also after a timeout.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
-        answer = await ask()
-        if good(answer) or time.monotonic() >= deadline:
-            return answer
+        response = await fetch()
+        if is_done(response) or time.monotonic() >= deadline:
+            return response
         await asyncio.sleep(interval_s)
 
 
-LOOK_S = 0.25
-REFUSED_S, UNATTACHED_S = 3.0, 15.0
-"""For so long all computers must refuse before that is believed; an environment may take longer to start."""
-BACKING_OFF_S = 65.0
-"""A failure so long ago may still be why nothing runs."""
-FOR_NOW = (
+FAILURE_CHECK_INTERVAL_S = 0.25
+REFUSAL_GRACE_S, ENVIRONMENT_START_GRACE_S = 3.0, 15.0
+"""How long all nodes must refuse a replica before the rollout fails.
+
+The second, longer value applies while an environment may still be starting or capacity figures may be stale.
+"""
+RESTART_BACKOFF_MAX_S = 65.0
+"""A failure of up to this age may be the reason why a node is still backing off."""
+TRANSIENT_REFUSALS = (
     "failed",
     "backing_off",
     "no_answer",
@@ -362,17 +385,26 @@ FOR_NOW = (
 )
 
 
-class Lookout:
-    """Looks for what makes it vain to wait for the version in `report`, which was asked for just now."""
+class RolloutMonitor:
+    """Detects that a rollout cannot succeed, so that a command can fail before its timeout.
+
+    Args:
+        report: The service, at the version that was just requested.
+        directory: The local directory of the deployed files, used to explain failures.
+    """
 
     def __init__(self, client: Client, report: ServiceInfo, directory: Path | None = None) -> None:
         self._client, self._report, self._directory = client, report, directory
-        self._began_s = self._looked_s = self._hoped_s = time.monotonic()
-        self.served = False
+        self._started_s = self._checked_s = self._last_viable_s = time.monotonic()
+        self.was_ready = False
 
-    async def look(self) -> None:
-        """Raises `CollaError`: `does_not_start`, `no_capacity`."""
-        if time.monotonic() - self._looked_s < LOOK_S:
+    async def check(self) -> None:
+        """Query the service's placement and raise if the new version cannot start. Calls are rate limited.
+
+        Raises:
+            CollaError: `does_not_start` if replicas fail, or `no_capacity` if no node accepts one.
+        """
+        if time.monotonic() - self._checked_s < FAILURE_CHECK_INTERVAL_S:
             return
         try:
             why = await self._client.explain_placement(self._report.name)
@@ -380,54 +412,56 @@ class Lookout:
             if error.code not in ("no_master", "timeout", "not_found"):
                 raise
             return
-        now = self._looked_s = time.monotonic()
+        now = self._checked_s = time.monotonic()
         version, refusing = (
             self._report.version,
             [line.node for line in why.nodes if line.status == "refused"],
         )
         since_s = (
             now
-            - self._began_s
-            + (BACKING_OFF_S if refusing and version not in why.serving_versions else REFUSED_S)
+            - self._started_s
+            + (RESTART_BACKOFF_MAX_S if refusing and version not in why.serving_versions else REFUSAL_GRACE_S)
         )
-        failures = [one for one in why.failures if one.version == version and one.age_s <= since_s]
-        # Environments speak in sentences. What the node says by itself, of files or keys that did not come,
-        # may pass.
-        ended = [one for one in failures if one.log_lines or one.exit_summary[:1].isupper()]
-        for one in ended:
-            if not one.node_specific:
-                raise self._does_not_start(one, why)
-        failed = {one.node for one in failures if one in ended or one.node in refusing}
+        failures = [item for item in why.failures if item.version == version and item.age_s <= since_s]
+        # Exit summaries from an environment are capitalized sentences. Lowercase ones come from the node,
+        # such as missing files or keys, and may be transient.
+        exited = [item for item in failures if item.log_lines or item.exit_summary[:1].isupper()]
+        for item in exited:
+            if not item.node_specific:
+                raise self._build_start_error(item, why)
+        failed = {item.node for item in failures if item in exited or item.node in refusing}
         others = [line for line in why.nodes if line.node not in failed]
-        if version in why.serving_versions or any(_gives_hope(line, bool(failed)) for line in others):
-            self._hoped_s = now
-        elif (ended and not others) or (failed and now - self._hoped_s >= REFUSED_S):
-            raise self._does_not_start((ended or failures)[0], why)
-        elif now - self._hoped_s >= REFUSED_S:
-            await self._check_room(why, now - self._hoped_s)
+        if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
+            self._last_viable_s = now
+        elif (exited and not others) or (failed and now - self._last_viable_s >= REFUSAL_GRACE_S):
+            raise self._build_start_error((exited or failures)[0], why)
+        elif now - self._last_viable_s >= REFUSAL_GRACE_S:
+            await self._check_capacity(why, now - self._last_viable_s)
 
-    async def _check_room(self, why: WhyResponse, refused_s: float) -> None:
+    async def _check_capacity(self, why: WhyResponse, refused_s: float) -> None:
         from colla.client.diagnosis import no_capacity_error
 
         await self._client.check_placement(PlacementCheckRequest(self._report.specification))
-        # What a master knows of free room may be old.
-        said = " ".join(line.reason for line in why.nodes)
-        if refused_s >= UNATTACHED_S or not any(word in said for word in ("free", "allows", "attached")):
+        # The master's figures for free capacity may be stale, so such refusals get the longer grace period.
+        reasons = " ".join(line.reason for line in why.nodes)
+        if refused_s >= ENVIRONMENT_START_GRACE_S or not any(
+            word in reasons for word in ("free", "allows", "attached")
+        ):
             raise no_capacity_error(
                 self._report.specification, [(line.node, line.reason) for line in why.nodes]
             )
 
-    def _does_not_start(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
+    def _build_start_error(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
         if self._directory is not None and self._report.specification.environment == "process":
             from colla.client.file_diagnosis import refine_exec_failure
 
             failure = refine_exec_failure(failure, self._directory)
-        what = "started and then failed" if self.served else "failed to start"
+        what = "started and then failed" if self.was_ready else "failed to start"
         older = [version for version in why.serving_versions if version != failure.version]
-        goes_on = f"; version {max(older)} is still running" if older else ""
+        still_running = f"; version {max(older)} is still running" if older else ""
         cause = failure.cause.rstrip(".")
         cause = cause[0].lower() + cause[1:] if cause.startswith(("It", "Th")) else cause
-        first = f"{self._report.name}: version {failure.version} {what}: {cause}{goes_on}."
+        first = f"{self._report.name}: version {failure.version} {what}: {cause}{still_running}."
         lines = (
             first,
             f"On {failure.node}: {failure.exit_summary}",
@@ -436,58 +470,68 @@ class Lookout:
         return CollaError("does_not_start", "\n".join(lines), failure.hint)
 
 
-def _gives_hope(line: NodePlacementInfo, failed_elsewhere: bool) -> bool:
+def _may_still_start(line: NodePlacementInfo, failed_elsewhere: bool) -> bool:
     if failed_elsewhere:
-        # Only who tries right now: an older version makes no room for one that was seen to fail.
+        # Count only nodes that are starting it now. An older version is not stopped for one that has failed.
         return line.status == "chosen" or line.reason.startswith(("preparing", "starting"))
-    return line.reason.startswith(FOR_NOW) if line.status == "refused" else line.status != "ineligible"
+    return (
+        line.reason.startswith(TRANSIENT_REFUSALS)
+        if line.status == "refused"
+        else line.status != "ineligible"
+    )
 
 
 async def wait_for_replicas(
     client: Client,
     name: str,
-    wanted: int,
+    desired: int,
     timeout_s: float,
-    show: Callable[[int], None],
-    old: set[str],
-    lookout: Lookout,
+    on_progress: Callable[[int], None],
+    old_replicas: set[str],
+    monitor: RolloutMonitor,
 ) -> ServiceInfo:
-    """Wait until `wanted` replicas answer, none of them in `old`, or until no more seem to come.
+    """Wait until `desired` replicas of the service `name` are ready and none of `old_replicas` remains.
 
-    Returns the last report, with fewer replicas when the time is over or nothing changed for `SETTLED_S`.
-    Raises as `Lookout.look`.
+    Args:
+        on_progress: Receives the number of new replicas whenever the ready replicas change.
+        old_replicas: The IDs of the replicas that are being replaced.
+    Returns:
+        The service's last status. It has fewer replicas after `timeout_s`, or if nothing changed for
+        `STALL_TIMEOUT_S`.
+    Raises:
+        CollaError: `does_not_start` or `no_capacity`, from `monitor`.
     """
     changed_s = time.monotonic()
     seen: tuple[str, ...] = ()
 
-    def good(report: ServiceInfo) -> bool:
+    def is_done(report: ServiceInfo) -> bool:
         nonlocal changed_s, seen
-        replicas = tuple(sorted(each.replica for each in report.locations))
+        replicas = tuple(sorted(item.replica for item in report.locations))
         if replicas != seen:
             seen, changed_s = replicas, time.monotonic()
-            show(sum(replica not in old for replica in replicas))
-        if old.intersection(replicas):
+            on_progress(sum(replica not in old_replicas for replica in replicas))
+        if old_replicas.intersection(replicas):
             return False
-        return len(replicas) >= wanted or (bool(replicas) and time.monotonic() - changed_s > SETTLED_S)
+        return len(replicas) >= desired or (bool(replicas) and time.monotonic() - changed_s > STALL_TIMEOUT_S)
 
-    async def ask() -> ServiceInfo:
-        await lookout.look()
+    async def fetch() -> ServiceInfo:
+        await monitor.check()
         return await client.get_service(name)
 
-    return await until(ask, good, timeout_s)
+    return await poll_until(fetch, is_done, timeout_s)
 
 
-async def wait_for_end(pid: int, timeout_s: float) -> bool:
-    """Whether the process ends in time."""
+async def wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Wait for a process to exit. Return False if it still runs after `timeout_s` seconds."""
 
-    async def running() -> bool:
+    async def check_running() -> bool:
         return is_running(pid)
 
-    return not await until(running, lambda alive: not alive, timeout_s)
+    return not await poll_until(check_running, lambda alive: not alive, timeout_s)
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process of this id lives; one that has ended and is not waited for does not."""
+    """Return whether the process exists and is not a zombie."""
     import psutil
 
     try:

@@ -45,7 +45,7 @@ def _complete(
             directories.find_data_directory(Path(home) if home else None), context.params.get("group")
         )
         async with asyncio.timeout(TIMEOUT_S), Client(directory) as client:
-            return [one.name for one in await fetch(client) if one.name.startswith(prefix)]
+            return [item.name for item in await fetch(client) if item.name.startswith(prefix)]
 
     try:
         return asyncio.run(fetch_names())

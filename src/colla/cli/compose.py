@@ -1,6 +1,4 @@
-"""A Compose file on its way through a command: what the group holds of it, what the person is asked, what is
-said.
-"""
+"""Prepares a Compose file for deployment: reads stored secrets, prompts for variables and fetches images."""
 
 from __future__ import annotations
 
@@ -13,8 +11,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from colla.api.types import AppVariable, PlacementCheckRequest
-from colla.cli.command import Here
-from colla.cli.output import list_text, size_text
+from colla.cli.command import CommandContext
+from colla.cli.output import format_list, format_size
 from colla.client.client import Client
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import (
@@ -27,86 +25,101 @@ from colla.client.compose.project import (
 from colla.client.deploy_plan import DeployPlan
 from colla.model.errors import CollaError
 
-ASKED_MAX = 8
-"""Where more variables than these may stay empty, they are options, and nobody is asked for each."""
+OPTIONAL_PROMPTS_MAX = 8
+"""The user is prompted for optional variables only if there are at most this many."""
 
 
 @asynccontextmanager
-async def composed(
-    here: Here, client: Client, path: Path, known: ComposeInputs, *, waiting: bool
+async def prepare_compose_plan(
+    context: CommandContext, client: Client, path: Path, inputs: ComposeInputs, *, check_capacity: bool
 ) -> AsyncIterator[tuple[DeployPlan, dict[str, str]]]:
-    """The plan with its images, and the secrets to be set with it. Who is `waiting` for it to run hears of no
-    room first.
+    """Yield the deploy plan for the Compose file at `path`, and the secrets to set, as name -> value.
 
-    Raises `CollaError` as `read_compose` and `stage_project`."""
-    if known.options.command or known.options.environment not in (None, "container"):
+    The staged images exist until the context exits.
+
+    Args:
+        check_capacity: Whether to check that a node can run the app before images are fetched.
+    Raises:
+        CollaError: If the file or an option is invalid, a variable is missing, an image cannot be fetched, or
+            no node has capacity.
+    """
+    if inputs.options.command or inputs.options.environment not in (None, "container"):
         text = "--command and --environment cannot be used with a Compose file, which defines both."
         raise CollaError("bad_option", text, "Remove these options.")
-    known = await _with_group(client, read_project_name(path, known), known)
-    project = read_compose(path, known)
-    while here.out.can_ask and (answers := {one.name: _ask(here, one) for one in _to_ask(project, known)}):
-        known = replace(known, options=replace(known.options, env=known.options.env | answers))
-        project = read_compose(path, known)
+    inputs = await _add_group_state(client, read_project_name(path, inputs), inputs)
+    project = read_compose(path, inputs)
+    while context.out.can_ask and (
+        answers := {
+            item.name: _prompt_for_variable(context, item)
+            for item in _select_variables_to_prompt(project, inputs)
+        }
+    ):
+        inputs = replace(inputs, options=replace(inputs.options, env=inputs.options.env | answers))
+        project = read_compose(path, inputs)
     project.check_required_variables()
-    _describe(here, project)
-    if waiting:
+    _print_project_summary(context, project)
+    if check_capacity:
         await client.check_placement(PlacementCheckRequest(project.plan.specification))
     with ExitStack() as staging:
-        with here.out.progress(f"{project.plan.specification.name}: fetching images") as progress:
+        with context.out.show_progress(f"{project.plan.specification.name}: fetching images") as progress:
             plan = staging.enter_context(stage_project(project, progress.update))
         for text in plan.warnings:
-            here.out.warn(text)
+            context.out.warn(text)
         yield replace(plan, warnings=()), project.secrets
 
 
-async def _with_group(client: Client, name: str, known: ComposeInputs) -> ComposeInputs:
+async def _add_group_state(client: Client, name: str, inputs: ComposeInputs) -> ComposeInputs:
     port = int((await client.get_node()).gateway.rpartition(":")[2])
-    known = replace(
-        known, gateway_port=port, max_node_memory_bytes=find_max_container_memory(await client.list_nodes())
+    inputs = replace(
+        inputs, gateway_port=port, max_node_memory_bytes=find_max_container_memory(await client.list_nodes())
     )
     try:
         values = await client.get_secret_values(name)
     except CollaError as error:
         if error.code not in ("not_found", "not_owner"):
             raise
-        return known
-    held = {one.name: values.get(one.name) for one in await client.list_secrets(name) if one.is_set}
-    return replace(known, stored_secrets=held, previous=(await client.get_service(name)).specification)
+        return inputs
+    stored = {item.name: values.get(item.name) for item in await client.list_secrets(name) if item.is_set}
+    return replace(inputs, stored_secrets=stored, previous=(await client.get_service(name)).specification)
 
 
-def _to_ask(project: ComposeProject, known: ComposeInputs) -> list[AppVariable]:
-    lacking = [one for one in project.variables if one.no_default and one.name not in known.options.env]
-    few = known.previous is None and not known.from_catalog and len(lacking) <= ASKED_MAX
-    return [one for one in lacking if one.required or few]
+def _select_variables_to_prompt(project: ComposeProject, inputs: ComposeInputs) -> list[AppVariable]:
+    missing = [item for item in project.variables if item.no_default and item.name not in inputs.options.env]
+    prompt_optional = (
+        inputs.previous is None and not inputs.from_catalog and len(missing) <= OPTIONAL_PROMPTS_MAX
+    )
+    return [item for item in missing if item.required or prompt_optional]
 
 
-def _ask(here: Here, question: AppVariable) -> str:
-    words = f"{question.name} ({question.description or ('required' if question.required else 'optional')})"
+def _prompt_for_variable(context: CommandContext, variable: AppVariable) -> str:
+    prompt = f"{variable.name} ({variable.description or ('required' if variable.required else 'optional')})"
     while True:
-        answer = (
-            getpass.getpass(f"{words}: ", sys.stderr) if question.secret else here.out.ask_text(words, "")
+        value = (
+            getpass.getpass(f"{prompt}: ", sys.stderr)
+            if variable.secret
+            else context.out.ask_text(prompt, "")
         )
-        if answer or not question.required:
-            return answer
+        if value or not variable.required:
+            return value
 
 
-def _describe(here: Here, project: ComposeProject) -> None:
-    specification, out = project.plan.specification, here.out
+def _print_project_summary(context: CommandContext, project: ComposeProject) -> None:
+    specification, out = project.plan.specification, context.out
     for note in project.notes:
         out.note(note)
-    if empty := [one.name for one in project.variables if one.no_default]:
-        more = f" and {len(empty) - ASKED_MAX} more" if len(empty) > ASKED_MAX else ""
+    if empty := [item.name for item in project.variables if item.no_default]:
+        more = f" and {len(empty) - OPTIONAL_PROMPTS_MAX} more" if len(empty) > OPTIONAL_PROMPTS_MAX else ""
         out.note(
-            f"Variables without a value: {', '.join(empty[:ASKED_MAX])}{more}. Set them with "
+            f"Variables without a value: {', '.join(empty[:OPTIONAL_PROMPTS_MAX])}{more}. Set them with "
             "--env NAME=VALUE."
         )
     if project.generated:
         out.note(
-            f"Generated secrets: {list_text(project.generated)}. Read them with `colla secret show "
+            f"Generated secrets: {format_list(project.generated)}. Read them with `colla secret show "
             f"{specification.name}`."
         )
     if project.volumes:
-        out.note(f"Volume: {list_text(project.volumes)}.")
-    memory = size_text(specification.limits.memory_bytes)
+        out.note(f"Volume: {format_list(project.volumes)}.")
+    memory = format_size(specification.limits.memory_bytes)
     internet = "yes" if specification.needs_egress else "no (allow it with --internet)"
     out.note(f"Memory limit: {memory} (change it with --memory). Internet access: {internet}.")

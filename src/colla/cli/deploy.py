@@ -20,25 +20,25 @@ from colla.api.types import (
     ServiceInfo,
 )
 from colla.cli.command import (
-    LOOK_S,
+    FAILURE_CHECK_INTERVAL_S,
     WAIT_S,
-    Here,
-    Lookout,
+    CommandContext,
+    RolloutMonitor,
     TimeoutOption,
     WaitOption,
-    understood,
+    parse_option,
     wait_for_replicas,
 )
 from colla.cli.output import (
-    Progress,
-    count_text,
-    list_text,
+    StatusLine,
+    format_count,
+    format_list,
+    format_replicas,
+    format_size,
     parse_pairs,
     parse_size,
-    replicas_text,
-    size_text,
 )
-from colla.cli.secret import read_values
+from colla.cli.secret import read_secret_values
 from colla.client.client import Client
 from colla.http_head import probe
 from colla.model.errors import CollaError
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from colla.client.deploy_plan import DeployOptions, DeployPlan
 
 WATCH_S = 1.0
-"""Many a program opens its port first, and fails a moment later."""
-VISIT_S = 3.0
+"""How long a program must stay up by default. Many programs open their port and fail a moment later."""
+HOME_PAGE_TIMEOUT_S = 3.0
 NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 ReplicasOption = Annotated[
     int | None,
@@ -71,7 +71,7 @@ SecretsOption = Annotated[
     ),
 ]
 ALLOW_HELP = "A member, node:NAME, `mine` (only your nodes) or `any`."
-RunsOnOption = Annotated[
+AllowOption = Annotated[
     list[str] | None,
     typer.Option(
         "--allow", metavar="WHO", help=f"Restrict who may run the service. {ALLOW_HELP} Repeatable."
@@ -124,14 +124,14 @@ WatchOption = Annotated[
         "--watch", metavar="SECONDS", min=0.0, help="How long a program must stay up to count as started."
     ),
 ]
-DeployedArgument = Annotated[
+DeployPathArgument = Annotated[
     Path, typer.Argument(help="A directory, a .wasm module, an image archive or a Compose file.")
 ]
 
 
 async def deploy(
-    here: Here,
-    path: DeployedArgument,
+    context: CommandContext,
+    path: DeployPathArgument,
     name: Annotated[
         str | None, typer.Option("--name", help="The service name. Default: the directory's name.")
     ] = None,
@@ -143,9 +143,9 @@ async def deploy(
         typer.Option("--env", metavar="KEY=VALUE", help="Set an environment variable. Repeatable."),
     ] = None,
     secrets: SecretsOption = None,
-    who: RunsOnOption = None,
-    keep: VolumeOption = None,
-    writes: ConsistencyOption = "",
+    allowed: AllowOption = None,
+    volume_paths: VolumeOption = None,
+    consistency: ConsistencyOption = "",
     memory: MemoryOption = "",
     internet: InternetOption = None,
     inactive: Annotated[
@@ -180,8 +180,8 @@ async def deploy(
     """
     from colla.client.deploy_plan import DeployOptions
 
-    values = read_values([], None, secrets) if secrets is not None else {}
-    said = DeployOptions(
+    values = read_secret_values([], None, secrets) if secrets is not None else {}
+    options = DeployOptions(
         name=name,
         environment=environment,
         command=run,
@@ -189,41 +189,46 @@ async def deploy(
         activate=not inactive,
         public=public,
         domains=tuple(domain or ()),
-        env=understood(parse_pairs, env or [], "--env"),
+        env=parse_option(parse_pairs, env or [], "--env"),
         health_path=health,
-        runs_on=tuple(who or ()),
-        volume_paths=tuple(keep or ()),
-        consistency=writes,
-        memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
+        runs_on=tuple(allowed or ()),
+        volume_paths=tuple(volume_paths or ()),
+        consistency=consistency,
+        memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
     )
-    await _deploy_path(here, path, said, values, timeout if wait and not inactive else None, watch)
+    await _deploy_path(context, path, options, values, timeout if wait and not inactive else None, watch)
 
 
 async def _deploy_path(
-    here: Here, path: Path, said: DeployOptions, values: dict[str, str], wait_s: float | None, watch_s: float
+    context: CommandContext,
+    path: Path,
+    options: DeployOptions,
+    values: dict[str, str],
+    wait_s: float | None,
+    watch_s: float,
 ) -> None:
     from colla.client.compose import find_compose
     from colla.client.deploy_plan import plan_deploy
 
-    otherwise = said.command or said.environment not in (None, "container")
-    if (file := find_compose(path)) and (file == path or not otherwise):
+    overrides_compose = options.command or options.environment not in (None, "container")
+    if (file := find_compose(path)) and (file == path or not overrides_compose):
         from colla.client.compose.context import ComposeInputs
 
-        known = ComposeInputs(
-            msgspec.structs.replace(said, env=said.env | values), secret_names=tuple(values)
+        inputs = ComposeInputs(
+            msgspec.structs.replace(options, env=options.env | values), secret_names=tuple(values)
         )
-        await deploy_compose(here, file, known, wait_s, watch_s)
+        await deploy_compose(context, file, inputs, wait_s, watch_s)
         return
-    plan = plan_deploy(path, said)
+    plan = plan_deploy(path, options)
     for text in plan.warnings:
-        here.out.warn(text)
-    async with here.client() as client:
-        await _deploy(here, client, plan, wait_s, values, watch_s)
+        context.out.warn(text)
+    async with context.open_client() as client:
+        await _deploy_plan(context, client, plan, wait_s, values, watch_s)
 
 
-async def _deploy(
-    here: Here,
+async def _deploy_plan(
+    context: CommandContext,
     client: Client,
     plan: DeployPlan,
     wait_s: float | None,
@@ -232,22 +237,22 @@ async def _deploy(
 ) -> None:
     from colla.client.deploy_plan import stage_plan
 
-    began = time.monotonic()
-    out = here.out
-    with out.progress(f"{plan.specification.name}: {plan.description}; uploading files") as progress:
-        before = await _existing(client, plan.specification.name)
+    started_s = time.monotonic()
+    out = context.out
+    with out.show_progress(f"{plan.specification.name}: {plan.description}; uploading files") as progress:
+        before = await _find_service(client, plan.specification.name)
         if plan.proposal and not (before and before.specification.volume):
             out.warn(plan.proposal)
         if before is not None:
-            await warn_of_lost_files(here, client, before)
+            await warn_about_unpersisted_files(context, client, before)
         if wait_s is not None:
             await client.check_placement(PlacementCheckRequest(plan.specification))
-        # Building and unpacking take a while, and nobody else waits for this loop.
+        # Staging blocks the event loop. That is harmless, because nothing else runs on it.
 
-        def tell(text: str) -> None:
+        def show_progress(text: str) -> None:
             progress.update(f"{plan.specification.name}: {text}")
 
-        with stage_plan(plan, tell) as ready:
+        with stage_plan(plan, show_progress) as ready:
             if ready.note:
                 out.note(ready.note)
             plan = plan.with_image_volumes(ready.volumes)
@@ -257,63 +262,75 @@ async def _deploy(
                 )
             stored = await client.put_object(ready.directory)
         progress.update(f"{plan.specification.name}: publishing the new version")
-        held = before.desired_replicas if before is not None else None
-        request = plan.build_request(stored.object, stored.size_bytes, held)
-        written = await _tell_group(client, request, secrets)
-        report = await client.get_service(written.name)
-        if written.warning:
-            out.warn(written.warning)
-        warn_of_no_dispatcher(here, report)
+        current_replicas = before.desired_replicas if before is not None else None
+        request = plan.build_request(stored.object, stored.size_bytes, current_replicas)
+        change = await _publish_service(client, request, secrets)
+        report = await client.get_service(change.name)
+        if change.warning:
+            out.warn(change.warning)
+        warn_if_no_dispatcher(context, report)
         if report.secrets_missing or report.dispatcher_missing:
             wait_s = None
         if wait_s is not None:
             changed = before is not None and report.version != before.version
-            old = {each.replica for each in before.locations} if before is not None and changed else set()
-            # Unless a time is said, as long as its first start may take.
+            old_replicas = (
+                {item.replica for item in before.locations} if before is not None and changed else set()
+            )
+            # Extend the default timeout by the time that the service's first start may take.
             wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
             try:
                 report = await wait_until_ready(
-                    here, client, report, progress, wait_s, old, watch_s, plan.path
+                    context, client, report, progress, wait_s, old_replicas, watch_s, plan.path
                 )
             except CollaError as error:
-                if before is None or not old or error.code not in ("does_not_start", "no_capacity"):
+                if before is None or not old_replicas or error.code not in ("does_not_start", "no_capacity"):
                     raise
-                raise await _gone_back(client, before, error) from None
+                raise await _revert_failed_update(client, before, error) from None
     if out.json:
-        out.answer(report)
+        out.print_json(report)
         return
     for reason in stored.reasons if stored.copies < stored.desired_copies else ():
         out.warn(f"Only {stored.copies} of {stored.desired_copies} copies of the files are stored: {reason}")
-    _say_deployed(here, written, stored, report, None if wait_s is None else time.monotonic() - began)
+    _print_deploy_result(
+        context, change, stored, report, None if wait_s is None else time.monotonic() - started_s
+    )
 
 
 async def deploy_compose(
-    here: Here, path: Path, known: ComposeInputs, wait_s: float | None, watch_s: float = WATCH_S
+    context: CommandContext, path: Path, inputs: ComposeInputs, wait_s: float | None, watch_s: float = WATCH_S
 ) -> None:
-    """Deploy a Compose file as one household."""
-    from colla.cli.compose import composed
+    """Deploy the Compose file at `path` as one service whose containers form a pod.
+
+    Args:
+        wait_s: How long to wait for ready replicas, or None not to wait.
+        watch_s: How long the replicas must stay up to count as started.
+    """
+    from colla.cli.compose import prepare_compose_plan
 
     async with (
-        here.client() as client,
-        composed(here, client, path, known, waiting=wait_s is not None) as (plan, secrets),
+        context.open_client() as client,
+        prepare_compose_plan(context, client, path, inputs, check_capacity=wait_s is not None) as (
+            plan,
+            secrets,
+        ),
     ):
-        await _deploy(here, client, plan, wait_s, secrets, watch_s)
+        await _deploy_plan(context, client, plan, wait_s, secrets, watch_s)
 
 
-async def _tell_group(
+async def _publish_service(
     client: Client, request: DeployRequest, secrets: Mapping[str, str]
 ) -> ServiceChangeResponse:
-    """Create or change the service; one that is new starts once its secrets are set."""
+    """Create or update the service. A new service is activated only after its secrets are set."""
     if not secrets:
         return await client.deploy(request)
-    written = await client.deploy(msgspec.structs.replace(request, activate=False))
-    await client.set_secrets(written.name, secrets)
+    change = await client.deploy(msgspec.structs.replace(request, activate=False))
+    await client.set_secrets(change.name, secrets)
     if request.activate:
-        await client.activate(written.name)
-    return written
+        await client.activate(change.name)
+    return change
 
 
-async def _existing(client: Client, name: str) -> ServiceInfo | None:
+async def _find_service(client: Client, name: str) -> ServiceInfo | None:
     try:
         return await client.get_service(name)
     except CollaError as error:
@@ -322,136 +339,159 @@ async def _existing(client: Client, name: str) -> ServiceInfo | None:
         return None
 
 
-def _say_deployed(
-    here: Here,
-    written: ServiceChangeResponse,
+def _print_deploy_result(
+    context: CommandContext,
+    change: ServiceChangeResponse,
     stored: ObjectPutResponse,
     report: ServiceInfo,
     took_s: float | None,
 ) -> None:
-    here.out.note(
-        f"{'Created' if written.created else 'Updated'} {written.name} ({size_text(stored.size_bytes)}). "
-        f"Its files are stored on {count_text(stored.copies, 'node')}."
+    context.out.note(
+        f"{'Created' if change.created else 'Updated'} {change.name} ({format_size(stored.size_bytes)}). "
+        f"Its files are stored on {format_count(stored.copies, 'node')}."
     )
     if took_s is not None:
-        running = replicas_text(len(report.locations))
-        here.out.note(f"{running} ready after {took_s:.1f} s, on {node_names_text(report)}.")
+        running = format_replicas(len(report.locations))
+        context.out.note(f"{running} ready after {took_s:.1f} s, on {format_node_names(report)}.")
     if report.secrets_missing:
         missing = " ".join(report.secrets_missing)
-        here.out.warn(
+        context.out.warn(
             f"The service starts once its secrets are set: `colla secret set {report.name} {missing}`"
         )
     if report.active:
-        here.out.say(report.url)
+        context.out.print_text(report.url)
 
 
-def warn_of_no_dispatcher(here: Here, report: ServiceInfo) -> None:
+def warn_if_no_dispatcher(context: CommandContext, report: ServiceInfo) -> None:
     """Warn if no node can start or repair the service."""
     if report.dispatcher_missing:
-        here.out.warn(
+        context.out.warn(
             f"No online node that may run {report.name} is a dispatcher, so nothing starts or repairs it. "
             "Run `colla node contribute --contribute all` on such a node, or allow more members with "
             f"`colla service allow {report.name} MEMBER`."
         )
 
 
-def node_names_text(report: ServiceInfo) -> str:
+def format_node_names(report: ServiceInfo) -> str:
     """Return the names of the nodes that run the service, separated by commas."""
-    return list_text(sorted(each.node_name for each in report.locations))
+    return format_list(sorted(item.node_name for item in report.locations))
 
 
 async def wait_until_ready(
-    here: Here,
+    context: CommandContext,
     client: Client,
     report: ServiceInfo,
-    progress: Progress,
+    progress: StatusLine,
     wait_s: float,
-    old: set[str],
+    old_replicas: set[str],
     watch_s: float = 0.0,
     directory: Path | None = None,
 ) -> ServiceInfo:
-    """Wait for the replicas; say what is missing when fewer than wanted can run."""
+    """Wait for the replicas of the service in `report`, and warn if fewer than desired become ready.
 
-    wanted = report.desired_replicas
+    Args:
+        wait_s: The timeout.
+        old_replicas: The IDs of the replicas that are being replaced.
+        watch_s: How long a program must then stay up.
+        directory: The local directory of the deployed files, used to explain failures.
+    Returns:
+        The service's status after the wait.
+    Raises:
+        CollaError: `timeout` if no new replica is ready, `does_not_start` or `no_capacity`.
+    """
+
+    desired = report.desired_replicas
     if len(await client.list_nodes()) == 1:
-        wanted = 1  # Nothing is amiss in a group of one computer: the others start when more have joined.
+        desired = 1  # A single node runs one replica. The others start when more nodes join.
 
-    def show(running: int) -> None:
-        progress.update(f"{report.name}: {running} of {replicas_text(wanted)} ready")
+    def show_progress(running: int) -> None:
+        progress.update(f"{report.name}: {running} of {format_replicas(desired)} ready")
 
-    show(0)
-    lookout = Lookout(client, report, directory)
-    found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old, lookout)
-    running = sum(each.replica not in old for each in found.locations)
+    show_progress(0)
+    monitor = RolloutMonitor(client, report, directory)
+    found = await wait_for_replicas(
+        client, report.name, desired, wait_s, show_progress, old_replicas, monitor
+    )
+    running = sum(item.replica not in old_replicas for item in found.locations)
     if running == 0:
         raise CollaError(
             "timeout",
-            f"No {'new ' * bool(old)}replica of {report.name} is ready after {wait_s:.0f} s.",
+            f"No {'new ' * bool(old_replicas)}replica of {report.name} is ready after {wait_s:.0f} s.",
             f"The group keeps trying. Run `colla why {report.name}` or `colla logs {report.name}` "
             "for details.",
         )
     if watch_s and report.specification.environment != "static":
         progress.update(f"{report.name}: ready; checking that it stays up")
-        await _watch(here, client, found, lookout, watch_s)
-    if wanted < report.desired_replicas:
-        here.out.note("One replica runs for now. More will start automatically when other nodes join.")
-    elif running < wanted:
-        here.out.warn(
+        await _watch_startup(context, client, found, monitor, watch_s)
+    if desired < report.desired_replicas:
+        context.out.note("One replica runs for now. More will start automatically when other nodes join.")
+    elif running < desired:
+        context.out.warn(
             f"Only {running} of {found.desired_replicas} replicas of {report.name} are ready. "
             f"The group keeps trying. Run `colla why {report.name}` for details."
         )
     return found
 
 
-async def _watch(here: Here, client: Client, report: ServiceInfo, lookout: Lookout, watch_s: float) -> None:
-    """Be its first visitor, and stay for a while. Raises as `Lookout.look`."""
+async def _watch_startup(
+    context: CommandContext, client: Client, report: ServiceInfo, monitor: RolloutMonitor, watch_s: float
+) -> None:
+    """Request the home page and watch for failures for `watch_s` seconds.
+
+    Raises as `RolloutMonitor.check`.
+    """
     from colla.client.diagnosis import diagnose_failure
 
-    until_s, lookout.served, specification = time.monotonic() + watch_s, True, report.specification
+    until_s, monitor.was_ready, specification = time.monotonic() + watch_s, True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
-    fails = has_pages and await _first_page_fails(report.url)
+    fails = has_pages and await _is_home_page_failing(report.url)
     while True:
-        await asyncio.sleep(LOOK_S)
-        await lookout.look()
+        await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
+        await monitor.check()
         if time.monotonic() >= until_s:
             break
     if fails:
-        written = [line.text async for line in client.stream_logs(report.name) if line.number]
-        cause = diagnose_failure("", written, specification)
-        here.out.warn(
+        log_lines = [line.text async for line in client.stream_logs(report.name) if line.number]
+        cause = diagnose_failure("", log_lines, specification)
+        context.out.warn(
             f"{report.name} is running, but its home page returns an error. {cause.text} {cause.hint}"
         )
         for line in cause.lines:
-            here.out.verbatim_note(f"  | {line}")
-    await warn_of_lost_files(here, client, report)
+            context.out.note_verbatim(f"  | {line}")
+    await warn_about_unpersisted_files(context, client, report)
 
 
-async def _first_page_fails(url: str) -> bool:
-    """Whether the program answers with an error of its own, or breaks off. Who is slow has not failed."""
+async def _is_home_page_failing(url: str) -> bool:
+    """Return whether `/` responds with status 500 or 502. A slow response is not a failure."""
     host = url.split("/")[2]
     try:
-        async with asyncio.timeout(VISIT_S):
+        async with asyncio.timeout(HOME_PAGE_TIMEOUT_S):
             connect = asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
             return await probe(connect, "/", ("Host", host)) in (500, 502)
     except OSError:
         return False
 
 
-async def warn_of_lost_files(here: Here, client: Client, report: ServiceInfo) -> None:
+async def warn_about_unpersisted_files(context: CommandContext, client: Client, report: ServiceInfo) -> None:
     """Warn if the program has written files outside its volume, which are lost when it moves."""
     if report.specification.environment == "process" and report.locations:
         from colla.client.diagnosis import format_unpersisted_warning
 
         if files := next(
-            (one.unpersisted_files for one in await client.get_stats(report.name) if one.unpersisted_files),
+            (
+                item.unpersisted_files
+                for item in await client.get_stats(report.name)
+                if item.unpersisted_files
+            ),
             (),
         ):
-            here.out.warn(format_unpersisted_warning(report.name, files))
+            context.out.warn(format_unpersisted_warning(report.name, files))
 
 
-async def _gone_back(client: Client, before: ServiceInfo, error: CollaError) -> CollaError:
-    """Where the version before had to stop for one that failed, bring it back; the error, with
-    what goes on.
+async def _revert_failed_update(client: Client, before: ServiceInfo, error: CollaError) -> CollaError:
+    """Redeploy the previous version if the failed update stopped it.
+
+    Return `error` with the outcome added.
     """
     first, *more = error.message.split("\n")
     if first.endswith(" is still running."):
@@ -469,9 +509,9 @@ async def _gone_back(client: Client, before: ServiceInfo, error: CollaError) -> 
     try:
         await client.deploy(request)
     except CollaError as refusal:
-        fate = f"could not be restored: {refusal}"
+        outcome = f"could not be restored: {refusal}"
     else:
-        fate = f"is restarting as version {(await client.get_service(before.name)).version}."
+        outcome = f"is restarting as version {(await client.get_service(before.name)).version}."
     return CollaError(
-        error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {fate}", *more]), error.hint
+        error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {outcome}", *more]), error.hint
     )

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from colla.api.paths import list_group_directories
 from colla.api.types import DoctorCheck
-from colla.cli.command import Here
-from colla.cli.output import MIB, size_text
+from colla.cli.command import CommandContext
+from colla.cli.output import MIB, format_size
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -21,7 +21,7 @@ MEMORY_FREE_BYTES_MIN = 200 * MIB
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
-async def show_version(here: Here) -> None:
+async def show_version(context: CommandContext) -> None:
     """Show the version of this command and of each running node on this computer.
 
     A version is the release number followed by a hash of the source files. The versions differ if a node has
@@ -31,7 +31,9 @@ async def show_version(here: Here) -> None:
         colla version
     """
     nodes = {}
-    for directory in [here.directory()] if here.group else list_group_directories(here.home):
+    for directory in (
+        [context.find_group_directory()] if context.group else list_group_directories(context.home)
+    ):
         try:
             async with Client(directory) as client:
                 nodes[directory.name] = (await client.get_node()).version
@@ -42,18 +44,18 @@ async def show_version(here: Here) -> None:
         f"colla {build_version()}",
         *(f"node for {group}: {version}" for group, version in nodes.items()),
     ]
-    here.out.result({"version": build_version(), "nodes": nodes}, "\n".join(lines))
+    context.out.print_result({"version": build_version(), "nodes": nodes}, "\n".join(lines))
 
 
-async def doctor(here: Here) -> None:
+async def doctor(context: CommandContext) -> None:
     """Check this node and its connections for problems. The exit code is 1 if it finds any.
 
     Examples:
         colla doctor
         colla doctor --json
     """
-    directory = here.directory()
-    lines = [*inspect_here(directory)]
+    directory = context.find_group_directory()
+    lines = [*run_local_checks(directory)]
     try:
         async with Client(directory) as client:
             lines.append(
@@ -62,10 +64,10 @@ async def doctor(here: Here) -> None:
             lines += await client.run_diagnostics()
     except CollaError as error:
         lines.append(DoctorCheck(PROBLEM, "node", error.message, error.hint))
-    if here.out.json:
-        here.out.answer(lines)
+    if context.out.json:
+        context.out.print_json(lines)
     else:
-        here.out.table(
+        context.out.print_table(
             ("STATUS", "CHECK", "RESULT", "ACTION"),
             [(line.status, line.subject, line.text, line.hint or "–") for line in lines],
         )
@@ -74,33 +76,33 @@ async def doctor(here: Here) -> None:
         raise CollaError("problems", f"These checks found problems: {', '.join(problems)}.")
 
 
-def inspect_here(directory: Path) -> list[DoctorCheck]:
-    """What can be seen without a node."""
-    lines = [_disk(directory), _memory(), _sandbox()]
+def run_local_checks(directory: Path) -> list[DoctorCheck]:
+    """Check disk space, memory, the sandbox and write access to `directory`. This needs no running node."""
+    lines = [_check_disk(directory), _check_memory(), _check_sandbox()]
     if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."
         lines.append(DoctorCheck(PROBLEM, "directory", f"{directory} is not writable.", hint))
     return lines
 
 
-def _disk(directory: Path) -> DoctorCheck:
+def _check_disk(directory: Path) -> DoctorCheck:
     free = shutil.disk_usage(directory).free
-    text = f"{size_text(free)} free on the disk that holds {directory}."
+    text = f"{format_size(free)} free on the disk that holds {directory}."
     if free < DISK_FREE_BYTES_MIN:
         return DoctorCheck(
             PROBLEM,
             "disk",
             text,
-            f"Free up at least {size_text(DISK_FREE_BYTES_MIN)}, or writes will soon fail.",
+            f"Free up at least {format_size(DISK_FREE_BYTES_MIN)}, or writes will soon fail.",
         )
     return DoctorCheck(OK, "disk", text)
 
 
-def _memory() -> DoctorCheck:
+def _check_memory() -> DoctorCheck:
     import psutil
 
     free = psutil.virtual_memory().available
-    text = f"{size_text(free)} available."
+    text = f"{format_size(free)} available."
     if free < MEMORY_FREE_BYTES_MIN:
         return DoctorCheck(
             WARNING,
@@ -111,12 +113,12 @@ def _memory() -> DoctorCheck:
     return DoctorCheck(OK, "memory", text)
 
 
-def _sandbox() -> DoctorCheck:
-    if not (why := bubblewrap.find_problem()):
+def _check_sandbox() -> DoctorCheck:
+    if not (problem := bubblewrap.find_problem()):
         return DoctorCheck(OK, "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
     hint = (
-        bubblewrap.suggest_fix(why)
+        bubblewrap.suggest_fix(problem)
         if sys.platform.startswith("linux")
         else "This node can serve websites. Other members' programs need --unsandboxed, which is dangerous."
     )
-    return DoctorCheck(WARNING, "sandbox", f"{why}, so this node runs no programs by default.", hint)
+    return DoctorCheck(WARNING, "sandbox", f"{problem}, so this node runs no programs by default.", hint)

@@ -12,21 +12,21 @@ from typing import Annotated
 import typer
 
 from colla.api.types import EnvironmentSummary
-from colla.cli.command import Here
-from colla.cli.output import list_text
+from colla.cli.command import CommandContext
+from colla.cli.output import format_list
 from colla.model.errors import CollaError
 
-Program = Annotated[
+ProgramArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="PROGRAM...", help="The program and its arguments. Put -- before it if any start with a dash."
     ),
 ]
-NO_ENVIRONMENT = 2
-BAD_SAMPLE = 64
+EXIT_NOT_AN_ENVIRONMENT = 2
+EXIT_BAD_SAMPLE = 64
 
 
-async def add_environment(here: Here, program: Program) -> None:
+async def add_environment(context: CommandContext, program: ProgramArgument) -> None:
     """Add an execution environment to this node.
 
     The node tests the program and starts it on every later start. Services of this kind can then run here.
@@ -35,60 +35,63 @@ async def add_environment(here: Here, program: Program) -> None:
         colla environment add node environment.mjs
         colla environment add -- ./mine --verbose
     """
-    async with here.client() as client:
-        report = await client.add_environment(whole_command(program))
-    if here.out.json:
-        here.out.answer(report)
+    async with context.open_client() as client:
+        report = await client.add_environment(make_paths_absolute(program))
+    if context.out.json:
+        context.out.print_json(report)
         return
-    here.out.say(f"Added {report.kind} {report.version}. Services of this kind can now run on this node.")
+    context.out.print_text(
+        f"Added {report.kind} {report.version}. Services of this kind can now run on this node."
+    )
     if report.needs_consent:
-        here.out.warn(
+        context.out.warn(
             f"It runs no services yet, because {report.needs_consent}. "
             "To accept this risk, run `colla node contribute --unsandboxed`."
         )
     if not report.attached:
-        here.out.warn(f"The environment is not ready: {report.error or 'it is still starting'}")
+        context.out.warn(f"The environment is not ready: {report.error or 'it is still starting'}")
 
 
-async def list_environments(here: Here) -> None:
+async def list_environments(context: CommandContext) -> None:
     """List the execution environments of this node with their status, isolation and enforced limits.
 
     Examples:
         colla environment ls
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         reports = await client.list_environments()
-    if here.out.json:
-        here.out.answer(reports)
+    if context.out.json:
+        context.out.print_json(reports)
         return
-    here.out.table(
+    context.out.print_table(
         ("KIND", "VERSION", "READY", "ISOLATION", "ENFORCED LIMITS", "REPLICAS", "PROGRAM"),
-        [_row(report) for report in reports],
+        [_format_row(report) for report in reports],
     )
     for report in reports:
         for remaining in report.not_contained:
-            here.out.note(f"{report.kind}: the sandbox does not rule out that a program {remaining}.")
+            context.out.note(f"{report.kind}: the sandbox does not rule out that a program {remaining}.")
         if report.secrets_on_disk:
-            here.out.note(f"{report.kind}: {report.secrets_on_disk}.")
+            context.out.note(f"{report.kind}: {report.secrets_on_disk}.")
 
 
 async def remove_environment(
-    here: Here, kind: Annotated[str, typer.Argument(metavar="KIND", help="The kind of the environment.")]
+    context: CommandContext,
+    kind: Annotated[str, typer.Argument(metavar="KIND", help="The kind of the environment.")],
 ) -> None:
     """Remove an added execution environment. Its replicas stop, and move to other nodes if possible.
 
     Examples:
         colla environment rm node-functions
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         await client.remove_environment(kind)
-    if not here.out.json:
-        here.out.say(f"Removed the environment {kind}.")
+    if not context.out.json:
+        context.out.print_text(f"Removed the environment {kind}.")
 
 
 async def check(
-    here: Here,
-    program: Program,
+    context: CommandContext,
+    program: ProgramArgument,
     artifact: Annotated[
         Path | None,
         typer.Option(
@@ -109,40 +112,44 @@ async def check(
         colla environment check --artifact ./sample node environment.mjs
         colla environment check --artifact ./app --config '{"command": ["./app"]}' ./mine
     """
-    options = ["--json"] if here.out.json else []
+    options = ["--json"] if context.out.json else []
     options += ["--artifact", str(artifact)] if artifact else []
     options += ["--config", config] if config else []
-    words = [sys.executable, "-P", "-m", "colla.environments.conformance", *options, *program]
-    process = await asyncio.create_subprocess_exec(*words)
+    arguments = [sys.executable, "-P", "-m", "colla.environments.conformance", *options, *program]
+    process = await asyncio.create_subprocess_exec(*arguments)
     try:
         code = await process.wait()
     except asyncio.CancelledError:
         process.terminate()
         await process.wait()
         raise
-    if code == BAD_SAMPLE:
+    if code == EXIT_BAD_SAMPLE:
         raise CollaError("bad_option", "The sample service is not valid.", "Check --artifact and --config.")
-    if code == NO_ENVIRONMENT:
+    if code == EXIT_NOT_AN_ENVIRONMENT:
         raise CollaError("bad_program", f"{program[0]} is not an execution environment.")
     if code:
         raise CollaError("rules_broken", "Some conformance tests failed.")
 
 
-def whole_command(words: Sequence[str]) -> tuple[str, ...]:
-    """The command with whole paths: the node starts programs in a working folder of its own."""
-    program = shutil.which(words[0])
+def make_paths_absolute(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return a command line with absolute paths, because the node runs it in another working directory.
+
+    Raises:
+        CollaError: `not_found` if the program is not an executable file or on the `PATH`.
+    """
+    program = shutil.which(arguments[0])
     if program is None:
         raise CollaError(
             "not_found",
-            f"The program {words[0]} was not found.",
+            f"The program {arguments[0]} was not found.",
             "Check that it is installed and executable.",
         )
-    rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in words[1:])
+    rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in arguments[1:])
     return (str(Path(program).absolute()), *rest)
 
 
-def _row(report: EnvironmentSummary) -> tuple[str, ...]:
-    runs = (
+def _format_row(report: EnvironmentSummary) -> tuple[str, ...]:
+    readiness = (
         "yes"
         if report.attached
         else f"no: {report.error or 'starting'}"
@@ -152,9 +159,9 @@ def _row(report: EnvironmentSummary) -> tuple[str, ...]:
     return (
         report.kind,
         report.version or "–",
-        runs,
+        readiness,
         report.isolation or "–",
-        list_text(report.limits_enforced) if report.limits_enforced else "–",
+        format_list(report.limits_enforced) if report.limits_enforced else "–",
         str(report.replicas),
         " ".join(report.command) or "built in",
     )

@@ -10,16 +10,16 @@ import msgspec
 import typer
 
 from colla.api.types import GroupEventInfo, NodeEventInfo
-from colla.cli.command import Here, node_stopped
+from colla.cli.command import CommandContext, node_stopped_error
 from colla.cli.completion import complete_services
-from colla.cli.messages import timestamp_text
-from colla.cli.output import count_text
+from colla.cli.messages import format_timestamp
+from colla.cli.output import format_count
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
 
-async def group_events(
-    here: Here,
+async def show_group_events(
+    context: CommandContext,
     topic: Annotated[
         list[str] | None,
         typer.Option("--topic", "-t", help="Show only this topic. colla's own topic is `group`. Repeatable."),
@@ -46,16 +46,16 @@ async def group_events(
         colla events --topic shop.orders --subscriber bookkeeping --follow --json
     """
     topics = topic or []
-    async with here.client() as client:
+    async with context.open_client() as client:
         if publish is not None:
-            await _publish(here, client, topics, publish)
+            await _publish(context, client, topics, publish)
         elif subscriber:
-            await _subscribe(here, client, subscriber, topics, follow)
+            await _subscribe(context, client, subscriber, topics, follow)
         else:
-            await _show_events(here, client, topics, follow, limit)
+            await _show_events(context, client, topics, follow, limit)
 
 
-async def _publish(here: Here, client: Client, topics: list[str], text: str) -> None:
+async def _publish(context: CommandContext, client: Client, topics: list[str], text: str) -> None:
     if len(topics) != 1:
         raise CollaError(
             "bad_usage", "--publish needs exactly one topic.", "For example, add --topic shop.orders."
@@ -64,29 +64,35 @@ async def _publish(here: Here, client: Client, topics: list[str], text: str) -> 
         data: Any = msgspec.json.decode(text)
     except msgspec.DecodeError:
         data = text
-    answer = await client.publish(topics[0], data)
-    if here.out.json:
-        here.out.answer(answer)
+    response = await client.publish(topics[0], data)
+    if context.out.json:
+        context.out.print_json(response)
     else:
-        here.out.note(f"Published the event. It is stored on {count_text(answer.durable_nodes, 'node')}.")
+        context.out.note(
+            f"Published the event. It is stored on {format_count(response.durable_nodes, 'node')}."
+        )
 
 
-async def _subscribe(here: Here, client: Client, name: str, topics: list[str], follow: bool) -> None:
+async def _subscribe(
+    context: CommandContext, client: Client, name: str, topics: list[str], follow: bool
+) -> None:
     if follow:
-        async with client.subscribe(name, topics, past=True) as following:
-            async for event in following:
-                _show_event(here, event)
-        raise node_stopped()
+        async with client.subscribe(name, topics, past=True) as subscription:
+            async for event in subscription:
+                _show_event(context, event)
+        raise node_stopped_error()
     while True:
         page = await client.list_events(subscriber=name, topics=topics, past=True)
         for event in page.events:
-            _show_event(here, event)
+            _show_event(context, event)
         await client.ack_events(name, page.cursor)
         if page.at_end:
             return
 
 
-async def _show_events(here: Here, client: Client, topics: list[str], follow: bool, limit: int) -> None:
+async def _show_events(
+    context: CommandContext, client: Client, topics: list[str], follow: bool, limit: int
+) -> None:
     newest: deque[GroupEventInfo] = deque(maxlen=limit)
     after = 0
     while True:
@@ -96,28 +102,28 @@ async def _show_events(here: Here, client: Client, topics: list[str], follow: bo
         if page.at_end:
             break
     for event in newest:
-        _show_event(here, event)
+        _show_event(context, event)
     if follow:
         async for event in client.follow_events(after=after, topics=topics):
-            _show_event(here, event)
-        raise node_stopped()
+            _show_event(context, event)
+        raise node_stopped_error()
 
 
-def _show_event(here: Here, event: GroupEventInfo) -> None:
-    if here.out.json:
-        here.out.answer(event)
+def _show_event(context: CommandContext, event: GroupEventInfo) -> None:
+    if context.out.json:
+        context.out.print_json(event)
         return
     text = event.text or msgspec.json.encode(event.data).decode()
-    cells = (timestamp_text(event.at_s), event.kind or event.topic, event.member, text)
-    if here.out.terminal:
-        who = "" if event.kind else f"  ({event.member})"
-        here.out.say(f"{cells[0]}  {cells[1]:<14} {text}{who}")
+    cells = (format_timestamp(event.at_s), event.kind or event.topic, event.member, text)
+    if context.out.is_terminal:
+        author = "" if event.kind else f"  ({event.member})"
+        context.out.print_text(f"{cells[0]}  {cells[1]:<14} {text}{author}")
     else:
-        here.out.row(cells)
+        context.out.print_row(cells)
 
 
-async def node_events(
-    here: Here,
+async def show_node_events(
+    context: CommandContext,
     kind: Annotated[list[str] | None, typer.Option("--kind", help="Show only this kind. Repeatable.")] = None,
     service: Annotated[
         str | None,
@@ -132,25 +138,25 @@ async def node_events(
         colla node events --service blog
         colla node events --json --kind master_elected
     """
-    began_s = time.time()
-    async with here.client() as client:
-        wanted = (await client.get_service(service)).id if service is not None else ""
-        async for notice in client.follow_node_events():
+    started_s = time.time()
+    async with context.open_client() as client:
+        service_id = (await client.get_service(service)).id if service is not None else ""
+        async for event in client.follow_node_events():
             if (
-                (new and notice.at_s < began_s)
-                or (kind and notice.kind not in kind)
-                or (wanted and notice.service != wanted)
+                (new and event.at_s < started_s)
+                or (kind and event.kind not in kind)
+                or (service_id and event.service != service_id)
             ):
                 continue
-            _show_notice(here, notice)
-    raise node_stopped()
+            _show_node_event(context, event)
+    raise node_stopped_error()
 
 
-def _show_notice(here: Here, notice: NodeEventInfo) -> None:
-    at = time.strftime("%H:%M:%S", time.localtime(notice.at_s))
-    if here.out.json:
-        here.out.answer(notice)
-    elif here.out.terminal:
-        here.out.say(f"{at}  {notice.text}")
+def _show_node_event(context: CommandContext, event: NodeEventInfo) -> None:
+    at = time.strftime("%H:%M:%S", time.localtime(event.at_s))
+    if context.out.json:
+        context.out.print_json(event)
+    elif context.out.is_terminal:
+        context.out.print_text(f"{at}  {event.text}")
     else:
-        here.out.row((at, notice.kind, notice.text))
+        context.out.print_row((at, event.kind, event.text))

@@ -7,13 +7,13 @@ from typing import Annotated
 import typer
 
 from colla.api.paths import ARCHIVE_DIRECTORY, archive_group_directory, list_group_directories
-from colla.cli.command import Here, YesOption
+from colla.cli.command import CommandContext, YesOption
 from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_or_kill
-from colla.cli.output import moment_text, short_id
-from colla.cli.up import look
+from colla.cli.output import format_time, shorten_id
+from colla.cli.up import read_group_status
 
 
-async def list_groups(here: Here) -> None:
+async def list_groups(context: CommandContext) -> None:
     """List the groups that this computer is in.
 
     Each group has its own node, port and gateway. If there are several, select one with `--group NAME`.
@@ -21,50 +21,50 @@ async def list_groups(here: Here) -> None:
     Examples:
         colla group ls
     """
-    found = [await look(directory) for directory in list_group_directories(here.home)]
-    if here.out.json:
-        here.out.answer(found)
+    found = [await read_group_status(directory) for directory in list_group_directories(context.home)]
+    if context.out.json:
+        context.out.print_json(found)
         return
     rows = [
         (
-            each.name,
-            "running" if each.running else "stopped",
-            each.node or "–",
-            each.member or "–",
-            f"http://NAME.localhost:{each.gateway.rpartition(':')[2]}/" if each.gateway else "–",
-            str(each.port) if each.port else "–",
+            item.name,
+            "running" if item.running else "stopped",
+            item.node or "–",
+            item.member or "–",
+            f"http://NAME.localhost:{item.gateway.rpartition(':')[2]}/" if item.gateway else "–",
+            str(item.port) if item.port else "–",
         )
-        for each in found
+        for item in found
     ]
-    here.out.table(("GROUP", "STATUS", "NODE", "MEMBER", "SERVICE URL", "PORT"), rows)
+    context.out.print_table(("GROUP", "STATUS", "NODE", "MEMBER", "SERVICE URL", "PORT"), rows)
 
 
-async def inspect_group(here: Here) -> None:
+async def inspect_group(context: CommandContext) -> None:
     """Show details of the group and of this node's membership.
 
     Examples:
         colla group inspect
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         node = await client.get_node()
         members = await client.list_members()
-    if here.out.json:
-        here.out.answer(node)
+    if context.out.json:
+        context.out.print_json(node)
         return
-    here.out.pairs(
+    context.out.print_pairs(
         (
             ("group", node.group_name),
             ("id", node.group),
             ("election", node.election),
             ("members", str(len(members))),
             ("you", node.member_name),
-            ("this node", f"{node.name} ({short_id(node.node)})"),
-            ("directory", str(here.directory())),
+            ("this node", f"{node.name} ({shorten_id(node.node)})"),
+            ("directory", str(context.find_group_directory())),
         )
     )
 
 
-async def audit(here: Here) -> None:
+async def show_audit_log(context: CommandContext) -> None:
     """Show the audit log: joins, role changes, removals, access tokens, `exec` calls and key distribution.
 
     Membership changes are kept permanently. Each node keeps its own last 1,000 `exec` calls (with their
@@ -75,14 +75,16 @@ async def audit(here: Here) -> None:
         colla group audit
         colla group audit | grep exec
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         found = await client.get_audit_log()
     columns = ("TIME", "KIND", "REPORTED BY", "EVENT")
-    here.out.rows(found, columns, lambda line: (moment_text(line.at_s), line.kind, line.node, line.text))
+    context.out.print_rows(
+        found, columns, lambda line: (format_time(line.at_s), line.kind, line.node, line.text)
+    )
 
 
 async def leave(
-    here: Here,
+    context: CommandContext,
     now: Annotated[
         bool, typer.Option("--now", help="Do not wait for replicas to move to other nodes.")
     ] = False,
@@ -100,33 +102,35 @@ async def leave(
     """Remove this node from the group permanently. This needs no other node and no approval.
 
     The node's replicas first move to other nodes. Then the node stops and its directory is archived. Your
-    other
-    nodes stay in the group. If this is your last node, your membership ends, and your services stop until
-    someone runs `colla service transfer`.
+    other nodes stay in the group. If this is your last node, your membership ends, and your services stop
+    until someone runs `colla service transfer`.
 
     Examples:
         colla group leave
         colla group leave --now --yes
     """
-    directory = here.directory()
-    async with here.client() as client:
+    directory = context.find_group_directory()
+    async with context.open_client() as client:
         node = await client.get_node()
-        fate = "deleted" if delete else f"moved to {here.home / ARCHIVE_DIRECTORY}"
-        here.out.note(
-            f"{node.name} will leave {node.group_name} and stop. Its keys and files will be {fate}."
+        outcome = "deleted" if delete else f"moved to {context.home / ARCHIVE_DIRECTORY}"
+        context.out.note(
+            f"{node.name} will leave {node.group_name} and stop. Its keys and files will be {outcome}."
         )
-        here.confirm("Leave the group?", yes)
-        with relay_shutdown_progress(here), here.out.progress("moving replicas and leaving the group"):
+        context.confirm("Leave the group?", yes)
+        with (
+            relay_shutdown_progress(context),
+            context.out.show_progress("moving replicas and leaving the group"),
+        ):
             await client.leave(skip_drain=now, force=force)
-            await wait_or_kill(here, node.pid, STOP_TIMEOUT_S)
-    kept = None
+            await wait_or_kill(context, node.pid, STOP_TIMEOUT_S)
+    archive = None
     if delete:
         from colla.client.engine import remove_with_volumes
 
         remove_with_volumes(directory)
     else:
-        kept = archive_group_directory(directory)
-    here.out.result(
-        {"left": node.group_name, "archive": str(kept) if kept else ""},
-        f"{node.name} has left {node.group_name}." + (f" Its files are in {kept}." if kept else ""),
+        archive = archive_group_directory(directory)
+    context.out.print_result(
+        {"left": node.group_name, "archive": str(archive) if archive else ""},
+        f"{node.name} has left {node.group_name}." + (f" Its files are in {archive}." if archive else ""),
     )

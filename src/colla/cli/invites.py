@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from colla.api.types import InviteInfo, InviteRequest, InviteResponse
-from colla.cli.command import Here, report_group_change, understood
+from colla.cli.command import CommandContext, parse_option, report_group_change
 from colla.cli.completion import complete_members
-from colla.cli.output import count_text, list_text, moment_text, parse_duration, qr_text
+from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
 from colla.client.bundle import MAKE_HINT, find_bundle, read_requirements, write_invite_file
 from colla.model.errors import CollaError
 from colla.model.public_json import to_public
@@ -30,7 +30,7 @@ ExternalRelayOption = Annotated[
 
 
 async def create_invite(
-    here: Here,
+    context: CommandContext,
     my_node: Annotated[
         bool, typer.Option("--my-node", help="Invite another node of your own instead of a person.")
     ] = False,
@@ -72,7 +72,7 @@ async def create_invite(
         colla invite --my-node
         colla invite --member ben
     """
-    expiry_s = understood(parse_duration, expires, "--expires")
+    expiry_s = parse_option(parse_duration, expires, "--expires")
     if not 0 < expiry_s <= EXPIRY_S_MAX:
         raise typer.BadParameter("the duration must be positive and at most one year", param_hint="--expires")
     bundle = find_bundle() if file else None
@@ -81,52 +81,60 @@ async def create_invite(
             "no_bundle", "--file needs an installer bundle, and this computer has none.", MAKE_HINT
         )
     request = InviteRequest(my_node, expiry_s, role, uses, member, external_relay)
-    async with here.client() as client:
-        answer = await client.create_invite(request)
-    written = write_invite_file(Path(), answer.group_name, answer.join_token, bundle) if bundle else None
-    if here.out.json:
-        here.out.answer({**to_public(answer), "file": str(written)} if written else answer)
+    async with context.open_client() as client:
+        response = await client.create_invite(request)
+    invite_file = (
+        write_invite_file(Path(), response.group_name, response.join_token, bundle) if bundle else None
+    )
+    if context.out.json:
+        context.out.print_json({**to_public(response), "file": str(invite_file)} if invite_file else response)
         return
-    _print_invite(here, request, answer, bundle, written)
+    _print_invite(context, request, response, bundle, invite_file)
     if qr:
-        here.out.verbatim(qr_text(answer.join_token))
-    if answer.connectivity_warning:
-        here.out.note(answer.connectivity_warning, "yellow")
+        context.out.print_verbatim(format_qr_code(response.join_token))
+    if response.connectivity_warning:
+        context.out.note(response.connectivity_warning, "yellow")
 
 
 def _print_invite(
-    here: Here, request: InviteRequest, answer: InviteResponse, bundle: Path | None, written: Path | None
+    context: CommandContext,
+    request: InviteRequest,
+    response: InviteResponse,
+    bundle: Path | None,
+    invite_file: Path | None,
 ) -> None:
     uses, member, role = request.uses, request.member, request.role
-    whom = "one person" if uses == 1 else f"{uses} people"
+    invitees = "one person" if uses == 1 else f"{uses} people"
     if request.own_node or member:
-        whom = f"{count_text(uses, 'more node')} of {member or 'yours'}"
+        invitees = f"{format_count(uses, 'more node')} of {member or 'yours'}"
     elif role != "member":
-        whom = f"{whom} as {role}"
-    until = moment_text(answer.expires_at_s)
-    what = "this file" if written else "only the long line below"
-    here.out.note(f"This invite is for {whom} and is valid until {until}. Send {what}, and keep it secret.")
-    if bundle and written:
-        here.out.verbatim(str(written))
-        here.out.note(
-            f"The recipient saves the file and runs `sh {written}` to install colla and join. "
+        invitees = f"{invitees} as {role}"
+    until = format_time(response.expires_at_s)
+    what = "this file" if invite_file else "only the long line below"
+    context.out.note(
+        f"This invite is for {invitees} and is valid until {until}. Send {what}, and keep it secret."
+    )
+    if bundle and invite_file:
+        context.out.print_verbatim(str(invite_file))
+        context.out.note(
+            f"The recipient saves the file and runs `sh {invite_file}` to install colla and join. "
             f"This requires {read_requirements(bundle)}."
         )
     else:
-        _say_line(here, answer)
+        _print_join_command(context, response)
 
 
-def _say_line(here: Here, answer: InviteResponse) -> None:
-    out, install = here.out, answer.install
+def _print_join_command(context: CommandContext, response: InviteResponse) -> None:
+    out, install = context.out, response.install
     as_file = "`colla invite --file` writes an installer file that you can send instead."
     if install is None or not install.command:
-        out.verbatim(INSTALL_LINE)
-        # `echo` is a part of the shell: the ticket is the argument of no process.
-        out.verbatim(f"echo {answer.join_token} | colla join")
+        out.print_verbatim(INSTALL_LINE)
+        # `echo` is a shell builtin, so the join token never appears in the arguments of a process.
+        out.print_verbatim(f"echo {response.join_token} | colla join")
         out.note(f"{install.error} {as_file}" if install else MAKE_HINT)
         return
     out.note("")
-    out.verbatim(install.command)
+    out.print_verbatim(install.command)
     out.note("")
     out.note(
         "Pasted into a terminal, this line installs colla and joins the group. It requires "
@@ -141,8 +149,10 @@ def _say_line(here: Here, answer: InviteResponse) -> None:
 
 
 async def list_invites(
-    here: Here,
-    every: Annotated[bool, typer.Option("--all", help="Include used, expired and revoked invites.")] = False,
+    context: CommandContext,
+    include_all: Annotated[
+        bool, typer.Option("--all", help="Include used, expired and revoked invites.")
+    ] = False,
 ) -> None:
     """List the invites that can still be used.
 
@@ -150,27 +160,27 @@ async def list_invites(
         colla invite ls
         colla invite ls --all
     """
-    async with here.client() as client:
-        found = [each for each in await client.list_invites() if every or each.status == "open"]
+    async with context.open_client() as client:
+        found = [item for item in await client.list_invites() if include_all or item.status == "open"]
     columns = ("INVITE", "STATUS", "FOR", "USED BY", "EXPIRES", "CREATED BY", "NODE")
-    here.out.rows(found, columns, _join_token_row)
+    context.out.print_rows(found, columns, _format_invite_row)
 
 
-def _join_token_row(join_token: InviteInfo) -> tuple[str, ...]:
-    whom = f"nodes of {join_token.member}" if join_token.member else join_token.role
+def _format_invite_row(invite: InviteInfo) -> tuple[str, ...]:
+    invitees = f"nodes of {invite.member}" if invite.member else invite.role
     return (
-        join_token.id[:10],
-        join_token.status,
-        whom,
-        f"{len(join_token.used_by)}/{join_token.uses} {list_text(join_token.used_by) if join_token.used_by else ''}".strip(),
-        moment_text(join_token.expires_at_s),
-        f"{join_token.inviter} (you)" if join_token.mine else join_token.inviter or "–",
-        join_token.node or "–",
+        invite.id[:10],
+        invite.status,
+        invitees,
+        f"{len(invite.used_by)}/{invite.uses} {format_list(invite.used_by, '')}".strip(),
+        format_time(invite.expires_at_s),
+        f"{invite.inviter} (you)" if invite.mine else invite.inviter or "–",
+        invite.node or "–",
     )
 
 
 async def revoke_invite(
-    here: Here,
+    context: CommandContext,
     invite: Annotated[str, typer.Argument(help="The ID from `colla invite ls`, or a prefix of it.")],
 ) -> None:
     """Revoke an invite. Members who have already joined with it stay in the group.
@@ -178,6 +188,6 @@ async def revoke_invite(
     Examples:
         colla invite revoke 3fa85f64
     """
-    async with here.client() as client:
-        answer = await client.revoke_invite(invite)
-    report_group_change(here, answer, "Revoked the invite.")
+    async with context.open_client() as client:
+        response = await client.revoke_invite(invite)
+    report_group_change(context, response, "Revoked the invite.")

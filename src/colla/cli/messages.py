@@ -11,19 +11,19 @@ from typing import Annotated
 import typer
 
 from colla.api.types import MessageInfo
-from colla.cli.command import Here, node_stopped
-from colla.cli.output import list_text
+from colla.cli.command import CommandContext, node_stopped_error
+from colla.cli.output import format_list
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
-SHORT_MESSAGE_ID = 8
-"""Digits of a message's id that are shown; as many must be given to answer it."""
+SHORT_MESSAGE_ID_LENGTH = 8
+"""How many digits of a message ID are shown. `--reply` requires at least as many."""
 INBOX_MAX = 10_000
 """The maximum number of messages that `colla message ls` reads."""
 
 
 async def send(
-    here: Here,
+    context: CommandContext,
     words: Annotated[
         list[str],
         typer.Argument(
@@ -47,38 +47,42 @@ async def send(
         members, text = [text], "-"
     if text == "-":
         if sys.stdin.isatty():
-            here.out.note("Type the message, then press Ctrl-D on an empty line.")
+            context.out.note("Type the message, then press Ctrl-D on an empty line.")
         text = await asyncio.to_thread(sys.stdin.read)
-    async with here.client() as client:
+    async with context.open_client() as client:
         reply_to = ""
         if reply:
-            answered = await _find(client, reply)
-            reply_to, members = answered.id, members or [answered.sender]
-        answer = await client.send_message(text.rstrip("\n"), members, to_all=to_all, reply_to=reply_to)
-        present = {report.member for report in await client.list_presence() if report.online}
-    if here.out.json:
-        here.out.answer(answer)
+            original = await _find_message(client, reply)
+            reply_to, members = original.id, members or [original.sender]
+        response = await client.send_message(text.rstrip("\n"), members, to_all=to_all, reply_to=reply_to)
+        online = {report.member for report in await client.list_presence() if report.online}
+    if context.out.json:
+        context.out.print_json(response)
         return
-    away = [member for member in members if member not in present]
-    here.out.say(f"Sent to {'all' if to_all else list_text(members)}.")
-    if away:
-        here.out.note(f"These members are offline and will receive it when they return: {list_text(away)}.")
+    offline = [member for member in members if member not in online]
+    context.out.print_text(f"Sent to {'all' if to_all else format_list(members)}.")
+    if offline:
+        context.out.note(
+            f"These members are offline and will receive it when they return: {format_list(offline)}."
+        )
 
 
-async def _find(client: Client, start: str) -> MessageInfo:
-    """The message of the inbox whose id begins so."""
-    found = [message async for message in _all(client) if message.id.startswith(start)]
-    if len(start) < SHORT_MESSAGE_ID or len(found) != 1:
+async def _find_message(client: Client, id_prefix: str) -> MessageInfo:
+    """Return the received message whose ID starts with `id_prefix`."""
+    found = [message async for message in _iter_messages(client) if message.id.startswith(id_prefix)]
+    if len(id_prefix) < SHORT_MESSAGE_ID_LENGTH or len(found) != 1:
         raise CollaError(
             "not_found",
-            f"You have no message with the ID {start!r}.",
+            f"You have no message with the ID {id_prefix!r}.",
             "Run `colla message ls --all` to see the IDs.",
         )
     return found[0]
 
 
-async def _all(client: Client, *, sent: bool = False, unread: bool = False) -> AsyncIterator[MessageInfo]:
-    """Page by page."""
+async def _iter_messages(
+    client: Client, *, sent: bool = False, unread: bool = False
+) -> AsyncIterator[MessageInfo]:
+    """Yield messages page by page, stopping after `INBOX_MAX`."""
     after, seen = 0, 0
     while seen < INBOX_MAX:
         page = await client.list_messages(after=after, sent=sent, unread=unread)
@@ -90,8 +94,8 @@ async def _all(client: Client, *, sent: bool = False, unread: bool = False) -> A
 
 
 async def list_messages(
-    here: Here,
-    every: Annotated[bool, typer.Option("--all", help="Include messages that you have read.")] = False,
+    context: CommandContext,
+    include_all: Annotated[bool, typer.Option("--all", help="Include messages that you have read.")] = False,
     sent: Annotated[bool, typer.Option("--sent", help="List sent messages with their receipts.")] = False,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new messages.")] = False,
     keep_unread: Annotated[bool, typer.Option("--keep-unread", help="Do not mark messages as read.")] = False,
@@ -106,78 +110,80 @@ async def list_messages(
         colla message ls --follow
         colla message ls --sent
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         if sent:
-            _show_all(here, [message async for message in _all(client, sent=True)][-limit:])
+            _print_messages(
+                context, [message async for message in _iter_messages(client, sent=True)][-limit:]
+            )
             return
-        unread = [message async for message in _all(client, unread=True)]
-        before = [message async for message in _all(client) if message.read] if every else []
+        unread = [message async for message in _iter_messages(client, unread=True)]
+        before = [message async for message in _iter_messages(client) if message.read] if include_all else []
         shown = unread + before[::-1][:limit]
-        _show_all(here, shown, many=not follow)
+        _print_messages(context, shown, as_list=not follow)
         if not keep_unread:
-            await _mark(client, unread)
+            await _mark_read(client, unread)
         if not shown and not follow:
-            here.out.note("No new messages." if not every else "No messages.")
+            context.out.note("No new messages." if not include_all else "No messages.")
         if follow:
             last = max((message.cursor for message in unread), default=0)
             async for message in client.follow_messages(after=last, unread=True):
-                _show_all(here, [message], many=False)
+                _print_messages(context, [message], as_list=False)
                 if not keep_unread:
-                    await _mark(client, [message])
-            raise node_stopped()
+                    await _mark_read(client, [message])
+            raise node_stopped_error()
 
 
-async def _mark(client: Client, messages: list[MessageInfo]) -> None:
+async def _mark_read(client: Client, messages: list[MessageInfo]) -> None:
     step = 256
     for at in range(0, len(messages), step):
         await client.mark_read([message.id for message in messages[at : at + step]])
 
 
-def _show_all(here: Here, messages: list[MessageInfo], *, many: bool = True) -> None:
-    if here.out.json and many:
-        here.out.answer(messages)
+def _print_messages(context: CommandContext, messages: list[MessageInfo], *, as_list: bool = True) -> None:
+    if context.out.json and as_list:
+        context.out.print_json(messages)
         return
     for message in messages:
-        if here.out.json:
-            here.out.answer(message)
-        elif here.out.terminal:
-            _show(here, message)
+        if context.out.json:
+            context.out.print_json(message)
+        elif context.out.is_terminal:
+            _print_message(context, message)
         else:
-            to = list_text(message.to, "all")
+            to = format_list(message.to, "all")
             cells = (
-                timestamp_text(message.at_s),
-                message.id[:SHORT_MESSAGE_ID],
+                format_timestamp(message.at_s),
+                message.id[:SHORT_MESSAGE_ID_LENGTH],
                 message.sender,
                 to,
-                _text(message),
+                _format_body(message),
             )
-            here.out.row((*cells, *_receipts(message)))
+            context.out.print_row((*cells, *_format_receipts(message)))
 
 
-def _show(here: Here, message: MessageInfo) -> None:
+def _print_message(context: CommandContext, message: MessageInfo) -> None:
     new = "" if message.read or message.delivered_s else "new  "
-    head = f"{new}{message.sender} to {list_text(message.to, 'all')}, {timestamp_text(message.at_s)}"
-    here.out.say(f"{head}  [{message.id[:SHORT_MESSAGE_ID]}]", "bold")
-    here.out.say(_text(message))
-    for line in _receipts(message):
-        here.out.say(line, "dim")
-    here.out.say("")
+    head = f"{new}{message.sender} to {format_list(message.to, 'all')}, {format_timestamp(message.at_s)}"
+    context.out.print_text(f"{head}  [{message.id[:SHORT_MESSAGE_ID_LENGTH]}]", "bold")
+    context.out.print_text(_format_body(message))
+    for line in _format_receipts(message):
+        context.out.print_text(line, "dim")
+    context.out.print_text("")
 
 
-def _receipts(message: MessageInfo) -> list[str]:
-    """What became of a message that was sent."""
-    came = [member for member in message.delivered_s if member not in message.read_s]
-    told = (("read by", list(message.read_s)), ("delivered to", came))
-    return [f"{what} {list_text(who)}" for what, who in told if who]
+def _format_receipts(message: MessageInfo) -> list[str]:
+    """Return lines that say who has read a sent message and who has only received it."""
+    delivered = [member for member in message.delivered_s if member not in message.read_s]
+    receipts = (("read by", list(message.read_s)), ("delivered to", delivered))
+    return [f"{what} {format_list(who)}" for what, who in receipts if who]
 
 
-def _text(message: MessageInfo) -> str:
+def _format_body(message: MessageInfo) -> str:
     if message.readable:
         return message.text
     return "(This message was sent before this node joined. Read it on another of your nodes.)"
 
 
-def timestamp_text(at_s: float) -> str:
+def format_timestamp(at_s: float) -> str:
     """Format a Unix time as the local time of day, with the date unless it is today."""
     at = time.localtime(at_s)
     today = time.strftime("%Y-%m-%d", at) == time.strftime("%Y-%m-%d")

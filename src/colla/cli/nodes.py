@@ -10,15 +10,15 @@ import msgspec
 import typer
 
 from colla.api.types import GroupStatusResponse, NodeSummary, ServiceInfo
-from colla.cli.command import Here, NewNameArgument, ReasonOption, YesOption, report_group_change
+from colla.cli.command import CommandContext, NewNameArgument, ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
-from colla.cli.output import count_text, duration_text, list_text, size_text
+from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
-ASKED_MAX, ASKING_S, LATELY_S = 32, 1.0, 3600.0
-"""`status` asks after so many programs, waits so long for that, and tells of failures of this age."""
+FAILURE_QUERIES_MAX, FAILURE_QUERY_TIMEOUT_S, RECENT_FAILURE_S = 32, 1.0, 3600.0
+"""`status` queries at most this many services, with this timeout, for failures up to this age."""
 
 NodeArgument = Annotated[
     str, typer.Argument(metavar="NODE", help="The name of the node.", autocompletion=complete_nodes)
@@ -37,20 +37,20 @@ NODE_COLUMNS = (
 )
 
 
-async def list_nodes(here: Here) -> None:
+async def list_nodes(context: CommandContext) -> None:
     """List the nodes of the group, their status, and what they contribute.
 
     Examples:
         colla node ls
         colla node ls --json | jq '.[].name'
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         found = await client.list_nodes()
-    here.out.rows(found, NODE_COLUMNS, _node_row)
+    context.out.print_rows(found, NODE_COLUMNS, _format_node_row)
 
 
 async def inspect_node(
-    here: Here,
+    context: CommandContext,
     name: Annotated[
         str | None,
         typer.Argument(metavar="NODE", help="The node. Default: this node.", autocompletion=complete_nodes),
@@ -62,60 +62,62 @@ async def inspect_node(
         colla node inspect
         colla node inspect attic
     """
-    async with here.client() as client:
-        found = [one for one in await client.list_nodes() if (one.me if name is None else one.name == name)]
+    async with context.open_client() as client:
+        found = [
+            item for item in await client.list_nodes() if (item.me if name is None else item.name == name)
+        ]
     if not found:
         text = f"The group has no node named {name}." if name else "This node has not joined the group yet."
         raise CollaError("not_found", text, "Run `colla node ls` to list the nodes.")
     node = found[0]
-    if here.out.json:
-        here.out.answer(node)
+    if context.out.json:
+        context.out.print_json(node)
         return
-    labels = list_text([f"{key}={value}" for key, value in node.labels.items()])
-    columns = zip(map(str.lower, NODE_COLUMNS), _node_row(node), strict=True)
-    here.out.pairs([*columns, ("labels", labels), ("id", node.node)])
+    labels = format_list([f"{key}={value}" for key, value in node.labels.items()])
+    columns = zip(map(str.lower, NODE_COLUMNS), _format_node_row(node), strict=True)
+    context.out.print_pairs([*columns, ("labels", labels), ("id", node.node)])
 
 
-def _node_row(node: NodeSummary) -> tuple[str, ...]:
+def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
     name = f"{node.name} (this node)" if node.me else node.name
-    agents = "all" if len(node.agents) == len(ALL_AGENTS) else list_text(node.agents)
-    way = node.path
+    agents = "all" if len(node.agents) == len(ALL_AGENTS) else format_list(node.agents)
+    connection = node.path
     if node.rtt_ms:
-        way = f"{way} {node.rtt_ms:.0f} ms".strip()
+        connection = f"{connection} {node.rtt_ms:.0f} ms".strip()
     return (
         name,
         node.member,
-        presence_text(node),
-        duration_text(max(0.0, time.time() - node.since_s)) if node.since_s else "–",
+        format_node_status(node),
+        format_duration(max(0.0, time.time() - node.since_s)) if node.since_s else "–",
         agents,
-        list_text(node.environments),
+        format_list(node.environments),
         f"{node.cpus:g}",
-        size_text(node.memory_bytes),
-        size_text(node.disk_bytes),
-        way or "–",
+        format_size(node.memory_bytes),
+        format_size(node.disk_bytes),
+        connection or "–",
     )
 
 
-def presence_text(node: NodeSummary) -> str:
+def format_node_status(node: NodeSummary) -> str:
     """Return a node's status: online, paused, draining, suspected, offline or left."""
     if node.status != "online":
         return node.status
     return "paused" if node.paused else "draining" if node.draining else "online"
 
 
-async def rename_node(here: Here, name: NodeArgument, new: NewNameArgument) -> None:
+async def rename_node(context: CommandContext, name: NodeArgument, new: NewNameArgument) -> None:
     """Rename a node. You can rename your own nodes, and administrators can rename any node.
 
     Examples:
         colla node rename laptop attic
     """
-    async with here.client() as client:
-        answer = await client.rename_node(name, new)
-    report_group_change(here, answer, f"Renamed {name} to {new}.")
+    async with context.open_client() as client:
+        response = await client.rename_node(name, new)
+    report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
 async def remove_node(
-    here: Here, name: NodeArgument, reason: ReasonOption = "", yes: YesOption = False
+    context: CommandContext, name: NodeArgument, reason: ReasonOption = "", yes: YesOption = False
 ) -> None:
     """Remove a lost or sold node from the group permanently.
 
@@ -126,90 +128,91 @@ async def remove_node(
     Examples:
         colla node rm laptop --reason 'lost on the train'
     """
-    here.confirm(f"Remove the node {name} from the group permanently?", yes)
-    async with here.client() as client:
-        answer = await client.remove_node(name, reason)
-    report_group_change(here, answer, f"Removed the node {name} from the group.")
+    context.confirm(f"Remove the node {name} from the group permanently?", yes)
+    async with context.open_client() as client:
+        response = await client.remove_node(name, reason)
+    report_group_change(context, response, f"Removed the node {name} from the group.")
 
 
-async def status(here: Here) -> None:
+async def status(context: CommandContext) -> None:
     """Show the state of all nodes and services. The exit code is 1 if an active service is down.
 
     Examples:
         colla status
         colla status --json
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         report = await client.get_status()
         report = msgspec.structs.replace(
-            report, warnings=(*report.warnings, *await _failed_lately(client, report))
+            report, warnings=(*report.warnings, *await _find_recent_failures(client, report))
         )
-    down = [each.name for each in report.services if each.active and not each.locations]
-    if here.out.json:
-        here.out.answer(report)
+    down = [item.name for item in report.services if item.active and not item.locations]
+    if context.out.json:
+        context.out.print_json(report)
     else:
-        _show_status(here, report)
+        _show_status(context, report)
     if not report.node.joined:
         raise CollaError(
             "not_joined", report.node.join_error or "This node has not been admitted to the group yet."
         )
     if down:
         hint = f"Run `colla why {down[0]}` for details."
-        raise CollaError("service_down", f"No replica of {list_text(down)} is ready.", hint)
+        raise CollaError("service_down", f"No replica of {format_list(down)} is ready.", hint)
 
 
-async def _failed_lately(client: Client, report: GroupStatusResponse) -> list[str]:
-    """A program that is started again after each crash looks well: its owner is told, if the group answers at
-    once.
+async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[str]:
+    """Return a warning for each of this member's running services that has crashed recently.
+
+    Such a service looks healthy, because it is restarted after each crash. Slow queries are skipped.
     """
 
-    async def ask(service: ServiceInfo) -> str:
+    async def describe_failure(service: ServiceInfo) -> str:
         try:
-            why = await asyncio.wait_for(client.explain_placement(service.name), ASKING_S)
+            why = await asyncio.wait_for(client.explain_placement(service.name), FAILURE_QUERY_TIMEOUT_S)
         except (TimeoutError, CollaError):
-            return ""  # The glance is most needed while computers do not answer, and it shows those.
-        for one in reversed(why.failures):
-            if one.version == service.version and one.age_s < LATELY_S and not one.node_specific:
-                failure = f"failed on {one.node} {duration_text(one.age_s)} ago"
-                return f"{service.name} is running, but {failure}. {one.cause} {one.hint}"
+            return ""  # `status` must stay fast when nodes are unreachable, and it already shows those nodes.
+        for item in reversed(why.failures):
+            if item.version == service.version and item.age_s < RECENT_FAILURE_S and not item.node_specific:
+                failure = f"failed on {item.node} {format_duration(item.age_s)} ago"
+                return f"{service.name} is running, but {failure}. {item.cause} {item.hint}"
         return ""
 
     own = [
-        each
-        for each in report.services
-        if each.owner == report.node.member_name
-        and each.locations
-        and each.specification.environment != "static"
+        item
+        for item in report.services
+        if item.owner == report.node.member_name
+        and item.locations
+        and item.specification.environment != "static"
     ]
-    return list(filter(None, await asyncio.gather(*map(ask, own[:ASKED_MAX]))))
+    return list(filter(None, await asyncio.gather(*map(describe_failure, own[:FAILURE_QUERIES_MAX]))))
 
 
-def _show_status(here: Here, report: GroupStatusResponse) -> None:
+def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
     node = report.node
-    present = sum(each.status == "online" for each in report.nodes)
-    nodes = count_text(sum(each.status != "left" for each in report.nodes), "node")
-    here.out.say(
-        f"{node.group_name}: {present} of {nodes} online. This node is {node.name} (owner: "
+    online = sum(item.status == "online" for item in report.nodes)
+    nodes = format_count(sum(item.status != "left" for item in report.nodes), "node")
+    context.out.print_text(
+        f"{node.group_name}: {online} of {nodes} online. This node is {node.name} (owner: "
         f"{node.member_name})."
     )
-    here.out.table(
+    context.out.print_table(
         ("NODE", "MEMBER", "STATUS"),
-        [(each.name, each.member, presence_text(each)) for each in report.nodes],
+        [(item.name, item.member, format_node_status(item)) for item in report.nodes],
     )
     if report.services:
-        if here.out.terminal:
-            here.out.say("")
-        here.out.table(
+        if context.out.is_terminal:
+            context.out.print_text("")
+        context.out.print_table(
             ("SERVICE", "STATUS", "REPLICAS", "URL"),
             [
                 (
-                    each.name,
-                    "active" if each.active else "inactive",
-                    f"{len(each.locations)}/{each.desired_replicas}" if each.active else "–",
-                    each.url,
+                    item.name,
+                    "active" if item.active else "inactive",
+                    f"{len(item.locations)}/{item.desired_replicas}" if item.active else "–",
+                    item.url,
                 )
-                for each in report.services
+                for item in report.services
             ],
         )
     for text in report.warnings:
-        here.out.warn(text)
+        context.out.warn(text)

@@ -11,13 +11,21 @@ from typing import Annotated, TypeVar
 import typer
 
 from colla.api.types import NamedObjectInfo, ObjectPutResponse, ObjectVersionInfo, TransferInfo
-from colla.cli.command import Here, YesOption
+from colla.cli.command import CommandContext, YesOption
 from colla.cli.completion import complete_members
-from colla.cli.output import Bar, count_text, list_text, moment_text, short_id, size_text, stored_on_text
+from colla.cli.output import (
+    ProgressBar,
+    format_count,
+    format_list,
+    format_size,
+    format_stored_on,
+    format_time,
+    shorten_id,
+)
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
-LOOK_S = 0.2
+PROGRESS_INTERVAL_S = 0.2
 T = TypeVar("T")
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The object name, such as photos/2026.")]
@@ -27,7 +35,7 @@ ReplaceOption = Annotated[
 
 
 async def put(
-    here: Here,
+    context: CommandContext,
     path: Annotated[Path, typer.Argument(help="The file or directory.")],
     name: Annotated[
         str | None,
@@ -35,10 +43,10 @@ async def put(
             help="The object name. Default: the file name. If it ends with /, the file name is appended."
         ),
     ] = None,
-    seal: Annotated[
+    encrypt: Annotated[
         bool, typer.Option("--encrypt", help="Encrypt the object, so that only members can read it.")
     ] = False,
-    sealed_for: Annotated[
+    recipients: Annotated[
         list[str] | None,
         typer.Option(
             "--recipient",
@@ -52,8 +60,7 @@ async def put(
     """Store a file or directory in the group, with copies on up to three nodes.
 
     The command returns when the copies are on disk. If it is interrupted, run it again to resume. Data that
-    the
-    group already has is not sent or stored again.
+    the group already has is not sent or stored again.
 
     Examples:
         colla object put holiday.mp4
@@ -62,43 +69,47 @@ async def put(
     """
     if not path.exists():
         raise CollaError("directory_missing", f"{path} does not exist.", "Check the path.")
-    chosen = _name_for(path, name)
-    to = tuple(sealed_for or ()) if seal or sealed_for else None
+    chosen = _choose_object_name(path, name)
+    to = tuple(recipients or ()) if encrypt or recipients else None
     transfer = secrets.token_hex(8)
-    async with here.client() as client:
+    async with context.open_client() as client:
         work = client.put_object(path, chosen, encrypted_for=to, replace=replace, transfer=transfer)
-        answer = await _followed(here, client, transfer, f"storing {chosen}", work)
-    if here.out.json:
-        here.out.answer(answer)
+        response = await _run_with_progress(context, client, transfer, f"storing {chosen}", work)
+    if context.out.json:
+        context.out.print_json(response)
         return
-    _say_put(here, answer)
+    _print_put_result(context, response)
 
 
-def _name_for(path: Path, name: str | None) -> str:
-    own = path.resolve().name
+def _choose_object_name(path: Path, name: str | None) -> str:
+    base_name = path.resolve().name
     if name is None:
-        return own
-    return name + own if name.endswith("/") else name
+        return base_name
+    return name + base_name if name.endswith("/") else name
 
 
-def _say_put(here: Here, answer: ObjectPutResponse) -> None:
-    files = count_text(answer.files, "file")
-    text = f"{answer.name}: {size_text(answer.size_bytes)} in {files}, on {count_text(answer.copies, 'node')}"
-    here.out.say(text)
-    if answer.copies < answer.desired_copies:
-        here.out.warn(
-            f"Only {answer.copies} of {answer.desired_copies} copies are stored: {list_text(answer.reasons)}"
+def _print_put_result(context: CommandContext, response: ObjectPutResponse) -> None:
+    files = format_count(response.files, "file")
+    text = (
+        f"{response.name}: {format_size(response.size_bytes)} in {files}, on "
+        f"{format_count(response.copies, 'node')}"
+    )
+    context.out.print_text(text)
+    if response.copies < response.desired_copies:
+        context.out.warn(
+            f"Only {response.copies} of {response.desired_copies} copies are stored: "
+            f"{format_list(response.reasons)}"
         )
-    elif answer.desired_copies < 2:
-        here.out.warn(
+    elif response.desired_copies < 2:
+        context.out.warn(
             "No other node stores objects, so this object is unavailable while this node is offline."
         )
 
 
 async def get(
-    here: Here,
+    context: CommandContext,
     name: NameArgument,
-    where: Annotated[
+    destination: Annotated[
         Path | None,
         typer.Argument(
             metavar="DESTINATION",
@@ -119,35 +130,43 @@ async def get(
         colla object get holiday.mp4
         colla object get albums/2026 ~/Pictures
     """
-    own = name.rstrip("/").rpartition("/")[2]
-    target = Path(own) if where is None else where / own if where.is_dir() else where
+    base_name = name.rstrip("/").rpartition("/")[2]
+    target = (
+        Path(base_name)
+        if destination is None
+        else destination / base_name
+        if destination.is_dir()
+        else destination
+    )
     transfer = secrets.token_hex(8)
-    async with here.client() as client:
-        chosen = await _whole_id(client, name, version) if version else ""
+    async with context.open_client() as client:
+        chosen = await _resolve_version(client, name, version) if version else ""
         work = client.get_object(name, target, version=chosen, replace=replace, transfer=transfer)
-        answer = await _followed(here, client, transfer, f"downloading {name}", work)
-    if here.out.json:
-        here.out.answer(answer)
+        response = await _run_with_progress(context, client, transfer, f"downloading {name}", work)
+    if context.out.json:
+        context.out.print_json(response)
     else:
-        files = count_text(answer.files, "file")
-        here.out.say(f"{target}: {size_text(answer.size_bytes)} in {files}, from {answer.owner}")
+        files = format_count(response.files, "file")
+        context.out.print_text(
+            f"{target}: {format_size(response.size_bytes)} in {files}, from {response.owner}"
+        )
 
 
-async def _whole_id(client: Client, name: str, beginning: str) -> str:
+async def _resolve_version(client: Client, name: str, prefix: str) -> str:
     found = {
-        one.object for one in await client.list_object_versions(name) if one.object.startswith(beginning)
+        item.object for item in await client.list_object_versions(name) if item.object.startswith(prefix)
     }
     if len(found) != 1:
         raise CollaError(
             "not_found",
-            f"{name} has no version {beginning}.",
+            f"{name} has no version {prefix}.",
             f"Run `colla object inspect {name}` to list its versions.",
         )
     return found.pop()
 
 
 async def list_objects(
-    here: Here,
+    context: CommandContext,
     prefix: Annotated[str, typer.Argument(help="List only the names that start with this prefix.")] = "",
 ) -> None:
     """List the objects of the group.
@@ -156,48 +175,48 @@ async def list_objects(
         colla object ls
         colla object ls albums/
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         reports = [report async for report in client.iter_objects(prefix)]
-    if here.out.json:
+    if context.out.json:
         for report in reports:
-            here.out.answer(report)
+            context.out.print_json(report)
         return
     if not reports:
-        here.out.note(
+        context.out.note(
             f"No object name starts with {prefix}."
             if prefix
             else "There are no objects. Add one with `colla object put FILE`."
         )
         return
-    here.out.table(
+    context.out.print_table(
         ("NAME", "OWNER", "SIZE", "FILES", "COPIES", "MODIFIED", "NOTES"),
         [
             (
                 report.name + ("/" if report.is_directory else ""),
                 report.owner,
-                size_text(report.size_bytes),
+                format_size(report.size_bytes),
                 str(report.files),
                 f"{report.copies} of {report.desired_copies}",
-                moment_text(report.written_at_s),
-                _notes(report),
+                format_time(report.written_at_s),
+                _format_notes(report),
             )
             for report in reports
         ],
     )
 
 
-def _notes(report: NamedObjectInfo) -> str:
+def _format_notes(report: NamedObjectInfo) -> str:
     notes = []
     if report.encrypted:
         notes.append("encrypted" if report.readable else "encrypted for others")
     if report.conflicts:
-        notes.append(count_text(report.conflicts, "conflict"))
+        notes.append(format_count(report.conflicts, "conflict"))
     if not report.copies:
         notes.append("no online node has it")
     return ", ".join(notes)
 
 
-async def inspect_object(here: Here, name: NameArgument) -> None:
+async def inspect_object(context: CommandContext, name: NameArgument) -> None:
     """Show the current, conflicting and earlier versions of an object.
 
     Only the contents of the current version and of conflicting versions are kept.
@@ -205,56 +224,60 @@ async def inspect_object(here: Here, name: NameArgument) -> None:
     Examples:
         colla object inspect albums/2026
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         versions = await client.list_object_versions(name)
-    if here.out.json:
+    if context.out.json:
         for version in versions:
-            here.out.answer(version)
+            context.out.print_json(version)
         return
-    here.out.table(
+    context.out.print_table(
         ("VERSION", "STATUS", "MEMBER", "NODE", "SIZE", "COPIES", "MODIFIED"),
         [
             (
-                short_id(version.object) or "removed",
+                shorten_id(version.object) or "removed",
                 version.status,
                 version.owner,
                 version.node,
-                _size(version),
+                _format_version_size(version),
                 str(version.copies) if version.object else "–",
-                moment_text(version.written_at_s),
+                format_time(version.written_at_s),
             )
             for version in versions
         ],
     )
     if any(version.status == "conflict" for version in versions):
-        here.out.note(
+        context.out.note(
             f"To resolve the conflict, put {name} again. To look at another version first, run "
             f"`colla object get {name} --version ID`."
         )
 
 
-def _size(version: ObjectVersionInfo) -> str:
-    sealed = " encrypted" if version.encrypted else ""
-    return size_text(version.size_bytes) + sealed if version.object else "–"
+def _format_version_size(version: ObjectVersionInfo) -> str:
+    suffix = " encrypted" if version.encrypted else ""
+    return format_size(version.size_bytes) + suffix if version.object else "–"
 
 
 async def remove_object(
-    here: Here, name: NameArgument, replace: ReplaceOption = False, yes: YesOption = False
+    context: CommandContext, name: NameArgument, replace: ReplaceOption = False, yes: YesOption = False
 ) -> None:
     """Remove an object. Its data is deleted when nothing else refers to it.
 
     Examples:
         colla object rm albums/2026
     """
-    async with here.client() as client:
-        if not yes and not here.out.json and not here.out.ask(f"Remove {name} from the group?", default=True):
+    async with context.open_client() as client:
+        if (
+            not yes
+            and not context.out.json
+            and not context.out.ask_yes_no(f"Remove {name} from the group?", default=True)
+        ):
             raise typer.Abort
-        answer = await client.remove_object(name, replace=replace)
-    here.out.result(answer, f"Removed {answer.name}. {stored_on_text(answer.durable_nodes)}")
+        response = await client.remove_object(name, replace=replace)
+    context.out.print_result(response, f"Removed {response.name}. {format_stored_on(response.durable_nodes)}")
 
 
 async def share(
-    here: Here,
+    context: CommandContext,
     name: NameArgument,
     members: Annotated[
         list[str] | None,
@@ -270,12 +293,14 @@ async def share(
     Examples:
         colla object share contract.pdf carla
     """
-    async with here.client() as client:
-        answer = await client.share_object(name, tuple(members or ()))
-    here.out.result(answer, f"{answer.name} can be read by {list_text(members or ['the whole group'])}")
+    async with context.open_client() as client:
+        response = await client.share_object(name, tuple(members or ()))
+    context.out.print_result(
+        response, f"{response.name} can be read by {format_list(members or ['the whole group'])}"
+    )
 
 
-async def check(here: Here) -> None:
+async def check(context: CommandContext) -> None:
     """Verify all object data on this node now, and repair corrupt chunks from other nodes.
 
     The node also verifies all of its data in the background once a week.
@@ -284,48 +309,52 @@ async def check(here: Here) -> None:
         colla object check
     """
     transfer = secrets.token_hex(8)
-    async with here.client() as client:
-        answer = await _followed(here, client, transfer, "checking", client.check_objects(transfer))
-    here.out.result(
-        answer,
-        f"{count_text(answer.chunks, 'chunk')}, {size_text(answer.size_bytes)}: "
-        f"{_verdict(answer.corrupt_chunks)}",
+    async with context.open_client() as client:
+        response = await _run_with_progress(
+            context, client, transfer, "checking", client.check_objects(transfer)
+        )
+    context.out.print_result(
+        response,
+        f"{format_count(response.chunks, 'chunk')}, {format_size(response.size_bytes)}: "
+        f"{_format_check_result(response.corrupt_chunks)}",
     )
 
 
-def _verdict(damaged: int) -> str:
-    if not damaged:
+def _format_check_result(corrupt: int) -> str:
+    if not corrupt:
         return "no corruption found"
-    return f"{damaged} corrupt. Run `colla doctor` to see what is affected and whether it was repaired."
+    return f"{corrupt} corrupt. Run `colla doctor` to see what is affected and whether it was repaired."
 
 
-async def _followed(here: Here, client: Client, transfer: str, text: str, work: Awaitable[T]) -> T:
-    """Do the work with a bar that shows how far it is. Interrupted, the node stops it too."""
-    with here.out.bar(text) as bar:
-        doing = asyncio.ensure_future(work)
+async def _run_with_progress(
+    context: CommandContext, client: Client, transfer: str, text: str, work: Awaitable[T]
+) -> T:
+    """Await `work` while showing the progress of `transfer`. Cancellation also stops it on the node."""
+    with context.out.show_progress_bar(text) as bar:
+        task = asyncio.ensure_future(work)
         try:
-            while not doing.done():
-                await asyncio.wait([doing], timeout=LOOK_S)
-                if not doing.done() and here.out.watched:
-                    await _look(client, transfer, bar)
+            while not task.done():
+                await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)
+                if not task.done() and context.out.shows_progress:
+                    await _update_progress(client, transfer, bar)
         except asyncio.CancelledError:
-            doing.cancel()
+            task.cancel()
             try:
                 await client.stop_transfer(transfer)
             except CollaError as error:
-                if error.code != "not_found":  # It ended at the last moment.
+                if error.code != "not_found":  # The transfer has just finished.
                     raise
             raise
-        return await doing
+        return await task
 
 
-async def _look(client: Client, transfer: str, bar: Bar) -> None:
+async def _update_progress(client: Client, transfer: str, bar: ProgressBar) -> None:
     for report in await client.list_transfers():
         if report.id == transfer:
-            bar.update(_phase(report), report.done_bytes, report.total_bytes)
+            bar.update(_format_phase(report), report.done_bytes, report.total_bytes)
 
 
-def _phase(report: TransferInfo) -> str:
+def _format_phase(report: TransferInfo) -> str:
     if report.phase == "copying" and report.desired_copies:
         return f"{report.name}: {report.copies} of {report.desired_copies} copies"
     return f"{report.name}: {report.phase}" if report.name else report.phase

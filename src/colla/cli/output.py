@@ -1,10 +1,9 @@
-"""Where a command writes: results on stdout, everything else on stderr.
+"""Command output, and the formatting and parsing of values. Results go to stdout, all else to stderr.
 
-Three readers: a person at a terminal (tables, colours, progress), a pipe (one line per row, columns separated
-by tabs, no
-heading), a program (`--json`: the structs of `api/types.py`; several values as one line each). Invariant:
-text
-from others is cleaned here, in one place, and is never taken for markup.
+There are three modes. A terminal gets tables, colors and progress. A pipe gets one tab-separated line per
+row, without headings. `--json` prints the structs of `api/types.py`, one JSON value per line.
+
+Control characters in untrusted text are escaped here, in one place, and text is never parsed as markup.
 """
 
 from __future__ import annotations
@@ -52,17 +51,17 @@ STYLES = {
     "left": "dim",
     "inactive": "dim",
 }
-"""Words that have a colour where they fill a cell of a table."""
+"""The style of each status word, applied when the word is the whole content of a table cell."""
 
 
-def _text(*pieces: tuple[str, str]) -> Text:
+def _build_rich_text(*pieces: tuple[str, str]) -> Text:
     from rich.text import Text
 
     return Text.assemble(*((escape_controls(text), style) for text, style in pieces))
 
 
-class _Stream:
-    """stdout or stderr. rich takes long to import, and a pipe needs none of it."""
+class _OutputStream:
+    """Writes to stdout or stderr. It imports `rich`, which is slow to load, only for a terminal."""
 
     def __init__(self, *, stderr: bool) -> None:
         self._stderr = stderr
@@ -71,28 +70,28 @@ class _Stream:
 
     @property
     def _file(self) -> TextIO | None:
-        """None if the program was started with it closed."""
+        """The file object, or None if the process was started with this stream closed."""
         return sys.stderr if self._stderr else sys.stdout
 
     @cached_property
     def console(self) -> Console:
-        """For what is more than a line."""
+        """The `rich` console for this stream."""
         from rich.console import Console
 
         return Console(stderr=self._stderr, highlight=False, soft_wrap=True)
 
-    def wrapped(self, text: str, style: str = "", *, indent: int = 0) -> None:
+    def write_wrapped(self, text: str, style: str = "", *, indent: int = 0) -> None:
         """Write one line of prose. On a terminal it wraps at word boundaries; in a pipe it stays one line."""
         for part in self.wrap(text, indent):
-            self.line((part, style))
+            self.write_line((part, style))
 
-    def labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
+    def write_labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
         """Write a styled label followed by prose whose further lines are aligned with its first."""
         start, indent = escape_controls(label[0]), len(label[0])
         first, *more = self.wrap(start + text, indent)
-        self.line((first[:indent], label[1]), (first[indent:], style))
+        self.write_line((first[:indent], label[1]), (first[indent:], style))
         for part in more:
-            self.line((part, style))
+            self.write_line((part, style))
 
     def wrap(self, text: str, indent: int = 0) -> list[str]:
         """Return the lines that `text` occupies on this stream."""
@@ -103,125 +102,133 @@ class _Stream:
         width = self.console.width
         return wrap_words(escape_controls(text), width, indent if 2 * indent < width else 2, cell_len)
 
-    def line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
-        """Write texts, cleaned; on a terminal each in its style."""
+    def write_line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
+        """Write `(text, style)` pieces with control characters escaped. Styles apply only on a terminal."""
         if self.is_terminal:
-            self.console.print(_text(*pieces), end=end)
+            self.console.print(_build_rich_text(*pieces), end=end)
         elif self._file:
             self._file.write("".join(escape_controls(text) for text, _ in pieces) + end)
             self._file.flush()
 
 
-class Output:
-    """See the module's docstring."""
+class CommandOutput:
+    """Prints a command's results and diagnostics for a terminal, for a pipe or as JSON.
+
+    Attributes:
+        json: Whether `--json` was specified.
+        is_terminal: Whether results go to a terminal and are not JSON.
+        shows_progress: Whether stderr is a terminal that shows progress indicators.
+    """
 
     def __init__(self, *, json: bool = False) -> None:
         self.json = json
-        self._results = _Stream(stderr=False)
-        self._errors = _Stream(stderr=True)
-        self.terminal = self._results.is_terminal and not json
-        self.watched = self._errors.is_terminal and not json
+        self._stdout = _OutputStream(stderr=False)
+        self._stderr = _OutputStream(stderr=True)
+        self.is_terminal = self._stdout.is_terminal and not json
+        self.shows_progress = self._stderr.is_terminal and not json
 
     @property
-    def errors(self) -> Console:
-        """The console of stderr, for what draws on it by itself: bars of progress."""
-        return self._errors.console
+    def error_console(self) -> Console:
+        """The `rich` console for stderr, on which progress indicators are drawn."""
+        return self._stderr.console
 
-    def plain(self, verbose: bool) -> bool:
+    def hides_details(self, verbose: bool) -> bool:
         """Return whether to omit internal details. Pipes and --verbose include them."""
-        return self.terminal and not verbose
+        return self.is_terminal and not verbose
 
-    def answer(self, value: Any) -> None:
-        """The result for a program: JSON on stdout, one line."""
+    def print_json(self, value: Any) -> None:
+        """Print `value` on stdout as one line of JSON."""
         sys.stdout.write(escape_json_controls(encode_public(value).decode()) + "\n")
         sys.stdout.flush()
 
-    def result(self, value: Any, text: str) -> None:
-        """What a command did: the value for a program, the text for people and pipes."""
+    def print_result(self, value: Any, text: str) -> None:
+        """Print `value` as JSON with `--json`, and otherwise `text`."""
         if self.json:
-            self.answer(value)
+            self.print_json(value)
         else:
-            self.say(text)
+            self.print_text(text)
 
-    def say(self, text: str, style: str = "") -> None:
-        """A line of the result, for people and pipes. Newlines in it are kept, everything else is cleaned."""
+    def print_text(self, text: str, style: str = "") -> None:
+        """Print `text` on stdout. Newlines are kept, and other control characters are escaped."""
         for line in text.split("\n"):
-            self._results.wrapped(line, style)
+            self._stdout.write_wrapped(line, style)
 
-    def verbatim(self, text: str) -> None:
+    def print_verbatim(self, text: str) -> None:
         """Print a result that must not be wrapped, such as a command to copy, a secret or a QR code."""
         for line in text.split("\n"):
-            self._results.line((line, ""))
+            self._stdout.write_line((line, ""))
 
-    def verbatim_note(self, text: str) -> None:
+    def note_verbatim(self, text: str) -> None:
         """Print a line on stderr that must not be wrapped, such as a command to copy or a log line."""
         if not self.json:
-            self._errors.line((text, ""))
+            self._stderr.write_line((text, ""))
 
-    def write(self, text: str) -> None:
-        """A piece of what a program elsewhere wrote, as it was, but for what a terminal would obey."""
+    def write_raw(self, text: str) -> None:
+        """Write output of a remote program to stdout. Control characters are escaped only on a terminal."""
         shown = text if not sys.stdout.isatty() else "\n".join(map(escape_controls, text.split("\n")))
         sys.stdout.write(shown)
         sys.stdout.flush()
 
-    def row(self, cells: Sequence[str]) -> None:
-        """One line for a pipe: cells separated by tabs."""
+    def print_row(self, cells: Sequence[str]) -> None:
+        """Print `cells` on stdout as one tab-separated line."""
         sys.stdout.write("\t".join(escape_controls(cell) for cell in cells) + "\n")
         sys.stdout.flush()
 
     def note(self, text: str, style: str = "") -> None:
-        """Something on the way, on stderr; programs are not told."""
+        """Print an informational message on stderr, except with `--json`."""
         if not self.json:
-            self._errors.wrapped(text, style)
+            self._stderr.write_wrapped(text, style)
 
     def warn(self, text: str) -> None:
-        """Something that the person should know, on stderr; also when a program reads the result."""
-        self._errors.labeled(("warning: ", "yellow"), text)
+        """Print a warning on stderr, also with `--json`."""
+        self._stderr.write_labeled(("warning: ", "yellow"), text)
 
-    def fail(self, error: CollaError) -> None:
-        """Why it did not work and what to do, on stderr."""
+    def print_error(self, error: CollaError) -> None:
+        """Print an error's message and hint on stderr, as text or as JSON."""
         if self.json:
             report = ApiError(error.code, error.message, error.hint)
             sys.stderr.write(escape_json_controls(msgspec.json.encode(report).decode()) + "\n")
             return
-        # Further lines are indented, so that no text of others passes for a message of its own.
+        # Further lines are indented, so that untrusted text cannot pose as a separate message.
         first, *more = error.message.split("\n")
-        self._errors.labeled(("colla: ", "bold red"), first)
+        self._stderr.write_labeled(("colla: ", "bold red"), first)
         for line in [*more, error.hint] if error.hint else more:
-            self._errors.wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
+            self._stderr.write_wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
 
-    def rows(self, values: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[str]]) -> None:
-        """What a command found: the values for a program, else a table with a row of each."""
+    def print_rows(
+        self, values: Sequence[T], columns: Sequence[str], format_row: Callable[[T], Sequence[str]]
+    ) -> None:
+        """Print `values` as JSON with `--json`, and otherwise as a table with one row per value."""
         if self.json:
-            self.answer(values)
+            self.print_json(values)
         else:
-            self.table(columns, map(row, values))
+            self.print_table(columns, map(format_row, values))
 
-    def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]], title: str = "") -> None:
+    def print_table(self, columns: Sequence[str], rows: Iterable[Sequence[str]], title: str = "") -> None:
         """Print a table: aligned on a terminal, and as tab-separated lines without headings in a pipe.
 
         If the terminal is too narrow for the columns, each row is printed as a list of names and values.
         """
-        if not self.terminal:
+        if not self.is_terminal:
             for row in rows:
-                self.row(row)
+                self.print_row(row)
             return
         from rich.cells import cell_len
 
         if title:
-            self.say(title, "italic")
+            self.print_text(title, "italic")
         cleaned = [[escape_controls(cell) for cell in row] for row in rows]
-        widths = fit_columns([columns, *cleaned], self._results.console.width, cell_len)
+        widths = fit_columns([columns, *cleaned], self._stdout.console.width, cell_len)
         if widths is None:
             for row in cleaned:
-                self.pairs(zip(columns, row, strict=False))
-                self.say("")
+                self.print_pairs(zip(columns, row, strict=False))
+                self.print_text("")
             return
-        self._aligned_row(columns, widths, "bold")
+        self._print_aligned_row(columns, widths, "bold")
         for row in cleaned:
-            self._aligned_row(row, widths)
+            self._print_aligned_row(row, widths)
 
-    def _aligned_row(self, cells: Sequence[str], widths: list[int], style: str = "") -> None:
+    def _print_aligned_row(self, cells: Sequence[str], widths: list[int], style: str = "") -> None:
         from rich.cells import cell_len
 
         wrapped = [wrap_words(cell, width, 0, cell_len) for cell, width in zip(cells, widths, strict=False)]
@@ -232,34 +239,34 @@ class Output:
                     pieces += [(" " * padding, ""), (part, style or STYLES.get(cell, ""))]
                     padding = 0
                 padding += width + COLUMN_GAP - cell_len(part)
-            self._results.line(*pieces)
+            self._stdout.write_line(*pieces)
 
-    def pairs(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Names and values, one per line."""
+    def print_pairs(self, pairs: Iterable[tuple[str, str]]) -> None:
+        """Print one name and its value per line."""
         shown = list(pairs)
-        if not self.terminal:
-            self.table((), shown)
+        if not self.is_terminal:
+            self.print_table((), shown)
             return
         width = max((len(name) for name, _ in shown), default=0)
         for name, value in shown:
-            self._results.labeled((name.ljust(width + COLUMN_GAP), "bold"), value, STYLES.get(value, ""))
+            self._stdout.write_labeled((name.ljust(width + COLUMN_GAP), "bold"), value, STYLES.get(value, ""))
 
     @contextmanager
-    def progress(self, text: str) -> Iterator[Progress]:
-        """Show on a terminal that something goes on; in a pipe, say it once."""
-        if not self.watched:
+    def show_progress(self, text: str) -> Iterator[StatusLine]:
+        """Show a spinner with `text` on a terminal while the context is open. Otherwise print `text` once."""
+        if not self.shows_progress:
             self.note(text)
-            yield Progress(None)
+            yield StatusLine(None)
             return
-        with self.errors.status(_text((text, ""))) as status:
-            yield Progress(status)
+        with self.error_console.status(_build_rich_text((text, ""))) as status:
+            yield StatusLine(status)
 
     @contextmanager
-    def bar(self, text: str) -> Iterator[Bar]:
-        """Show on a terminal how far something is; in a pipe, say once that it goes on."""
-        if not self.watched:
+    def show_progress_bar(self, text: str) -> Iterator[ProgressBar]:
+        """Show a progress bar on a terminal while the context is open. Otherwise print `text` once."""
+        if not self.shows_progress:
             self.note(text)
-            yield Bar()
+            yield ProgressBar()
             return
         from rich import progress
 
@@ -270,16 +277,16 @@ class Output:
             progress.TransferSpeedColumn(),
             progress.TimeRemainingColumn(),
         )
-        with progress.Progress(*columns, console=self.errors, transient=True) as shown:
-            yield Bar(shown, shown.add_task(escape_controls(text), total=None))
+        with progress.Progress(*columns, console=self.error_console, transient=True) as shown:
+            yield ProgressBar(shown, shown.add_task(escape_controls(text), total=None))
 
     @property
     def can_ask(self) -> bool:
-        """Whether a person sees a question and can answer it."""
-        return self.watched and sys.stdin.isatty()
+        """Whether the command can prompt: stdin and stderr are terminals, and `--json` is off."""
+        return self.shows_progress and sys.stdin.isatty()
 
-    def ask(self, question: str, *, default: bool) -> bool:
-        """A question with yes or no. Where nobody can answer, the default holds."""
+    def ask_yes_no(self, question: str, *, default: bool) -> bool:
+        """Prompt for yes or no. Return `default` for an empty reply, or if stdin is not a terminal."""
         if not sys.stdin.isatty():
             return default
         while True:
@@ -290,12 +297,16 @@ class Output:
                 return reply.startswith("y")
 
     def ask_text(self, question: str, default: str) -> str:
-        """A question with a free answer; an empty one takes the default."""
+        """Prompt for a line of text. Return `default` for an empty reply.
+
+        Raises:
+            KeyboardInterrupt: If stdin ends.
+        """
         suffix = f" [{default}]" if default else ""
-        *above, last = self._errors.wrap(f"{question}{suffix}:")
+        *above, last = self._stderr.wrap(f"{question}{suffix}:")
         for line in above:
-            self._errors.line((line, ""))
-        self._errors.line((f"{last} ", ""), end="")
+            self._stderr.write_line((line, ""))
+        self._stderr.write_line((f"{last} ", ""), end="")
         sys.stderr.flush()
         reply = sys.stdin.readline()
         if not reply:
@@ -303,58 +314,58 @@ class Output:
         return reply.strip() or default
 
 
-class Bar:
-    """A bar with how much is done, how fast it goes and how long it will take."""
+class ProgressBar:
+    """A progress bar for a transfer, with its size, speed and remaining time. It does nothing in a pipe."""
 
-    def __init__(self, shown: RichProgress | None = None, line: TaskID | None = None) -> None:
-        self._shown = shown
-        self._line = line
+    def __init__(self, display: RichProgress | None = None, task: TaskID | None = None) -> None:
+        self._display = display
+        self._task = task
         self._phase = ""
 
     def update(self, phase: str, done_bytes: int, total_bytes: int) -> None:
-        """So far it is; nothing in a pipe. Another `phase` begins at its own beginning."""
-        if self._shown is None or self._line is None:
+        """Show the progress of `phase`. A new phase resets the bar and its speed estimate."""
+        if self._display is None or self._task is None:
             return
         if phase != self._phase:
             self._phase = phase
-            self._shown.reset(self._line)
-        self._shown.update(
-            self._line, description=escape_controls(phase), completed=done_bytes, total=total_bytes or None
+            self._display.reset(self._task)
+        self._display.update(
+            self._task, description=escape_controls(phase), completed=done_bytes, total=total_bytes or None
         )
 
 
-class Progress:
-    """The line that says what is going on."""
+class StatusLine:
+    """The line of text next to a spinner. It does nothing in a pipe."""
 
     def __init__(self, status: Any) -> None:
         self._status = status
 
     def update(self, text: str) -> None:
-        """Say something else; nothing in a pipe."""
+        """Replace the text of the line."""
         if self._status is not None:
-            self._status.update(_text((text, "")))
+            self._status.update(_build_rich_text((text, "")))
 
 
-# How values look to a person, and how a person writes them.
+# Formatting and parsing of values.
 
 KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
 SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
 DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)
 DURATION_S = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
-SHORT_ID = 10
+SHORT_ID_LENGTH = 10
 ERROR_INDENT = len("colla: ")
 
 
-def size_text(size_bytes: float) -> str:
-    """`1.5 GiB`."""
+def format_size(size_bytes: float) -> str:
+    """Format a size in binary units, such as `1.5 GiB`."""
     for unit, name in ((TIB, "TiB"), (GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
         if size_bytes >= unit:
             return f"{size_bytes / unit:.3g} {name}"
     return f"{size_bytes:.0f} B"
 
 
-def duration_text(seconds: float) -> str:
-    """`0.4 s`, `12 s`, `3 min`, `5 h`, `2 d`."""
+def format_duration(seconds: float) -> str:
+    """Format a duration in one unit, such as `0.4 s`, `12 s`, `3 min`, `5 h` or `2 d`."""
     if seconds < 10:
         return f"{seconds:.1f} s"
     for unit, limit, name in ((1, 120, "s"), (60, 7200, "min"), (3600, 172_800, "h")):
@@ -363,13 +374,17 @@ def duration_text(seconds: float) -> str:
     return f"{seconds / 86400:.0f} d"
 
 
-def moment_text(at_s: float) -> str:
-    """A moment, in local time to the minute."""
+def format_time(at_s: float) -> str:
+    """Format a Unix time as a local date and time, such as `2027-01-31 18:00`."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_s))
 
 
 def parse_size(text: str) -> int:
-    """Bytes from `10GB`, `512MiB`, `2G` or `0`: GB is 1000³, GiB and G are 1024³. Raises `ValueError`."""
+    """Parse a size such as `10GB`, `512MiB`, `2G` or `0` into bytes. GB is 1000³; GiB and G are 1024³.
+
+    Raises:
+        ValueError: If `text` is not a size.
+    """
     match = SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text!r} is not a valid size; use a value such as 10GB, 512MiB or 0")
@@ -381,7 +396,11 @@ def parse_size(text: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Seconds from `90s`, `30m`, `12h`, `7d`, `2w`. Raises `ValueError`."""
+    """Parse a duration such as `90s`, `30m`, `12h`, `7d` or `2w` into seconds.
+
+    Raises:
+        ValueError: If `text` is not a duration.
+    """
     match = DURATION.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text!r} is not a valid duration; use a value such as 30m, 12h or 7d")
@@ -389,7 +408,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_pair(text: str) -> tuple[str, str]:
-    """`KEY=VALUE`. Raises `ValueError`."""
+    """Split `KEY=VALUE` at the first `=`. Raises `ValueError` if there is none or the key is empty."""
     key, separator, value = text.partition("=")
     if not separator or not key.strip():
         raise ValueError(f"{text!r} must have the form KEY=VALUE")
@@ -397,13 +416,13 @@ def parse_pair(text: str) -> tuple[str, str]:
 
 
 def parse_pairs(texts: list[str]) -> dict[str, str]:
-    """Several `KEY=VALUE`; the last of a key counts."""
+    """Parse `KEY=VALUE` strings into a dictionary. The last value of a repeated key wins."""
     return dict(parse_pair(text) for text in texts)
 
 
-def qr_text(text: str) -> str:
-    """A QR code, for a terminal."""
-    # segno writes the colours of a terminal; blocks of text are understood everywhere and can be cleaned.
+def format_qr_code(text: str) -> str:
+    """Render `text` as a QR code made of Unicode block characters."""
+    # segno's own terminal output uses escape sequences, which `CommandOutput` would escape.
     import segno
 
     rows = [list(row) for row in segno.make(text, micro=False).matrix_iter(border=2)]
@@ -415,31 +434,31 @@ def qr_text(text: str) -> str:
     )
 
 
-def short_id(text: str) -> str:
-    """The first digits of a long hexadecimal id."""
-    return text[:SHORT_ID]
+def shorten_id(text: str) -> str:
+    """Return the first ten digits of a hexadecimal ID."""
+    return text[:SHORT_ID_LENGTH]
 
 
-def list_text(items: tuple[str, ...] | list[str], empty: str = "–") -> str:
-    """`a, b, c`, or a dash."""
+def format_list(items: tuple[str, ...] | list[str], empty: str = "–") -> str:
+    """Join `items` with commas, or return `empty` if there are none."""
     return ", ".join(items) or empty
 
 
-def replicas_text(count: int) -> str:
+def format_replicas(count: int) -> str:
     """Return `1 replica` or `3 replicas`."""
-    return count_text(count, "replica")
+    return format_count(count, "replica")
 
 
-def stored_on_text(nodes: int) -> str:
+def format_stored_on(nodes: int) -> str:
     """Return a sentence that says how many nodes have stored a change."""
-    return f"The change is stored on {count_text(nodes, 'node')}."
+    return f"The change is stored on {format_count(nodes, 'node')}."
 
 
-def cores_text(cores: float) -> str:
-    """`1 core`, `1.5 cores`."""
+def format_cores(cores: float) -> str:
+    """Return `1 core` or `1.5 cores`."""
     return "1 core" if cores == 1 else f"{cores:g} cores"
 
 
-def count_text(count: int, one: str, many: str = "") -> str:
-    """`1 replica`, `3 replicas`."""
-    return f"{count} {one if count == 1 else many or one + 's'}"
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Return `count` with a noun, such as `1 node` or `3 nodes`. `plural` overrides the regular plural."""
+    return f"{count} {singular if count == 1 else plural or singular + 's'}"

@@ -11,14 +11,14 @@ import typer
 from colla.api.types import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     WAIT_S,
-    Here,
-    Lookout,
+    CommandContext,
+    RolloutMonitor,
     ServiceArgument,
     TimeoutOption,
     WaitOption,
     wait_for_replicas,
 )
-from colla.cli.output import list_text, moment_text, stored_on_text
+from colla.cli.output import format_list, format_stored_on, format_time
 from colla.client.client import Client
 from colla.client.dotenv import parse_literal_dotenv
 from colla.model.errors import CollaError
@@ -28,7 +28,7 @@ FILE_BYTES_MAX = 1 << 20
 
 
 async def set_secrets(
-    here: Here,
+    context: CommandContext,
     service: ServiceArgument,
     names: Annotated[
         list[str] | None,
@@ -46,8 +46,7 @@ async def set_secrets(
     """Set secrets of a service. The values come from a prompt, from stdin or from a file.
 
     Values are encrypted for your nodes and for the nodes that are chosen to run the service. Other members
-    and
-    nodes cannot read them. The replicas restart one by one with the new values.
+    and nodes cannot read them. The replicas restart one by one with the new values.
 
     Examples:
         colla secret set shop DATABASE_URL
@@ -55,44 +54,44 @@ async def set_secrets(
         colla secret set shop TLS_KEY --file key.pem
         colla secret set shop --env-file secrets.env
     """
-    values = read_values(names or [], file, env_file)
-    async with here.client() as client:
-        before = await _existing(client, service)
-        written = await client.set_secrets(service, values)
-        text = f"Set {list_text(sorted(values))} for {written.name}"
-        await _report(here, client, before, written, text, timeout if wait else None)
+    values = read_secret_values(names or [], file, env_file)
+    async with context.open_client() as client:
+        before = await _get_deployed_service(client, service)
+        change = await client.set_secrets(service, values)
+        text = f"Set {format_list(sorted(values))} for {change.name}"
+        await _report_secret_change(context, client, before, change, text, timeout if wait else None)
 
 
-async def list_secrets(here: Here, service: ServiceArgument) -> None:
+async def list_secrets(context: CommandContext, service: ServiceArgument) -> None:
     """List the secrets of a service without their values.
 
     Examples:
         colla secret ls shop
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         reports = await client.list_secrets(service)
-    if here.out.json:
-        here.out.answer(reports)
+    if context.out.json:
+        context.out.print_json(reports)
         return
-    here.out.table(
+    context.out.print_table(
         ("SECRET", "STATUS", "UPDATED", "UPDATED BY", "READABLE ON"),
         [
             (
-                each.name,
-                ("required" if each.required else "set") if each.is_set else "missing",
-                moment_text(each.set_at_s) if each.is_set else "–",
-                each.set_by or "–",
-                list_text(each.nodes) or "–",
+                item.name,
+                ("required" if item.required else "set") if item.is_set else "missing",
+                format_time(item.set_at_s) if item.is_set else "–",
+                item.set_by or "–",
+                format_list(item.nodes) or "–",
             )
-            for each in reports
+            for item in reports
         ],
     )
-    if reports and here.out.terminal:
-        here.out.note("The nodes that are chosen to run the service can also read them.")
+    if reports and context.out.is_terminal:
+        context.out.note("The nodes that are chosen to run the service can also read them.")
 
 
 async def show_secrets(
-    here: Here,
+    context: CommandContext,
     service: ServiceArgument,
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="The secret. Default: all secrets.")
@@ -103,26 +102,28 @@ async def show_secrets(
     Examples:
         colla secret show wiki
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         values = await client.get_secret_values(service)
         elsewhere = [
-            one.name for one in await client.list_secrets(service) if one.is_set and one.name not in values
+            item.name
+            for item in await client.list_secrets(service)
+            if item.is_set and item.name not in values
         ]
     hint = f"Run `colla secret ls {service}` to see which secrets exist and which nodes can read them."
     if name is not None and name not in values:
         raise CollaError("not_found", f"This node has no value for {name}.", hint)
-    if here.out.json:
-        here.out.answer(values if name is None else values[name])
+    if context.out.json:
+        context.out.print_json(values if name is None else values[name])
     else:
-        here.out.verbatim(
+        context.out.print_verbatim(
             values[name] if name else "\n".join(f"{key}={value}" for key, value in values.items())
         )
     if elsewhere and name is None:
-        here.out.warn(f"This node cannot read {list_text(elsewhere)}. {hint}")
+        context.out.warn(f"This node cannot read {format_list(elsewhere)}. {hint}")
 
 
 async def remove_secret(
-    here: Here,
+    context: CommandContext,
     service: ServiceArgument,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The secret.")],
     wait: WaitOption = True,
@@ -133,61 +134,65 @@ async def remove_secret(
     Examples:
         colla secret rm shop MAIL_PASSWORD
     """
-    async with here.client() as client:
-        before = await _existing(client, service)
-        written = await client.remove_secret(service, name)
-        text = f"Removed {name} from {written.name}"
-        await _report(here, client, before, written, text, timeout if wait else None)
+    async with context.open_client() as client:
+        before = await _get_deployed_service(client, service)
+        change = await client.remove_secret(service, name)
+        text = f"Removed {name} from {change.name}"
+        await _report_secret_change(context, client, before, change, text, timeout if wait else None)
 
 
-def read_values(names: list[str], file: Path | None, env_file: Path | None) -> dict[str, str]:
-    """The values of the names, from wherever they come. Raises `CollaError`: `bad_usage`, `unreadable`,
-    `bad_secret_name`.
+def read_secret_values(names: list[str], file: Path | None, env_file: Path | None) -> dict[str, str]:
+    """Read secrets, as name -> value, from `env_file`, from `file`, from a prompt or from stdin.
+
+    Args:
+        names: The secrets to read. It must be empty with `env_file`, and hold one name with `file` or a pipe.
+    Raises:
+        CollaError: `bad_usage`, `unreadable` or `bad_secret_name`.
     """
     for name in names:
         check_secret_name(name)
     if env_file is not None:
         if names or file is not None:
-            raise _usage("--env-file cannot be combined with NAME or --file.")
-        return _parse_env(_read(env_file), env_file)
+            raise _build_usage_error("--env-file cannot be combined with NAME or --file.")
+        return _parse_env(_read_file(env_file), env_file)
     if not names:
-        raise _usage("The name of the secret is missing.")
+        raise _build_usage_error("The name of the secret is missing.")
     if file is not None:
         if len(names) > 1:
-            raise _usage("--file sets exactly one secret, but several names were given.")
-        return {names[0]: _trimmed(_read(file))}
+            raise _build_usage_error("--file sets exactly one secret, but several names were given.")
+        return {names[0]: _strip_final_newline(_read_file(file))}
     if sys.stdin.isatty():
         import getpass
 
         return {name: getpass.getpass(f"{name}: ", stream=sys.stderr) for name in names}
     if len(names) > 1:
-        raise _usage("stdin can provide only one secret, but several names were given.")
-    return {names[0]: _trimmed(_decoded(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
+        raise _build_usage_error("stdin can provide only one secret, but several names were given.")
+    return {names[0]: _strip_final_newline(_decode_utf8(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
 
 
-def _usage(message: str) -> CollaError:
+def _build_usage_error(message: str) -> CollaError:
     return CollaError("bad_usage", message, "For example: colla secret set shop DATABASE_URL")
 
 
-def _read(path: Path) -> str:
+def _read_file(path: Path) -> str:
     try:
         with path.open("rb") as opened:
-            return _decoded(opened.read(FILE_BYTES_MAX), str(path))
+            return _decode_utf8(opened.read(FILE_BYTES_MAX), str(path))
     except OSError as error:
         raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
 
 
-def _decoded(data: bytes, where: str) -> str:
+def _decode_utf8(data: bytes, source: str) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
         raise CollaError(
-            "unreadable", f"{where} is not UTF-8 text.", "Encode it first, for example with base64."
+            "unreadable", f"{source} is not UTF-8 text.", "Encode it first, for example with base64."
         ) from None
 
 
-def _trimmed(text: str) -> str:
-    """Without the one newline with which editors and `echo` end a text."""
+def _strip_final_newline(text: str) -> str:
+    """Remove the single trailing newline that editors and `echo` add."""
     return text.removesuffix("\n").removesuffix("\r")
 
 
@@ -198,7 +203,7 @@ def _parse_env(text: str, path: Path) -> dict[str, str]:
     return found
 
 
-async def _existing(client: Client, name: str) -> ServiceInfo:
+async def _get_deployed_service(client: Client, name: str) -> ServiceInfo:
     try:
         return await client.get_service(name)
     except CollaError as error:
@@ -212,42 +217,44 @@ async def _existing(client: Client, name: str) -> ServiceInfo:
         raise CollaError(error.code, error.message, hint) from None
 
 
-async def _report(
-    here: Here,
+async def _report_secret_change(
+    context: CommandContext,
     client: Client,
     before: ServiceInfo,
-    written: ServiceChangeResponse,
+    change: ServiceChangeResponse,
     text: str,
     wait_s: float | None,
 ) -> None:
-    """Say what was done, what is missing still, and wait for the replicas that have it."""
-    report = await client.get_service(written.name)
+    """Wait for the replicas to restart, then print the result and any secrets that are still missing."""
+    report = await client.get_service(change.name)
     waits = report.active and not report.secrets_missing and wait_s is not None
     if waits and wait_s is not None:
-        old = {each.replica for each in before.locations} if report.version != before.version else set()
-        with here.out.progress(f"{text}; restarting the replicas") as progress:
+        old_replicas = (
+            {item.replica for item in before.locations} if report.version != before.version else set()
+        )
+        with context.out.show_progress(f"{text}; restarting the replicas") as progress:
             report = await wait_for_replicas(
                 client,
-                written.name,
+                change.name,
                 report.desired_replicas,
                 wait_s,
                 lambda running: progress.update(
                     f"{text}; {running} of {report.desired_replicas} replicas restarted"
                 ),
-                old,
-                Lookout(client, report),
+                old_replicas,
+                RolloutMonitor(client, report),
             )
-        if old.intersection(each.replica for each in report.locations) or not report.locations:
-            here.out.warn(
+        if old_replicas.intersection(item.replica for item in report.locations) or not report.locations:
+            context.out.warn(
                 "Not all replicas have restarted yet. The group keeps trying. Run `colla why "
-                f"{written.name}` for details."
+                f"{change.name}` for details."
             )
-    if here.out.json:
-        here.out.answer(report)
+    if context.out.json:
+        context.out.print_json(report)
         return
-    here.out.say(f"{text}. {stored_on_text(written.durable_nodes)}")
+    context.out.print_text(f"{text}. {format_stored_on(change.durable_nodes)}")
     if report.secrets_missing:
         missing = " ".join(report.secrets_missing)
-        here.out.warn(
-            f"The service starts once its secrets are set: `colla secret set {written.name} {missing}`"
+        context.out.warn(
+            f"The service starts once its secrets are set: `colla secret set {change.name} {missing}`"
         )

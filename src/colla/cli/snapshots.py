@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from colla.api.types import ServiceInfo, SnapshotInfo, VolumeStatusResponse
-from colla.cli.command import WAIT_S, Here, ServiceArgument, YesOption, until
+from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, YesOption, poll_until
 from colla.cli.completion import complete_services
-from colla.cli.output import count_text, list_text, moment_text, parse_duration, size_text
+from colla.cli.output import format_count, format_list, format_size, format_time, parse_duration
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -24,7 +24,7 @@ SNAPSHOT_REASONS = {
     "restore": "before a restore",
     "import": "before a restore, with secrets",
 }
-MOMENT = re.compile(r"(?:(\d{4}-\d\d-\d\d|yesterday)[ T]?)?(?:(\d\d?):(\d\d)(?::(\d\d))?)?")
+TIME_PATTERN = re.compile(r"(?:(\d{4}-\d\d-\d\d|yesterday)[ T]?)?(?:(\d\d?):(\d\d)(?::(\d\d))?)?")
 AT_HELP = "A snapshot ID, a branch name, or a time such as 14:05, yesterday, '2027-01-31 18:00' or 3h."
 AtOption = Annotated[str, typer.Option("--at", metavar="WHEN", help=AT_HELP)]
 StateArgument = Annotated[
@@ -37,96 +37,118 @@ StateArgument = Annotated[
 ]
 
 
-def parse_moment(text: str, now_s: float) -> float:
-    """The end of the day, minute or second that is named in local time, or so long ago; as Unix time. Raises
-    `ValueError`.
+def parse_time(text: str, now_s: float) -> float:
+    """Parse a local time (`14:05`, `yesterday`, `2027-01-31 18:00`) or an age (`3h`) into Unix time.
+
+    The result is the end of the named day, minute or second. A time of day means its most recent occurrence.
+
+    Raises:
+        ValueError: If `text` is neither a time nor an age.
     """
-    found = MOMENT.fullmatch(text)
+    found = TIME_PATTERN.fullmatch(text)
     if found is None:
         if text.isdigit():
             raise ValueError("a number without a unit is not a time")
         return now_s - parse_duration(text.removesuffix(" ago"))
     day, hour, minute, second = found.groups()
     now = datetime.fromtimestamp(now_s)
-    on = date.fromisoformat(day) if day and day != "yesterday" else now.date() - timedelta(days=bool(day))
-    moment = datetime(
-        on.year, on.month, on.day, int(hour or 23), int(minute or 59), int(second or 59), 999_999
+    calendar_date = (
+        date.fromisoformat(day) if day and day != "yesterday" else now.date() - timedelta(days=bool(day))
     )
-    to_come = not day and moment.replace(second=0, microsecond=0) > now
-    return (moment - timedelta(days=to_come)).timestamp()
+    moment = datetime(
+        calendar_date.year,
+        calendar_date.month,
+        calendar_date.day,
+        int(hour or 23),
+        int(minute or 59),
+        int(second or 59),
+        999_999,
+    )
+    is_in_future = not day and moment.replace(second=0, microsecond=0) > now
+    return (moment - timedelta(days=is_in_future)).timestamp()
 
 
-def chosen(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
-    """The name of the state that `at` means, and words for it. Raises `CollaError("not_found")`."""
+def resolve_state(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
+    """Return the name and a description of the snapshot or branch that `at` selects.
+
+    Args:
+        at: A snapshot or branch name, or a time, which selects the last snapshot up to that time.
+    Raises:
+        CollaError: `not_found` if nothing matches.
+    """
     for branch in report.branches:
         if branch.name == at:
-            return at, f"branch {at} ({moment_text(branch.at_s)})"
-    listed = _list_hint(report.service)
-    cuts = [cut for cut in report.snapshots if cut.name == at]
-    if not cuts:
+            return at, f"branch {at} ({format_time(branch.at_s)})"
+    hint = _format_list_hint(report.service)
+    snapshots = [snapshot for snapshot in report.snapshots if snapshot.name == at]
+    if not snapshots:
         try:
-            moment_s = parse_moment(at, time.time())
+            moment_s = parse_time(at, time.time())
         except ValueError:
             text = f"{at!r} is neither a snapshot or branch of {report.service} nor a time such as 14:05."
-            raise CollaError("not_found", text, listed) from None
-        cuts = [cut for cut in report.snapshots if cut.at_s <= moment_s]
-    if not cuts:
+            raise CollaError("not_found", text, hint) from None
+        snapshots = [snapshot for snapshot in report.snapshots if snapshot.at_s <= moment_s]
+    if not snapshots:
         text = f"{report.service} has no snapshots yet."
         if report.snapshots:
             text = (
-                f"The oldest snapshot of {report.service} is from {moment_text(report.snapshots[-1].at_s)}."
+                f"The oldest snapshot of {report.service} is from {format_time(report.snapshots[-1].at_s)}."
             )
-        raise CollaError("not_found", text, listed)
-    return cuts[0].name, f"snapshot {cuts[0].name} ({moment_text(cuts[0].at_s)})"
+        raise CollaError("not_found", text, hint)
+    return snapshots[0].name, f"snapshot {snapshots[0].name} ({format_time(snapshots[0].at_s)})"
 
 
-def _list_hint(service: str) -> str:
+def _format_list_hint(service: str) -> str:
     return f"Run `colla snapshot ls {service}` to list its snapshots and branches."
 
 
-def split_state(named: str, at: str = "", *, required: bool = False) -> tuple[str, str]:
+def split_state(reference: str, at: str = "", *, required: bool = False) -> tuple[str, str]:
     """Split `SERVICE@WHEN` into its two parts. `at` is the value of --at, the other way to specify WHEN.
 
     Raises:
         CollaError: `bad_usage` if WHEN is given twice, or is `required` and missing.
     """
-    name, _, state = named.partition("@")
+    name, _, state = reference.partition("@")
     if state and at:
         raise CollaError(
             "bad_usage", "The state is specified twice.", "Use either SERVICE@WHEN or --at WHEN."
         )
     if required and not (state or at):
-        raise CollaError("bad_usage", f"Specify a snapshot or branch, as in {name}@WHEN.", _list_hint(name))
+        raise CollaError(
+            "bad_usage", f"Specify a snapshot or branch, as in {name}@WHEN.", _format_list_hint(name)
+        )
     return name, state or at
 
 
-def _aside_text(cut: SnapshotInfo | None) -> str:
-    if cut is None or not cut.writes_since:
+def _format_branch_notice(snapshot: SnapshotInfo | None) -> str:
+    if snapshot is None or not snapshot.writes_since:
         return "The current contents of the volume are saved as a branch."
-    return f"The later changes (about {count_text(cut.writes_since, 'write')}) are saved as a branch."
+    return f"The later changes (about {format_count(snapshot.writes_since, 'write')}) are saved as a branch."
 
 
-def _cut(report: VolumeStatusResponse, name: str) -> SnapshotInfo | None:
-    return next((cut for cut in report.snapshots if cut.name == name), None)
+def _find_snapshot(report: VolumeStatusResponse, name: str) -> SnapshotInfo | None:
+    return next((snapshot for snapshot in report.snapshots if snapshot.name == name), None)
 
 
-async def wait_until_serving(here: Here, client: Client, before: ServiceInfo, *, anew: bool = True) -> None:
-    """Wait for a ready replica, and warn on timeout. With `anew`, the replicas in `before` do not count."""
-    old = {each.replica for each in before.locations} if anew else set()
+async def wait_until_serving(
+    context: CommandContext, client: Client, before: ServiceInfo, *, require_new: bool = True
+) -> None:
+    """Wait for a ready replica, and warn on timeout. `require_new` ignores the replicas in `before`."""
+    old = {item.replica for item in before.locations} if require_new else set()
 
-    def answers(now: ServiceInfo) -> bool:
-        replicas = {each.replica for each in now.locations}
-        return not now.active or bool(replicas and not replicas & old)
+    def is_serving(service: ServiceInfo) -> bool:
+        replicas = {item.replica for item in service.locations}
+        return not service.active or bool(replicas and not replicas & old)
 
-    # Failures on the way are no news: they may be what the restore has just mended.
-    if not answers(await until(lambda: client.get_service(before.name), answers, WAIT_S, 0.2)):
-        here.out.warn(
+    # Replica failures are ignored here, because they may be what the restore has just repaired.
+    if not is_serving(await poll_until(lambda: client.get_service(before.name), is_serving, WAIT_S, 0.2)):
+        context.out.warn(
             f"{before.name} is not ready yet. Run `colla why {before.name}` or `colla logs {before.name}` "
             "for details."
         )
 
 
-async def list_snapshots(here: Here, name: ServiceArgument) -> None:
+async def list_snapshots(context: CommandContext, name: ServiceArgument) -> None:
     """List the snapshots and branches of a service's volume, newest first.
 
     Snapshots are created every hour if the volume has changed, and before each update or restore. A branch
@@ -135,47 +157,47 @@ async def list_snapshots(here: Here, name: ServiceArgument) -> None:
     Examples:
         colla snapshot ls wiki
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         report = await client.get_volume(name)
-    if here.out.json:
-        here.out.answer({"snapshots": report.snapshots, "branches": report.branches})
+    if context.out.json:
+        context.out.print_json({"snapshots": report.snapshots, "branches": report.branches})
         return
     if not report.snapshots:
-        here.out.note(f"{name} has no snapshots yet. Create one with `colla snapshot create {name}`.")
+        context.out.note(f"{name} has no snapshots yet. Create one with `colla snapshot create {name}`.")
     else:
-        here.out.rows(
+        context.out.print_rows(
             report.snapshots,
             ("SNAPSHOT", "CREATED", "REASON", "VERSION", "SIZE"),
-            lambda one: (
-                one.name,
-                moment_text(one.at_s),
-                SNAPSHOT_REASONS[one.trigger],
-                str(one.version),
-                size_text(one.size_bytes),
+            lambda item: (
+                item.name,
+                format_time(item.at_s),
+                SNAPSHOT_REASONS[item.trigger],
+                str(item.version),
+                format_size(item.size_bytes),
             ),
         )
-    print_branches(here, report)
+    print_branches(context, report)
 
 
-def print_branches(here: Here, report: VolumeStatusResponse) -> None:
+def print_branches(context: CommandContext, report: VolumeStatusResponse) -> None:
     """Print a table of the volume's branches, if it has any."""
     if report.branches:
-        here.out.say("")
-        here.out.rows(
+        context.out.print_text("")
+        context.out.print_rows(
             report.branches,
             ("BRANCH", "CREATED", "REASON", "NODES", "SIZE", "EXPIRES"),
-            lambda one: (
-                one.name,
-                moment_text(one.at_s),
-                one.reason,
-                list_text(one.nodes),
-                size_text(one.size_bytes),
-                moment_text(one.expires_at_s) if one.expires_at_s else "never",
+            lambda item: (
+                item.name,
+                format_time(item.at_s),
+                item.reason,
+                format_list(item.nodes),
+                format_size(item.size_bytes),
+                format_time(item.expires_at_s) if item.expires_at_s else "never",
             ),
         )
 
 
-async def create_snapshot(here: Here, name: ServiceArgument) -> None:
+async def create_snapshot(context: CommandContext, name: ServiceArgument) -> None:
     """Create a snapshot of a service's volume while the service keeps running.
 
     The five newest manual snapshots are kept for up to four weeks, as far as the size limit for snapshots
@@ -184,17 +206,17 @@ async def create_snapshot(here: Here, name: ServiceArgument) -> None:
     Examples:
         colla snapshot create wiki
     """
-    async with here.client() as client:
-        with here.out.progress(f"{name}: creating a snapshot"):
+    async with context.open_client() as client:
+        with context.out.show_progress(f"{name}: creating a snapshot"):
             created = await client.create_snapshot(name)
     pending = f"The snapshot of {name} is still being stored. It will appear in `colla snapshot ls {name}`."
-    here.out.result(
+    context.out.print_result(
         created, f"Created snapshot {created.snapshot} of {name}." if created.snapshot else pending
     )
 
 
 async def restore_snapshot(
-    here: Here, named: StateArgument, at: AtOption = "", yes: YesOption = False
+    context: CommandContext, reference: StateArgument, at: AtOption = "", yes: YesOption = False
 ) -> None:
     """Restore a service's volume from a snapshot or a branch.
 
@@ -204,40 +226,45 @@ async def restore_snapshot(
         colla snapshot restore wiki@14:05
         colla snapshot restore wiki --at branch-2-40-9f3c
     """
-    name, at = split_state(named, at, required=True)
-    await confirm_and_restore(here, name, at, yes=yes)
+    name, at = split_state(reference, at, required=True)
+    await confirm_and_restore(context, name, at, yes=yes)
 
 
-async def confirm_and_restore(here: Here, name: str, source: str | Path, *, yes: bool) -> None:
+async def confirm_and_restore(context: CommandContext, name: str, source: str | Path, *, yes: bool) -> None:
     """Restore a volume after confirmation. `source` is a WHEN value or the path of a tar archive."""
-    async with here.client() as client:
+    async with context.open_client() as client:
         report = await client.get_volume(name)
-        state, words = ("", str(source)) if isinstance(source, Path) else chosen(report, source)
-        here.out.note(f"{name} will be restored from {words}. {_aside_text(_cut(report, state))}")
-        here.confirm("Restore it?", yes)
+        state, description = ("", str(source)) if isinstance(source, Path) else resolve_state(report, source)
+        context.out.note(
+            f"{name} will be restored from {description}. "
+            f"{_format_branch_notice(_find_snapshot(report, state))}"
+        )
+        context.confirm("Restore it?", yes)
         before = await client.get_service(name)
-        with here.out.progress(f"{name}: restoring"):
+        with context.out.show_progress(f"{name}: restoring"):
             if isinstance(source, Path):
-                done = await client.import_volume(name, source)
+                outcome = await client.import_volume(name, source)
             else:
-                done = await client.restore_volume(name, state)
-            await wait_until_serving(here, client, before)
-    if done.warning:
-        here.out.warn(done.warning)
-    secrets = f", including the secrets {list_text(done.secrets)}" if done.secrets else ""
+                outcome = await client.restore_volume(name, state)
+            await wait_until_serving(context, client, before)
+    if outcome.warning:
+        context.out.warn(outcome.warning)
+    secrets = f", including the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
     undo = (
-        f"\nTo undo this, run `colla snapshot restore {name}@{done.undo_snapshot}`."
-        if done.undo_snapshot
+        f"\nTo undo this, run `colla snapshot restore {name}@{outcome.undo_snapshot}`."
+        if outcome.undo_snapshot
         else ""
     )
-    here.out.result(done, f"Restored {name} from {words}{secrets}.{undo}")
+    context.out.print_result(outcome, f"Restored {name} from {description}{secrets}.{undo}")
 
 
 async def clone_snapshot(
-    here: Here,
-    named: StateArgument,
+    context: CommandContext,
+    reference: StateArgument,
     at: AtOption = "",
-    called: Annotated[str, typer.Option("--name", help="The name of the clone. Default: SERVICE-old.")] = "",
+    clone_name: Annotated[
+        str, typer.Option("--name", help="The name of the clone. Default: SERVICE-old.")
+    ] = "",
 ) -> None:
     """Run a snapshot or a branch as a separate service, to look at it or copy data from it.
 
@@ -248,34 +275,36 @@ async def clone_snapshot(
         colla snapshot clone wiki@yesterday
         colla snapshot clone wiki@branch-2-40-9f3c
     """
-    name, at = split_state(named, at)
-    async with here.client() as client:
-        state, words = chosen(await client.get_volume(name), at) if at else ("", "the current volume")
-        with here.out.progress(f"{name}: cloning {words}"):
-            beside = await client.get_service((await client.clone_volume(name, state, called)).name)
-            await wait_until_serving(here, client, beside, anew=False)
-    here.out.note(f"Cloned {name} as {beside.name}. Remove the clone with `colla rm {beside.name} --purge`.")
-    here.out.result(beside, beside.url)
+    name, at = split_state(reference, at)
+    async with context.open_client() as client:
+        state, description = (
+            resolve_state(await client.get_volume(name), at) if at else ("", "the current volume")
+        )
+        with context.out.show_progress(f"{name}: cloning {description}"):
+            clone = await client.get_service((await client.clone_volume(name, state, clone_name)).name)
+            await wait_until_serving(context, client, clone, require_new=False)
+    context.out.note(f"Cloned {name} as {clone.name}. Remove the clone with `colla rm {clone.name} --purge`.")
+    context.out.print_result(clone, clone.url)
 
 
-async def remove_snapshot(here: Here, named: StateArgument, yes: YesOption = False) -> None:
+async def remove_snapshot(context: CommandContext, reference: StateArgument, yes: YesOption = False) -> None:
     """Delete a snapshot or a branch permanently.
 
     Examples:
         colla snapshot rm wiki@branch-2-40-9f3c
     """
-    name, at = split_state(named, required=True)
-    async with here.client() as client:
-        state, words = chosen(await client.get_volume(name), at)
-        here.confirm(f"Delete {words} permanently?", yes)
+    name, at = split_state(reference, required=True)
+    async with context.open_client() as client:
+        state, description = resolve_state(await client.get_volume(name), at)
+        context.confirm(f"Delete {description} permanently?", yes)
         await client.remove_snapshot(name, state)
-    here.out.result({"removed": state}, f"Deleted {state} of {name}.")
+    context.out.print_result({"removed": state}, f"Deleted {state} of {name}.")
 
 
 async def rollback(
-    here: Here,
+    context: CommandContext,
     name: ServiceArgument,
-    data: Annotated[
+    with_volume: Annotated[
         bool, typer.Option("--with-volume", help="Also restore the volume to its state before the update.")
     ] = False,
     yes: YesOption = False,
@@ -288,25 +317,25 @@ async def rollback(
         colla rollback wiki
         colla rollback wiki --with-volume
     """
-    async with here.client() as client:
-        report = await client.get_volume(name) if data else None
-        if report and (cut := _cut(report, report.rollback_snapshot)):
-            here.out.note(
-                f"{name} will return to version {cut.version}, with its volume as of "
-                f"{moment_text(cut.at_s)}. "
-                f"{_aside_text(cut)}"
+    async with context.open_client() as client:
+        report = await client.get_volume(name) if with_volume else None
+        if report and (snapshot := _find_snapshot(report, report.rollback_snapshot)):
+            context.out.note(
+                f"{name} will return to version {snapshot.version}, with its volume as of "
+                f"{format_time(snapshot.at_s)}. "
+                f"{_format_branch_notice(snapshot)}"
             )
-            here.confirm("Roll back both?", yes)
+            context.confirm("Roll back both?", yes)
         before = await client.get_service(name)
-        with here.out.progress(f"{name}: rolling back"):
-            done = await client.rollback(name, restore_volume=data)
-            await wait_until_serving(here, client, before)
-    if done.warning:
-        here.out.warn(done.warning)
+        with context.out.show_progress(f"{name}: rolling back"):
+            outcome = await client.rollback(name, restore_volume=with_volume)
+            await wait_until_serving(context, client, before)
+    if outcome.warning:
+        context.out.warn(outcome.warning)
     volume = " Its volume is unchanged." if before.specification.volume else ""
-    if data:
+    if with_volume:
         volume = (
             " Its volume is restored too.\nTo see the later writes, run `colla snapshot clone "
-            f"{name}@{done.branch}`."
+            f"{name}@{outcome.branch}`."
         )
-    here.out.result(done, f"Rolled back {name} to version {done.version}.{volume}")
+    context.out.print_result(outcome, f"Rolled back {name} to version {outcome.version}.{volume}")

@@ -8,16 +8,24 @@ import typer
 from msgspec.structs import replace
 
 from colla.api.types import AccessTokenInfo, TokenCreateRequest
-from colla.cli.command import Here, understood
+from colla.cli.command import CommandContext, parse_option
 from colla.cli.completion import complete_services
-from colla.cli.output import list_text, moment_text, parse_duration, qr_text, short_id, stored_on_text
+from colla.cli.contribution import STORED_LAN_PREFIX
+from colla.cli.output import (
+    format_list,
+    format_qr_code,
+    format_stored_on,
+    format_time,
+    parse_duration,
+    shorten_id,
+)
 from colla.client.client import Client
 
-ALL = "all services"
+ALL_SERVICES = "all services"
 
 
 async def create_token(
-    here: Here,
+    context: CommandContext,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The person or device that the token is for.")],
     services: Annotated[
         list[str] | None,
@@ -30,7 +38,7 @@ async def create_token(
     expires: Annotated[
         str, typer.Option("--expires", metavar="DURATION", help="How long it is valid, at most one year.")
     ] = "90d",
-    door: Annotated[
+    lan_gateway: Annotated[
         bool,
         typer.Option(
             "--lan-gateway/--no-lan-gateway",
@@ -47,66 +55,73 @@ async def create_token(
         colla token create grandma photos calendar --expires 2w
     """
     request = TokenCreateRequest(
-        name, tuple(services or ()), understood(parse_duration, expires, "--expires")
+        name, tuple(services or ()), parse_option(parse_duration, expires, "--expires")
     )
-    async with here.client() as client:
+    async with context.open_client() as client:
         for service in request.services:
             await client.get_service(service)  # A mistyped name must fail before the gateway opens.
-        if door:
-            await _open_door(here, client)
-        answer = await client.create_token(request)
-    if not answer.link:
-        here.out.warn(
+        if lan_gateway:
+            await _enable_lan_gateway(context, client)
+        response = await client.create_token(request)
+    if not response.link:
+        context.out.warn(
             "Phones cannot reach this node, because it is not a LAN gateway. The password works "
             "on every node "
             "that is one. To make this node one, run `colla node contribute --gateway lan:8642`."
         )
-    if here.out.json:
-        here.out.answer(answer)
+    if context.out.json:
+        context.out.print_json(response)
         return
-    given = answer.token
-    here.out.note(
-        f"The token for {given.name} can access {list_text(given.services, ALL)} on your behalf until "
-        f"{moment_text(given.expires_at_s)}. It is shown only once. Keep it secret."
+    token = response.token
+    context.out.note(
+        f"The token for {token.name} can access {format_list(token.services, ALL_SERVICES)} on your "
+        "behalf until "
+        f"{format_time(token.expires_at_s)}. It is shown only once. Keep it secret."
     )
-    if answer.link and here.out.terminal:
-        here.out.verbatim(qr_text(answer.link))
-    link = [("scan or open", answer.link)] if answer.link else []
-    here.out.pairs([*link, ("password", answer.password), *answer.addresses.items()])
-    here.out.note("In an app such as a calendar, enter the service's URL, any user name, and this password.")
+    if response.link and context.out.is_terminal:
+        context.out.print_verbatim(format_qr_code(response.link))
+    link = [("scan or open", response.link)] if response.link else []
+    context.out.print_pairs([*link, ("password", response.password), *response.addresses.items()])
+    context.out.note(
+        "In an app such as a calendar, enter the service's URL, any user name, and this password."
+    )
 
 
-async def _open_door(here: Here, client: Client) -> None:
+async def _enable_lan_gateway(context: CommandContext, client: Client) -> None:
     node = await client.get_node()
     question = "Let devices on this LAN reach public services, and other services with an access token?"
-    if not node.contribution.gateway and here.out.ask(question, default=True):
-        await client.contribute(replace(node.contribution, gateway=f"home:{node.gateway.rpartition(':')[2]}"))
-        here.out.note(
+    if not node.contribution.gateway and context.out.ask_yes_no(question, default=True):
+        await client.contribute(
+            replace(node.contribution, gateway=f"{STORED_LAN_PREFIX}{node.gateway.rpartition(':')[2]}")
+        )
+        context.out.note(
             "This node is now a LAN gateway. Turn this off with `colla node contribute --gateway none`."
         )
 
 
 async def list_tokens(
-    here: Here,
-    every: Annotated[bool, typer.Option("--all", help="Include expired and revoked tokens.")] = False,
+    context: CommandContext,
+    include_all: Annotated[bool, typer.Option("--all", help="Include expired and revoked tokens.")] = False,
 ) -> None:
     """List the access tokens of the group.
 
     Examples:
         colla token ls --all
     """
-    async with here.client() as client:
-        found = [one for one in await client.list_tokens() if every or one.status == "valid"]
-    here.out.rows(found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY"), _row)
+    async with context.open_client() as client:
+        found = [item for item in await client.list_tokens() if include_all or item.status == "valid"]
+    context.out.print_rows(
+        found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY"), _format_row
+    )
 
 
-def _row(one: AccessTokenInfo) -> tuple[str, ...]:
-    opens = list_text(one.services, ALL)
-    return short_id(one.id), one.name, one.status, opens, moment_text(one.expires_at_s), one.member
+def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
+    services = format_list(item.services, ALL_SERVICES)
+    return shorten_id(item.id), item.name, item.status, services, format_time(item.expires_at_s), item.member
 
 
 async def revoke_token(
-    here: Here,
+    context: CommandContext,
     which: Annotated[
         str, typer.Argument(metavar="TOKEN", help="The token's ID, or its name if it is yours.")
     ],
@@ -116,6 +131,8 @@ async def revoke_token(
     Examples:
         colla token revoke my-phone
     """
-    async with here.client() as client:
-        answer = await client.revoke_token(which)
-    here.out.result(answer, f"Revoked the token for {answer.name}. {stored_on_text(answer.durable_nodes)}")
+    async with context.open_client() as client:
+        response = await client.revoke_token(which)
+    context.out.print_result(
+        response, f"Revoked the token for {response.name}. {format_stored_on(response.durable_nodes)}"
+    )

@@ -1,8 +1,7 @@
 """Commands that start a node: `colla group create`, `colla join` and `colla up`.
 
-The only commands that import the node, each when it runs.
-
-Invariant: whoever founds or joins ends with a node that runs and a folder that is whole, or with nothing.
+These are the only commands that import `colla.node`, and they do so lazily. Creating or joining a group
+either ends with a running node and a complete group directory, or leaves nothing new behind.
 """
 
 from __future__ import annotations
@@ -27,35 +26,35 @@ import typer
 from colla.api.paths import LOG_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import offer_autostart
-from colla.cli.command import Here, until, wait_for_end
-from colla.cli.contributing import (
-    Gives,
+from colla.cli.command import CommandContext, poll_until, wait_for_exit
+from colla.cli.contribution import (
+    ContributionOptions,
+    apply_contribution_options,
     ask_contribution,
-    decide,
-    describe,
-    inspect_node,
-    reasonable,
-    tell_of_sandbox,
+    build_default_contribution,
+    describe_contribution,
+    inspect_host,
+    warn_about_sandbox,
 )
-from colla.cli.output import cores_text
-from colla.cli.use import page_url, show_page
+from colla.cli.output import format_cores
+from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
 from colla.client.client import Client
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
 
 START_TIMEOUT_S = 40.0
 JOIN_TIMEOUT_S = 600.0
-"""Time for a line to go back through a chat."""
+"""This is long enough for the user to send a connect-back code through a chat."""
 STOP_TIMEOUT_S = 20.0
-END_TIMEOUT_S = 10.0
-START_ERRORS = "start.err"
-"""What a node that starts in the background says on stderr: why it could not."""
+TERMINATE_TIMEOUT_S = 10.0
+START_ERRORS_FILE = "start.err"
+"""The file that receives the stderr of a node started in the background, with the reason if it failed."""
 ERROR_CHARACTERS_MAX = 2000
-ROOM_BYTES_MIN = 1024 * 1024
+FREE_BYTES_MIN = 1024 * 1024
 
 
 class ElectionName(enum.StrEnum):
-    """The two elections."""
+    """The algorithms that can elect the master of a service."""
 
     HASHING = "hashing"
     CONTENTION = "contention"
@@ -99,8 +98,8 @@ LanOption = Annotated[
 ]
 
 
-class GroupHere(msgspec.Struct, frozen=True):
-    """One group that this computer is in. What only its node knows is empty while that does not run."""
+class LocalGroupStatus(msgspec.Struct, frozen=True):
+    """One group of this computer. The fields after `running` are empty while its node is stopped."""
 
     name: str
     directory: str
@@ -111,24 +110,24 @@ class GroupHere(msgspec.Struct, frozen=True):
     port: int = 0
 
 
-async def look(directory: Path) -> GroupHere:
-    """What can be said of this group now."""
+async def read_group_status(directory: Path) -> LocalGroupStatus:
+    """Return the status of the group in `directory`, querying its node if that is running."""
     try:
         async with Client(directory) as client:
             node = await client.get_node()
     except CollaError as error:
         if error.code != "not_running":
             raise
-        return GroupHere(directory.name, str(directory), False)
-    return GroupHere(
+        return LocalGroupStatus(directory.name, str(directory), False)
+    return LocalGroupStatus(
         directory.name, str(directory), True, node.name, node.member_name, node.gateway, node.port
     )
 
 
 async def create(
-    here: Here,
+    context: CommandContext,
     name: Annotated[str, typer.Argument(help="The group name: lowercase letters, digits and hyphens.")],
-    gives: Gives,
+    options: ContributionOptions,
     election: Annotated[
         ElectionName,
         typer.Option(
@@ -141,7 +140,7 @@ async def create(
         ),
     ] = ElectionName.HASHING,
     member: MemberOption = None,
-    host: NodeNameOption = None,
+    node_name: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
@@ -160,45 +159,49 @@ async def create(
     """
     from colla.node.group_directory import create_group
 
-    mine = inspect_node(here.home)
-    asks = here.out.can_ask and not gives.says_something
-    contribution = ask_contribution(here.out, mine) if asks else decide(gives, reasonable(mine), mine)
+    resources = inspect_host(context.home)
+    is_interactive = context.out.can_ask and not options.is_specified
+    contribution = (
+        ask_contribution(context.out, resources)
+        if is_interactive
+        else apply_contribution_options(options, build_default_contribution(resources), resources)
+    )
     directory = create_group(
-        here.home,
+        context.home,
         name,
         election.value,
-        member or _login_name(),
-        host or _node_name(),
+        member or _get_default_member_name(),
+        node_name or _get_default_node_name(),
         contribution,
         port,
         gateway_port,
         lan,
     )
     if not up:
-        _say_ready(here, directory, None, contribution)
+        _print_node_ready(context, directory, None, contribution)
         return
     try:
-        with here.out.progress(f"starting the node for {name}"):
+        with context.out.show_progress(f"starting the node for {name}"):
             node = await start_in_background(directory)
     except BaseException:
-        # Nobody else knows of this group yet.
-        await _stop(directory)
+        # No other node knows this group yet, so it is safe to delete.
+        await _stop_node(directory)
         shutil.rmtree(directory, ignore_errors=True)
         raise
-    if not gives.says_something:
-        offer_autostart(here, directory)
-    _say_ready(here, directory, node, contribution)
+    if not options.is_specified:
+        offer_autostart(context, directory)
+    _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
-        await tell_of_sandbox(here.out, client, contribution)
-        await show_page(here, client, page_url(node.gateway))
+        await warn_about_sandbox(context.out, client, contribution)
+        await open_dashboard_in_browser(context, client, build_dashboard_url(node.gateway))
 
 
 async def join(
-    here: Here,
-    gives: Gives,
+    context: CommandContext,
+    options: ContributionOptions,
     words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TOKEN")] = None,
     member: MemberOption = None,
-    host: NodeNameOption = None,
+    node_name: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
@@ -227,47 +230,47 @@ async def join(
             "for a new one.",
         )
     if sys.stdin.isatty():
-        here.out.note("Paste the invite, then press Enter:")
+        context.out.note("Paste the invite, then press Enter:")
     text = extract_join_token(sys.stdin)
-    mine = inspect_node(here.home)
-    if gives.says_something or here.out.json or not _turn_to_person():
-        contribution = decide(gives, NO_CONTRIBUTION, mine)
+    resources = inspect_host(context.home)
+    if options.is_specified or context.out.json or not _attach_terminal():
+        contribution = apply_contribution_options(options, NO_CONTRIBUTION, resources)
     else:
-        contribution = ask_contribution(here.out, mine)
-    before = list_group_directories(here.home)
+        contribution = ask_contribution(context.out, resources)
+    before = list_group_directories(context.home)
     directory = prepare_join(
-        here.home,
+        context.home,
         text,
-        member or _login_name(),
-        host or _node_name(),
+        member or _get_default_member_name(),
+        node_name or _get_default_node_name(),
         contribution,
         port,
         gateway_port,
         lan,
-        _agreed_external_relay(here, text, external_relay),
+        _confirm_external_relay(context, text, external_relay),
     )
     try:
         text = f"joining {directory.name}"
-        with here.out.progress(text) as progress:
+        with context.out.show_progress(text) as progress:
             await start_in_background(directory)
             node = await _wait_until_joined(
-                here, directory, timeout, lambda why: progress.update(f"{text}: {why}")
+                context, directory, timeout, lambda why: progress.update(f"{text}: {why}")
             )
     except BaseException:
-        # An attempt that was cut off earlier may have been granted: its keys are not thrown away.
-        await _stop(directory)
+        # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
+        await _stop_node(directory)
         if directory not in before:
             shutil.rmtree(directory, ignore_errors=True)
         raise
-    if not gives.says_something:
-        offer_autostart(here, directory)
-    _say_ready(here, directory, node, contribution)
+    if not options.is_specified:
+        offer_autostart(context, directory)
+    _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
-        await tell_of_sandbox(here.out, client, contribution)
+        await warn_about_sandbox(context.out, client, contribution)
 
 
-def _turn_to_person() -> bool:
-    """Whether somebody can answer questions. After a ticket from a pipe, their terminal becomes the input."""
+def _attach_terminal() -> bool:
+    """Return whether prompts are possible. If the token was piped in, reopen stdin on the terminal."""
     if not sys.stdin.isatty() and sys.stdout.isatty():
         try:
             sys.stdin = Path("/dev/tty").open()  # noqa: SIM115 (for as long as the command runs)
@@ -276,39 +279,41 @@ def _turn_to_person() -> bool:
     return sys.stdin.isatty()
 
 
-def _agreed_external_relay(here: Here, join_token: str, agreed: bool | None) -> str:
-    """The ticket's introducer, if the person wants it; where nobody can answer, nobody does."""
+def _confirm_external_relay(context: CommandContext, join_token: str, agreed: bool | None) -> str:
+    """Return the URL of the token's external relay if the user consents, and otherwise an empty string."""
     from colla.node.group_directory import read_external_relay
 
     url = read_external_relay(join_token)
-    if url and agreed is None and not here.out.json and _turn_to_person():
-        here.out.note(f"This invite offers the external relay {url}, which is not part of the group.")
-        here.out.note(
+    if url and agreed is None and not context.out.json and _attach_terminal():
+        context.out.note(f"This invite offers the external relay {url}, which is not part of the group.")
+        context.out.note(
             "The relay would see your addresses and the timing and size of your traffic, but not its content."
         )
-        agreed = here.out.ask("Use it?", default=False)
+        agreed = context.out.ask_yes_no("Use it?", default=False)
     return url if agreed else ""
 
 
 async def _wait_until_joined(
-    here: Here, directory: Path, timeout_s: float, tell: Callable[[str], None]
+    context: CommandContext, directory: Path, timeout_s: float, on_error: Callable[[str], None]
 ) -> LocalNodeInfo:
     shown = ""
 
-    def settled(report: LocalNodeInfo) -> bool:
+    def is_settled(report: LocalNodeInfo) -> bool:
         nonlocal shown
         if report.connect_back and report.connect_back.code != shown:
             shown = report.connect_back.code
-            say = here.out.warn if here.out.json else here.out.note
-            say(f"The group is not reachable yet. {report.connect_back.reason}")
-            say("Leave this command running, and send the following line to the person who invited you:")
-            (here.out.warn if here.out.json else here.out.verbatim_note)(shown)
+            print_notice = context.out.warn if context.out.json else context.out.note
+            print_notice(f"The group is not reachable yet. {report.connect_back.reason}")
+            print_notice(
+                "Leave this command running, and send the following line to the person who invited you:"
+            )
+            (context.out.warn if context.out.json else context.out.note_verbatim)(shown)
         if report.join_error:
-            tell(report.join_error)
+            on_error(report.join_error)
         return report.joined or bool(report.join_error and not report.join_retrying)
 
     async with Client(directory) as client:
-        node = await until(client.get_node, settled, timeout_s)
+        node = await poll_until(client.get_node, is_settled, timeout_s)
     if node.joined:
         return node
     if node.join_error and not node.join_retrying:
@@ -325,49 +330,54 @@ async def _wait_until_joined(
     )
 
 
-async def _stop(directory: Path) -> None:
-    """Stop the node of this folder, if one runs."""
+async def _stop_node(directory: Path) -> None:
+    """Stop the node of the group directory `directory`, if it is running."""
     with suppress(CollaError):
         async with Client(directory) as client:
             pid = (await client.get_node()).pid
             await client.shut_down()
-            await wait_for_end(pid, STOP_TIMEOUT_S)
+            await wait_for_exit(pid, STOP_TIMEOUT_S)
 
 
-def kill(directory: Path, pid: int, *, keep_replicas: bool) -> None:
-    """Kill a node that hangs, and what it runs unless that shall be kept."""
+def kill_hung_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
+    """Kill the node process `pid` of a group directory, and its replicas unless `keep_replicas` is set."""
     from colla.node.shutdown import kill_node
 
     kill_node(directory.absolute(), pid, keep_replicas=keep_replicas)
 
 
-def _say_ready(here: Here, directory: Path, node: LocalNodeInfo | None, contribution: Contribution) -> None:
-    out = here.out
+def _print_node_ready(
+    context: CommandContext, directory: Path, node: LocalNodeInfo | None, contribution: Contribution
+) -> None:
+    out = context.out
     if out.json:
-        out.answer(node if node is not None else {"directory": str(directory)})
+        out.print_json(node if node is not None else {"directory": str(directory)})
         return
     if node is None:
-        out.say(f"Created the group {directory.name} in {directory}. Start its node with `colla up -d`.")
+        out.print_text(
+            f"Created the group {directory.name} in {directory}. Start its node with `colla up -d`."
+        )
         return
-    out.say(f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name}).")
-    gives = dict(describe(contribution))
+    out.print_text(
+        f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name})."
+    )
+    settings = dict(describe_contribution(contribution))
     if contribution == NO_CONTRIBUTION:
         out.note("It contributes nothing. You can change this with `colla node contribute`.")
     else:
         out.note(
-            f"It contributes {cores_text(contribution.cpus)}, {gives['memory']} of memory and "
-            f"{gives['disk']} of "
-            f"disk (environments: {gives['environments']}). You can change this with `colla node contribute`."
+            f"It contributes {format_cores(contribution.cpus)}, {settings['memory']} of memory and "
+            f"{settings['disk']} of "
+            f"disk (environments: {settings['environments']}). You can change this with `colla node "
+            "contribute`."
         )
-    out.note(f"The dashboard is at {page_url(node.gateway)} (`colla dashboard`).")
+    out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
     out.note("Next, run `colla invite` or `colla deploy`.")
 
 
 async def up(
-    here: Here,
-    background: Annotated[
-        bool, typer.Option("--detach", "-d", help="Run the node in the background.")
-    ] = False,
+    context: CommandContext,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Run the node in the background.")] = False,
     quiet: Annotated[bool, typer.Option("--quiet", help="Write the log only to its file.")] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log debug messages too.")] = False,
 ) -> None:
@@ -375,44 +385,43 @@ async def up(
 
     Without --detach, the node runs in the foreground and shuts down cleanly on Ctrl-C. It reattaches to
     replicas that kept running while it was stopped. With --detach and without --group, the nodes of all
-    groups
-    on this computer start.
+    groups on this computer start.
 
     Examples:
         colla up
         colla up -d
     """
-    if background:
-        await _start_all(here)
+    if detach:
+        await _start_all(context)
         return
-    directory = here.directory()
-    await _refuse_second(directory)
-    words = [("--quiet", quiet), ("--verbose", verbose), ("--json", here.out.json)]
-    # The node takes this process's place: it needs none of the command line's libraries.
+    directory = context.find_group_directory()
+    await _check_not_running(directory)
+    words = [("--quiet", quiet), ("--verbose", verbose), ("--json", context.out.json)]
+    # The node replaces this process, so that the CLI's libraries do not stay in memory.
     line = [sys.executable, "-m", "colla.node", str(directory), *(word for word, wanted in words if wanted)]
     os.execv(sys.executable, line)
 
 
-async def _start_all(here: Here) -> None:
-    """Start what does not run yet of the named group, or of all; one that runs is no fault when there are
-    several.
-    """
-    wanted = here.directories()
-    stopped = [directory for directory in wanted if not (await look(directory)).running]
+async def _start_all(context: CommandContext) -> None:
+    """Start the stopped nodes of the selected groups. It is an error only if all of them already run."""
+    directories = context.find_group_directories()
+    stopped = [directory for directory in directories if not (await read_group_status(directory)).running]
     if not stopped:
-        await _refuse_second(wanted[0])
+        await _check_not_running(directories[0])
     nodes = []
     for directory in stopped:
-        with here.out.progress(f"starting the node for {directory.name}"):
+        with context.out.show_progress(f"starting the node for {directory.name}"):
             nodes.append(await start_in_background(directory))
-    if here.out.json:
-        here.out.answer(nodes[0] if len(wanted) == 1 else nodes)
+    if context.out.json:
+        context.out.print_json(nodes[0] if len(directories) == 1 else nodes)
         return
     for node in nodes:
-        here.out.say(f"The node {node.name} is running in the group {node.group_name} (process {node.pid}).")
+        context.out.print_text(
+            f"The node {node.name} is running in the group {node.group_name} (process {node.pid})."
+        )
 
 
-async def _refuse_second(directory: Path) -> None:
+async def _check_not_running(directory: Path) -> None:
     try:
         async with Client(directory) as client:
             pid = (await client.get_node()).pid
@@ -427,46 +436,47 @@ async def _refuse_second(directory: Path) -> None:
 
 
 async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_S) -> LocalNodeInfo:
-    """Start the node of this folder as a process of its own, and wait until its API answers.
+    """Start the node of a group directory as a detached process, and wait until its API responds.
 
-    Raises `CollaError`: what the node said when it could not start, or `timeout`.
+    Raises:
+        CollaError: The node's own start-up error, `start_failed` or `timeout`.
     """
-    errors = directory / START_ERRORS
+    errors = directory / START_ERRORS_FILE
     process = _spawn(directory, errors)
     deadline = time.monotonic() + timeout_s
 
-    async def ask() -> LocalNodeInfo | None:
+    async def fetch_node() -> LocalNodeInfo | None:
         try:
             async with Client(directory) as client:
                 return await client.get_node()
         except CollaError:
             return None
 
-    def settled(report: LocalNodeInfo | None) -> bool:
+    def is_settled(report: LocalNodeInfo | None) -> bool:
         return report is not None or process.poll() is not None
 
     try:
-        report = await until(ask, settled, deadline - time.monotonic())
+        report = await poll_until(fetch_node, is_settled, deadline - time.monotonic())
     except BaseException:
-        _end(process)
+        _terminate(process)
         raise
     if report is not None:
         return report
     if process.poll() is None:
-        _end(process)
+        _terminate(process)
         raise CollaError(
             "timeout",
             f"The node did not start within {timeout_s:.0f} s.",
             f"See its log: {directory / LOG_NAME}",
         )
-    raise _start_error(errors, process.returncode)
+    raise _read_start_error(errors, process.returncode)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """End a node that is not up yet; blocking, since whoever interrupts waits for nothing else."""
+def _terminate(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a node that is still starting, and kill it if necessary. Blocks until it has exited."""
     process.terminate()
     try:
-        process.wait(END_TIMEOUT_S)
+        process.wait(TERMINATE_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -485,34 +495,34 @@ def _spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
         )
 
 
-def _start_error(errors: Path, code: int) -> CollaError:
+def _read_start_error(errors: Path, code: int) -> CollaError:
     text = errors.read_text("utf-8", "replace").strip()
-    if not text and shutil.disk_usage(errors.parent).free < ROOM_BYTES_MIN:
-        # What it said went the way of all that is written there.
+    if not text and shutil.disk_usage(errors.parent).free < FREE_BYTES_MIN:
+        # The node could not even write its error message.
         return disk_full_error(errors.parent)
     last = text.splitlines()[-1] if text else "no error message"
     try:
-        said = msgspec.json.decode(last, type=ApiError)
+        error = msgspec.json.decode(last, type=ApiError)
     except msgspec.DecodeError:
         return CollaError(
             "start_failed",
             f"The node exited with code {code}: {last[-ERROR_CHARACTERS_MAX:]}",
             "Run `colla up --verbose` to see its full output.",
         )
-    return CollaError(said.code, said.message[:ERROR_CHARACTERS_MAX], said.hint)
+    return CollaError(error.code, error.message[:ERROR_CHARACTERS_MAX], error.hint)
 
 
-def _login_name() -> str:
+def _get_default_member_name() -> str:
     try:
-        return label(getpass.getuser(), "member")
+        return make_valid_name(getpass.getuser(), "member")
     except (OSError, KeyError):
         return "member"
 
 
-def _node_name() -> str:
-    return label(socket.gethostname().partition(".")[0], "node")
+def _get_default_node_name() -> str:
+    return make_valid_name(socket.gethostname().partition(".")[0], "node")
 
 
-def label(text: str, otherwise: str) -> str:
-    """A name as the group allows it, made from any text; `otherwise` where nothing is left."""
-    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or otherwise
+def make_valid_name(text: str, fallback: str) -> str:
+    """Convert `text` to a valid name (a DNS label), or return `fallback` if no character is usable."""
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback

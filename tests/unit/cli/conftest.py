@@ -1,4 +1,4 @@
-"""A node that gives canned answers over a real Unix socket, and the command line in this process."""
+"""Fixtures: a fake node with canned responses on a real Unix socket, and an in-process CLI runner."""
 
 from __future__ import annotations
 
@@ -18,37 +18,35 @@ from aiohttp import web
 from typer.testing import CliRunner, Result
 
 from colla.api import types
-from colla.cli.app import program
+from colla.cli.app import build_cli
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.public_json import encode_public
 
-app = program()
+app = build_cli()
 TOKEN = "the-token"
-Answer = Callable[[bytes], Any]
+Responder = Callable[[bytes], Any]
 
 
 class FakeNode:
-    """Answers what was set for (method, path); the last answer of several is repeated. Keeps what
-    was asked.
-    """
+    """Serves canned responses for each method and path, repeating the last one, and records all requests."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.asked: list[tuple[str, str, Any]] = []
-        self._answers: dict[tuple[str, str], list[Any]] = {
+        self.requests: list[tuple[str, str, Any]] = []
+        self._responses: dict[tuple[str, str], list[Any]] = {
             ("GET", "environments"): [()],
             ("POST", "placement-check"): [types.EmptyResponse()],
         }
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
 
-    def answer(self, route: str, *answers: Any) -> FakeNode:
+    def respond(self, route: str, *responses: Any) -> FakeNode:
         method, path = route.split(" ")
-        self._answers[method, path] = list(answers)
+        self._responses[method, path] = list(responses)
         return self
 
     def bodies(self, route: str) -> list[Any]:
-        return [body for method, path, body in self.asked if f"{method} {path}" == route]
+        return [body for method, path, body in self.requests if f"{method} {path}" == route]
 
     def start(self) -> FakeNode:
         self._thread.start()
@@ -77,17 +75,17 @@ class FakeNode:
         assert request.headers[types.TOKEN_HEADER] == TOKEN
         path = request.path.removeprefix(f"/{types.API_VERSION}/")
         raw = await request.read()
-        self.asked.append((request.method, path, json.loads(raw) if raw else None))
-        answers = self._answers.get((request.method, path))
-        if not answers:
+        self.requests.append((request.method, path, json.loads(raw) if raw else None))
+        responses = self._responses.get((request.method, path))
+        if not responses:
             return _json(types.ApiError("not_found", f"Nothing is at {path}.", "A hint."), 404)
-        answer = answers.pop(0) if len(answers) > 1 else answers[0]
-        if isinstance(answer, types.ApiError):
-            return _json(answer, 400)
+        response = responses.pop(0) if len(responses) > 1 else responses[0]
+        if isinstance(response, types.ApiError):
+            return _json(response, 400)
         if path == "node/events" or path.endswith(("/follow", "/logs")):
-            lines = b"".join(encode_public(each) + b"\n" for each in answer)
+            lines = b"".join(encode_public(each) + b"\n" for each in response)
             return web.Response(body=lines, content_type="application/x-ndjson")
-        return _json(answer)
+        return _json(response)
 
 
 def _json(value: Any, status: int = 200) -> web.Response:
@@ -104,34 +102,36 @@ NODE = types.LocalNodeInfo(
 
 @dataclass
 class Samples:
-    """Answers as a node of a small group would give them."""
+    """Sample API responses for a small group."""
 
     node: types.LocalNodeInfo = NODE
     nodes: tuple[types.NodeSummary, ...] = field(
         default_factory=lambda: (
-            host("nas", "aa" * 32, me=True),
-            host("vps", "dd" * 32, path="direct", rtt_ms=12.4),
-            host("old", "ee" * 32, status="offline"),
+            make_node_summary("nas", "aa" * 32, me=True),
+            make_node_summary("vps", "dd" * 32, path="direct", rtt_ms=12.4),
+            make_node_summary("old", "ee" * 32, status="offline"),
         )
     )
 
-    def service(self, name: str = "blog", *places: str, **changes: Any) -> types.ServiceInfo:
+    def service(self, name: str = "blog", *nodes: str, **changes: Any) -> types.ServiceInfo:
         report = types.ServiceInfo(
             id="11" * 16, name=name, owner="ana", active=True, desired_replicas=3, version=1,
-            object="22" * 32, object_bytes=2048, specification=types.Specification(name, "static"), url=f"http://{name}.localhost:8642/",
-            master="vps", locations=tuple(types.ReplicaLocationInfo(f"{place}-1", place * 16, place) for place in places),
+            object="22" * 32, object_bytes=2048, specification=types.Specification(name, "static"),
+            url=f"http://{name}.localhost:8642/", master="vps",
+            locations=tuple(types.ReplicaLocationInfo(f"{node}-1", node * 16, node) for node in nodes),
         )  # fmt: skip
         return msgspec.structs.replace(report, **changes)
 
     def line(self, node: str, text: str) -> types.ServiceLogLine:
-        """What a replica on the computer called `node` wrote."""
+        """Return a log line from a replica on `node`."""
         return types.ServiceLogLine(node, f"{node}-1", 1, 0.0, "stdout", text)
 
 
-def host(name: str, node: str, **changes: Any) -> types.NodeSummary:
+def make_node_summary(name: str, node: str, **changes: Any) -> types.NodeSummary:
     report = types.NodeSummary(
-        node=node, name=name, member="ana", status="online", me=False, since_s=0.0, agents=("user", "executor"),
-        environments=("static",), draining=False, paused=False, cpus=1.5, memory_bytes=1 << 30, disk_bytes=0, labels={},
+        node=node, name=name, member="ana", status="online", me=False, since_s=0.0,
+        agents=("user", "executor"), environments=("static",), draining=False, paused=False,
+        cpus=1.5, memory_bytes=1 << 30, disk_bytes=0, labels={},
     )  # fmt: skip
     return msgspec.structs.replace(report, **changes)
 
@@ -143,7 +143,7 @@ def samples() -> Samples:
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    """A home with the group `club`. Not in pytest's folder: the path of a socket has to be short."""
+    """Yield a data directory with the group `club`. pytest's own paths are too long for a Unix socket."""
     path = Path(tempfile.mkdtemp(prefix="colla-cli-"))
     make_group(path, "club")
     yield path
@@ -161,20 +161,23 @@ def make_group(home: Path, name: str) -> Path:
 
 @pytest.fixture
 def node(home: Path, samples: Samples) -> Iterator[FakeNode]:
-    fake = FakeNode(home / "club").answer("GET node", samples.node).answer("GET nodes", samples.nodes)
+    fake = FakeNode(home / "club").respond("GET node", samples.node).respond("GET nodes", samples.nodes)
     yield fake.start()
     fake.stop()
 
 
 @pytest.fixture
 def make_node() -> Callable[[Path], FakeNode]:
-    """A node for another folder; the test starts and stops it."""
+    """Return a factory of fake nodes for other directories. The test starts and stops them."""
     return FakeNode
 
 
 @pytest.fixture
 def colla(home: Path) -> Callable[..., Result]:
-    """Run the command line: `colla("deploy", path)`; `terminal=True` makes it believe in a person."""
+    """Return a function that runs the CLI, as in `colla("deploy", path)`.
+
+    `terminal=True` fakes a terminal.
+    """
 
     def run(*words: object, terminal: bool = False, columns: int = 200, **options: Any) -> Result:
         env = {

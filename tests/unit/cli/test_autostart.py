@@ -1,4 +1,4 @@
-"""What is written so that the node starts with the computer. Nothing of it is run."""
+"""`colla node autostart`: the generated systemd and launchd files. The tests do not run them."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 from typer.testing import Result
 
 from colla.cli.autostart import offer_autostart, plan_autostart
-from colla.cli.command import Here
-from colla.cli.output import Output
+from colla.cli.command import CommandContext
+from colla.cli.output import CommandOutput
 
 DIRECTORY = Path("/home/ana/my data/club")
 
 
-def test_a_systemd_unit() -> None:
+def test_linux_gets_a_systemd_unit() -> None:
     plan = plan_autostart("linux", Path("/home/ana"), DIRECTORY, "/opt/50%/python")
     assert plan is not None
     ((path, content),) = plan.files.items()
@@ -28,7 +28,7 @@ def test_a_systemd_unit() -> None:
     assert plan.links == {"/home/ana/.config/systemd/user/default.target.wants/colla-club.service": path}
 
 
-def test_a_launchd_agent() -> None:
+def test_macos_gets_a_launchd_agent() -> None:
     plan = plan_autostart("darwin", Path("/Users/ana"), DIRECTORY, "/usr/bin/python3")
     assert plan is not None
     ((path, content),) = plan.files.items()
@@ -40,7 +40,7 @@ def test_a_launchd_agent() -> None:
     )
 
 
-def test_another_system_is_told_what_to_run() -> None:
+def test_other_platforms_have_no_plan() -> None:
     assert plan_autostart("win32", Path("C:/"), DIRECTORY, "python") is None
 
 
@@ -59,7 +59,7 @@ def test_files_are_written_and_removed(
     assert colla("node", "autostart", "--remove").exit_code == 0
 
 
-def test_on_another_system_the_command_says_so(
+def test_other_platforms_get_the_command_to_run(
     colla: Callable[..., Result], home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.platform", "win32")
@@ -87,16 +87,16 @@ def test_in_several_groups_all_start_unless_one_is_named(
 
 
 @pytest.mark.parametrize(
-    ("person", "typed", "written"), [(True, "\n", True), (True, "n\n", False), (False, "\n", False)]
+    ("interactive", "typed", "written"), [(True, "\n", True), (True, "n\n", False), (False, "\n", False)]
 )
-def test_it_is_offered_to_who_can_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, person: bool, typed: str, written: bool
+def test_autostart_is_offered_only_on_a_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interactive: bool, typed: str, written: bool
 ) -> None:
     keys = io.StringIO(typed)
-    keys.isatty = lambda: person
+    keys.isatty = lambda: interactive
     monkeypatch.setattr("sys.stdin", keys)
-    monkeypatch.setattr("colla.cli.autostart.SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setattr("colla.cli.autostart.SYSTEMD_RUNTIME_DIRECTORY", tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("FORCE_COLOR", "1")
-    offer_autostart(Here(tmp_path, None, Output()), tmp_path / "club")
+    offer_autostart(CommandContext(tmp_path, None, CommandOutput()), tmp_path / "club")
     assert any(tmp_path.rglob("*club*")) == written

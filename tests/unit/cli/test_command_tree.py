@@ -20,12 +20,12 @@ from typer.testing import Result
 import colla as colla_package
 from colla.api import types
 from colla.cli import FIRST_HELP, main
-from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, program
+from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, build_cli
 from colla.cli.wrapping import wrap_words
 from colla.model.service import VolumeSpec
 from colla.version import build_version, hash_sources
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 WRITTEN = types.ServiceChangeResponse("11" * 16, "wiki", 2)
 SNAPSHOT = types.SnapshotInfo("cut-abc123", 1e9, "manual", 1, 2048, 0)
 VOLUME = types.VolumeStatusResponse(
@@ -46,7 +46,7 @@ VOLUME = types.VolumeStatusResponse(
 
 def resolve(words: list[str]) -> tuple[Any, list[str]]:
     """Return the command that `words` name, and the remaining arguments."""
-    found: Any = typer.main.get_command(program(*words))
+    found: Any = typer.main.get_command(build_cli(*words))
     while hasattr(found, "commands"):
         named = bool(words) and words[0] in found.commands
         found, words = (found.commands[words[0]], words[1:]) if named else (found.commands["create"], words)
@@ -86,7 +86,7 @@ def test_every_command_has_examples_that_parse() -> None:
 def test_the_shell_completes_names(
     home: Path, node: Any, samples: Any, line: str, expected: list[str]
 ) -> None:
-    node.answer("GET services", [samples.service(name) for name in ("blog", "books", "shop")])
+    node.respond("GET services", [samples.service(name) for name in ("blog", "books", "shop")])
     variables = {
         "COLLA_HOME": str(home),
         "_COLLA_COMPLETE": "complete_bash",
@@ -105,7 +105,7 @@ def assert_wrapped(narrow: str, wide: str, width: int) -> None:
 
 @pytest.mark.parametrize("width", [30, 50, 80])
 def test_all_help_wraps_at_word_boundaries(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    root: Any = typer.main.get_command(program())
+    root: Any = typer.main.get_command(build_cli())
     for path in ("", *COMMAND_GROUPS, *COMMANDS, *ALIASES):
         command = root
         for name in path.split():
@@ -127,22 +127,22 @@ def test_the_first_help_wraps(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Ca
 @pytest.mark.parametrize("width", [30, 50, 90])
 @pytest.mark.parametrize("line", ["node ls", "status", "node contribute", "volume inspect wiki"])
 def test_tables_warnings_and_errors_wrap(
-    colla: Colla, node: Any, samples: Any, line: str, width: int
+    colla: RunColla, node: Any, samples: Any, line: str, width: int
 ) -> None:
     warning = "The gateway cannot bind its well-known port, because another process already listens there."
-    node.answer(
+    node.respond(
         "GET status", types.GroupStatusResponse(samples.node, samples.nodes, (samples.service(),), (warning,))
     )
-    node.answer("GET services/wiki/volume", VOLUME)
+    node.respond("GET services/wiki/volume", VOLUME)
     narrow, wide = (colla(*line.split(), terminal=True, columns=columns) for columns in (width, 200))
     assert_wrapped(without_colors(narrow.output), without_colors(wide.output), width)
 
 
-def test_text_to_copy_is_not_wrapped(colla: Colla, node: Any) -> None:
+def test_text_to_copy_is_not_wrapped(colla: RunColla, node: Any) -> None:
     token, secret = "colla1" + "a" * 60, "correct horse battery staple and more"
-    node.answer("POST invites", types.InviteResponse(token, "club", 2e9, 1))
-    node.answer("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": secret}))
-    node.answer("GET services/shop/secrets", ())
+    node.respond("POST invites", types.InviteResponse(token, "club", 2e9, 1))
+    node.respond("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": secret}))
+    node.respond("GET services/shop/secrets", ())
     assert f"echo {token} | colla join\n" in colla("invite", terminal=True, columns=30).stdout
     assert colla("secret", "show", "shop", "KEY", terminal=True, columns=30).stdout == f"{secret}\n"
     assert wrap_words("Now run `colla why blog` again.", 20) == ["Now run", "`colla why blog`", "again."]
@@ -157,34 +157,36 @@ def test_the_version_identifies_the_sources(tmp_path: Path) -> None:
     assert hash_sources(copy) not in build_version()
 
 
-def test_version_shows_the_command_and_the_running_nodes(colla: Colla, node: Any) -> None:
+def test_version_shows_the_command_and_the_running_nodes(colla: RunColla, node: Any) -> None:
     assert colla("--version").stdout == f"colla {build_version()}\n"
     assert colla("version").stdout == f"colla {build_version()}\nnode for club: 0.1.0\n"
     node.stop()
     assert json.loads(colla("version", "--json").stdout) == {"version": build_version(), "nodes": {}}
 
 
-def test_restart_waits_until_the_old_replica_is_gone(colla: Colla, node: Any, samples: Any) -> None:
+def test_restart_waits_until_the_old_replica_is_gone(colla: RunColla, node: Any, samples: Any) -> None:
     old, new = stateful_service(samples, "aa"), stateful_service(samples, "bb", version=2)
-    node.answer("GET services/wiki", old, old, old, new).answer("POST services/wiki/restart", WRITTEN)
+    node.respond("GET services/wiki", old, old, old, new).respond("POST services/wiki/restart", WRITTEN)
     assert colla("restart", "wiki").stdout == "Restarted wiki. It runs on bb.\n"
-    node.answer("GET services/wiki", stateful_service(samples, active=False))
+    node.respond("GET services/wiki", stateful_service(samples, active=False))
     assert "colla start wiki" in colla("restart", "wiki").stderr
     assert len(node.bodies("POST services/wiki/restart")) == 1
 
 
-def test_scale_and_volume_scale_refer_to_each_other(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/wiki", stateful_service(samples)).answer("GET services/blog", samples.service())
-    node.answer("POST services/wiki/scale", WRITTEN)
+def test_scale_and_volume_scale_refer_to_each_other(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/wiki", stateful_service(samples)).respond(
+        "GET services/blog", samples.service()
+    )
+    node.respond("POST services/wiki/scale", WRITTEN)
     assert "colla volume scale wiki 2" in colla("scale", "wiki", 2).stderr
     assert "colla scale blog 2" in colla("volume", "scale", "blog", 2).stderr
     assert colla("volume", "scale", "wiki", 2).exit_code == 0
-    assert [body for method, _, body in node.asked if method == "POST"] == [{"replicas": 2}]
+    assert [body for method, _, body in node.requests if method == "POST"] == [{"replicas": 2}]
 
 
-def test_listings(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
-    node.answer("GET services/wiki/volume", VOLUME)
+def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
+    node.respond("GET services/wiki/volume", VOLUME)
     assert colla("volume", "ls").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
     assert colla("snapshot", "ls", "wiki").stdout.split("\t")[::2] == ["cut-abc123", "manual", "2 KiB\n"]
     assert [line.split("\t")[:2] for line in colla("ps").stdout.splitlines()] == [
@@ -196,16 +198,18 @@ def test_listings(colla: Colla, node: Any, samples: Any) -> None:
     assert colla("node", "inspect", "nowhere").exit_code == 4
 
 
-def test_a_failover_needs_force(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/wiki/volume", msgspec.structs.replace(VOLUME, primary="", error="No quorum."))
+def test_a_failover_needs_force(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/wiki/volume", msgspec.structs.replace(VOLUME, primary="", error="No quorum."))
     result = colla("volume", "failover", "wiki", "--yes")
     assert result.exit_code == 2 and "that old acknowledged will be missing" in result.stderr
-    assert not [path for method, path, _ in node.asked if method == "POST"]
+    assert not [path for method, path, _ in node.requests if method == "POST"]
 
 
-def test_trash_restore_refuses_a_service_that_was_not_removed(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/wiki", stateful_service(samples, active=False))
-    node.answer("POST services/wiki/activate", WRITTEN)
+def test_trash_restore_refuses_a_service_that_was_not_removed(
+    colla: RunColla, node: Any, samples: Any
+) -> None:
+    node.respond("GET services/wiki", stateful_service(samples, active=False))
+    node.respond("POST services/wiki/activate", WRITTEN)
     assert colla("trash", "restore", "wiki").exit_code == 4 and not node.bodies("POST services/wiki/activate")
-    node.answer("GET services/wiki", stateful_service(samples, purge_at_s=2e9))
+    node.respond("GET services/wiki", stateful_service(samples, purge_at_s=2e9))
     assert colla("trash", "restore", "wiki", "--no-wait").stdout == "Restored wiki.\n"

@@ -149,7 +149,7 @@ def test_notices_are_heard_once_and_named(tmp_path: Path, samples: Any) -> None:
 
 
 def test_the_table_and_missed_targets(capsys: pytest.CaptureFixture[str]) -> None:
-    from colla.cli.output import Output
+    from colla.cli.output import CommandOutput
 
     acts = [
         measured.Act("one dies", 10, detected_s=3.25, full_s=7.0, target_s=6),
@@ -159,7 +159,7 @@ def test_the_table_and_missed_targets(capsys: pytest.CaptureFixture[str]) -> Non
     log.asked = [asked(9), asked(11), asked(12, 0.5, "no"), asked(25)]
     tallies = measured.tally_acts(acts, log, ())
     assert [each.sent for each in tallies] == [2, 1]
-    measured.show(Output(), acts, tallies, tally(log.asked, 0, 99), 3.0)
+    measured.show(CommandOutput(), acts, tallies, tally(log.asked, 0, 99), 3.0)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "one dies\t3.2 s\t–\t7.0 s\t≤ 6 s\t2\t1\t500 ms\t500 ms"
     assert lines[1].split("\t")[3] == "kept" and "4 requests, 1 failed" in lines[3] and "3.0 s" in lines[4]
@@ -324,12 +324,12 @@ async def test_the_client_tells_of_a_door_that_is_shut(tmp_path: Path, unused_tc
 async def test_a_directory_that_is_no_site_is_told_before_anything_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from colla.cli.output import Output
+    from colla.cli.output import CommandOutput
     from demo import play
 
     monkeypatch.setattr(play, "Stage", lambda *words, **options: pytest.fail("started"))
     (tmp_path / "app.py").write_text("")
     with pytest.raises(CollaError, match="not a web site"):
-        await play.play(Output(), "hashing", tmp_path, keep=False)
+        await play.play(CommandOutput(), "hashing", tmp_path, keep=False)
     with pytest.raises(CollaError, match="There is no folder"):
-        await play.play(Output(), "hashing", tmp_path / "nowhere", keep=False)
+        await play.play(CommandOutput(), "hashing", tmp_path / "nowhere", keep=False)

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from colla.cli.secret import read_values
+from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
 
 
 def read_env_file(directory: Path, text: str) -> dict[str, str]:
     (directory / "secrets.env").write_bytes(text.encode())
-    return read_values([], None, directory / "secrets.env")
+    return read_secret_values([], None, directory / "secrets.env")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""How values look and are written; what a terminal would obey is never shown as it is."""
+"""Parsing and formatting of values, and escaping of control characters."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from colla.model.text import escape_controls, escape_json_controls
         ("1T", 1 << 40),
     ],
 )
-def test_sizes_are_read(text: str, size: int) -> None:
+def test_sizes_are_parsed(text: str, size: int) -> None:
     assert output.parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "much", "-1", "1XB", "1 2"])
-def test_what_is_no_size_is_told(text: str) -> None:
+def test_invalid_sizes_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="such as 10GB"):
         output.parse_size(text)
 
@@ -35,17 +35,17 @@ def test_what_is_no_size_is_told(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "seconds"), [("90", 90), ("30m", 1800), ("12h", 43200), ("7d", 604800), ("1.5h", 5400)]
 )
-def test_durations_are_read(text: str, seconds: float) -> None:
+def test_durations_are_parsed(text: str, seconds: float) -> None:
     assert output.parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "soon", "-1d", "1 year"])
-def test_what_is_no_duration_is_told(text: str) -> None:
+def test_invalid_durations_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="such as 30m"):
         output.parse_duration(text)
 
 
-def test_pairs_are_read() -> None:
+def test_pairs_are_parsed() -> None:
     assert output.parse_pairs(["A=1", "B=x=y", "A=2", "C="]) == {"A": "2", "B": "x=y", "C": ""}
     for text in ("A", "=1"):
         with pytest.raises(ValueError, match="KEY=VALUE"):
@@ -57,33 +57,33 @@ def test_pairs_are_read() -> None:
     [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (10**10, "9.31 GiB"), (3 << 40, "3 TiB")],
 )
 def test_sizes_are_shown(size: int, text: str) -> None:
-    assert output.size_text(size) == text
+    assert output.format_size(size) == text
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"), [(0.42, "0.4 s"), (12, "12 s"), (180, "3 min"), (7200, "2 h"), (200_000, "2 d")]
 )
 def test_durations_are_shown(seconds: float, text: str) -> None:
-    assert output.duration_text(seconds) == text
+    assert output.format_duration(seconds) == text
 
 
-OBEYED = "\x1b[31m\r\n\t\x07\x7f\x9b\u202e\u2066\u2028\ufeff"
+CONTROL_CHARACTERS = "\x1b[31m\r\n\t\x07\x7f\x9b\u202e\u2066\u2028\ufeff"
 
 
-def test_nothing_reaches_the_terminal_that_it_obeys() -> None:
-    shown = escape_controls(f"a{OBEYED}b")
+def test_control_characters_are_escaped() -> None:
+    shown = escape_controls(f"a{CONTROL_CHARACTERS}b")
     assert shown.isprintable() and shown.startswith("a\\x1b[31m\\x0d") and shown.endswith("b")
     assert escape_controls("äöü 漢字 – ok") == "äöü 漢字 – ok"
 
 
-def test_cleaned_json_is_the_same_json() -> None:
-    value = {"name": f"a{OBEYED}b", "ok": "ü"}
+def test_escaped_json_decodes_to_the_same_value() -> None:
+    value = {"name": f"a{CONTROL_CHARACTERS}b", "ok": "ü"}
     text = escape_json_controls(json.dumps(value, ensure_ascii=False))
     assert text.isprintable() and json.loads(text) == value
 
 
-def test_counts_are_words() -> None:
-    assert output.count_text(1, "copy", "copies") == "1 copy"
-    assert output.count_text(0, "copy", "copies") == "0 copies"
-    assert output.count_text(2, "replica") == "2 replicas"
-    assert [output.cores_text(cores) for cores in (1.0, 1.5)] == ["1 core", "1.5 cores"]
+def test_counts_are_pluralized() -> None:
+    assert output.format_count(1, "copy", "copies") == "1 copy"
+    assert output.format_count(0, "copy", "copies") == "0 copies"
+    assert output.format_count(2, "replica") == "2 replicas"
+    assert [output.format_cores(cores) for cores in (1.0, 1.5)] == ["1 core", "1.5 cores"]

@@ -1,4 +1,4 @@
-"""A computer in several groups: which they are, and that a command has to say which one it means."""
+"""Listing and selecting groups on a computer that is in several."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 
 from typer.testing import Result
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 
 
-def test_groups_are_listed_whether_their_nodes_run_or_not(colla: Colla, node: Any, home: Path) -> None:
+def test_groups_are_listed_whether_their_nodes_run_or_not(colla: RunColla, node: Any, home: Path) -> None:
     (home / "choir").mkdir()
     (home / "choir" / "settings.toml").write_text("")
     rows = [line.split("\t") for line in colla("group", "ls").stdout.splitlines()]
@@ -22,7 +22,7 @@ def test_groups_are_listed_whether_their_nodes_run_or_not(colla: Colla, node: An
     assert [(each["name"], each["running"]) for each in found] == [("choir", False), ("club", True)]
 
 
-def test_a_command_says_which_group_it_means(colla: Colla, node: Any, home: Path) -> None:
+def test_several_groups_require_the_group_option(colla: RunColla, node: Any, home: Path) -> None:
     (home / "choir").mkdir()
     (home / "choir" / "settings.toml").write_text("")
     result = colla("member", "ls")

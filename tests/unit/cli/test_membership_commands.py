@@ -1,4 +1,4 @@
-"""Commands about who belongs: what they ask of the node, what they say, how they end."""
+"""Membership commands: their requests, their output and their exit codes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typer.testing import Result
 
 from colla.api import types
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 CHANGED = types.GroupChangeResponse(2)
 
 
 @pytest.mark.parametrize(
-    ("words", "route", "body", "said"),
+    ("words", "route", "body", "expected"),
     [
         (
             ("member", "role", "ben", "guest"),
@@ -50,35 +50,35 @@ CHANGED = types.GroupChangeResponse(2)
         (("service", "delegate", "blog"), "POST services/blog/delegates", {"members": []}, "no delegates"),
     ],
 )
-def test_changes_ask_once_and_say_what_is_so_now(
-    colla: Colla, node: Any, words: tuple[str, ...], route: str, body: Any, said: str
+def test_a_change_sends_one_request_and_prints_the_result(
+    colla: RunColla, node: Any, words: tuple[str, ...], route: str, body: Any, expected: str
 ) -> None:
-    node.answer(route, CHANGED)
+    node.respond(route, CHANGED)
     result = colla(*words)
-    assert result.exit_code == 0 and said in result.stdout and "2 nodes" in result.stdout
+    assert result.exit_code == 0 and expected in result.stdout and "2 nodes" in result.stdout
     assert node.bodies(route) == [body]
 
 
 @pytest.mark.parametrize("words", [("member", "rm", "ben"), ("node", "rm", "nas")])
-def test_what_is_for_good_is_confirmed(colla: Colla, node: Any, words: tuple[str, ...]) -> None:
-    before = len(node.asked)
+def test_permanent_removals_need_confirmation(colla: RunColla, node: Any, words: tuple[str, ...]) -> None:
+    before = len(node.requests)
     assert colla(*words).exit_code == 1
-    assert len(node.asked) == before
+    assert len(node.requests) == before
 
 
-def test_a_refusal_says_what_to_do(colla: Colla, node: Any) -> None:
-    node.answer("DELETE members/ben", types.ApiError("not_allowed", "Only administrators can.", "Ask anna."))
+def test_a_refusal_prints_its_hint(colla: RunColla, node: Any) -> None:
+    node.respond("DELETE members/ben", types.ApiError("not_allowed", "Only administrators can.", "Ask anna."))
     result = colla("member", "rm", "ben", "--yes")
     assert result.exit_code == 1 and "Ask anna." in result.stderr
 
 
-def test_join_tokens_show_who_can_still_join(colla: Colla, node: Any) -> None:
-    def join_token(start: str, fate: str, **more: Any) -> types.InviteInfo:
-        told = {"role": "guest", "member": "", "uses": 3, "used_by": ("phone",), "mine": True} | more
-        return types.InviteInfo(start * 4, "anna", "attic", expires_at_s=2e9, status=fate, **told)
+def test_invite_ls_shows_open_invites(colla: RunColla, node: Any) -> None:
+    def join_token(start: str, status: str, **more: Any) -> types.InviteInfo:
+        fields = {"role": "guest", "member": "", "uses": 3, "used_by": ("phone",), "mine": True} | more
+        return types.InviteInfo(start * 4, "anna", "attic", expires_at_s=2e9, status=status, **fields)
 
     further = join_token("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
-    node.answer("GET invites", (join_token("abcd", "open"), join_token("ef01", "revoked"), further))
+    node.respond("GET invites", (join_token("abcd", "open"), join_token("ef01", "revoked"), further))
     rows = [line.split("\t") for line in colla("invite", "ls").stdout.splitlines()]
     assert [(row[0], row[1], row[2], row[3]) for row in rows] == [
         ("abcdabcdab", "open", "guest", "1/3 phone"),
@@ -88,9 +88,9 @@ def test_join_tokens_show_who_can_still_join(colla: Colla, node: Any) -> None:
     assert len(colla("invite", "ls", "--all").stdout.splitlines()) == 3
 
 
-def test_former_members_are_told_with_the_reason(colla: Colla, node: Any) -> None:
+def test_former_members_are_listed_with_the_reason(colla: RunColla, node: Any) -> None:
     gone = types.FormerMemberInfo("1", "ben", "removed", "anna removed ben from the group: moved away.", 1e9)
-    node.answer("GET members", ())
-    node.answer("GET members/former", (gone,))
+    node.respond("GET members", ())
+    node.respond("GET members/former", (gone,))
     (row,) = colla("member", "ls", "--former").stdout.splitlines()
     assert row.startswith("ben\tremoved\t2001-09-") and row.endswith("moved away.")

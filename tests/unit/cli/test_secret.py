@@ -1,6 +1,4 @@
-"""`colla secret`: values come from stdin and files, never from arguments, and are shown only when
-asked for.
-"""
+"""`colla secret`: values come from stdin or files, never from arguments, and only `show` prints them."""
 
 from __future__ import annotations
 
@@ -12,17 +10,17 @@ import pytest
 from typer.testing import Result
 
 from colla.api import types
-from colla.cli.secret import read_values
+from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 
 
 def test_values_from_files(tmp_path: Path) -> None:
     (tmp_path / "key.pem").write_text("two\nlines\n")
-    assert read_values(["KEY"], tmp_path / "key.pem", None) == {"KEY": "two\nlines"}
+    assert read_secret_values(["KEY"], tmp_path / "key.pem", None) == {"KEY": "two\nlines"}
     (tmp_path / "env").write_text("# mine\nexport A=1\n\nB = 'with space'\nC=a=b\n")
-    assert read_values([], None, tmp_path / "env") == {"A": "1", "B": "with space", "C": "a=b"}
+    assert read_secret_values([], None, tmp_path / "env") == {"A": "1", "B": "with space", "C": "a=b"}
 
 
 @pytest.mark.parametrize(
@@ -37,7 +35,7 @@ def test_values_from_files(tmp_path: Path) -> None:
         ([], None, "empty", "unreadable"),
     ],
 )
-def test_what_cannot_be_read(
+def test_invalid_sources_are_rejected(
     tmp_path: Path, names: list[str], file: str | None, env_file: str | None, code: str
 ) -> None:
     (tmp_path / "key").write_text("x")
@@ -45,43 +43,49 @@ def test_what_cannot_be_read(
     (tmp_path / "broken").write_text("A")
     (tmp_path / "empty").write_text("# nothing")
     with pytest.raises(CollaError) as raised:
-        read_values(names, (file and tmp_path / file) or None, (env_file and tmp_path / env_file) or None)
+        read_secret_values(
+            names, (file and tmp_path / file) or None, (env_file and tmp_path / env_file) or None
+        )
     assert raised.value.code == code
 
 
-def test_set_asks_the_node_and_says_no_value(colla: Colla, node: Any, samples: Any, tmp_path: Path) -> None:
+def test_set_sends_the_value_without_printing_it(
+    colla: RunColla, node: Any, samples: Any, tmp_path: Path
+) -> None:
     (tmp_path / "key").write_text("hush\n")
-    node.answer("GET services/shop", samples.service("shop", "aa"))
-    node.answer("POST services/shop/secrets", types.ServiceChangeResponse("11" * 16, "shop", 2))
+    node.respond("GET services/shop", samples.service("shop", "aa"))
+    node.respond("POST services/shop/secrets", types.ServiceChangeResponse("11" * 16, "shop", 2))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key", "--no-wait")
     assert result.exit_code == 0 and "Set KEY for shop. The change is stored on 2 nodes." in result.stdout
     assert "hush" not in result.output
     assert node.bodies("POST services/shop/secrets") == [{"secrets": {"KEY": "hush"}}]
 
 
-def test_show_gives_one_value_or_all(colla: Colla, node: Any) -> None:
-    node.answer("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": "hush"}))
-    node.answer("GET services/shop/secrets", (types.SecretInfo("FAR", is_set=True, required=True),))
+def test_show_prints_one_value_or_all(colla: RunColla, node: Any) -> None:
+    node.respond("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": "hush"}))
+    node.respond("GET services/shop/secrets", (types.SecretInfo("FAR", is_set=True, required=True),))
     assert colla("secret", "show", "shop", "KEY").stdout == "hush\n"
     assert colla("secret", "show", "shop", "FAR").exit_code == 4
     result = colla("secret", "show", "shop")
     assert result.stdout == "KEY=hush\n" and "cannot read FAR" in result.stderr
 
 
-def test_an_unknown_service_is_told_how_to_begin(colla: Colla, node: Any, tmp_path: Path) -> None:
+def test_set_for_an_unknown_service_suggests_deploying(colla: RunColla, node: Any, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hush")
-    node.answer("GET services/shop", types.ApiError("not_found", "There is no service called 'shop'."))
+    node.respond("GET services/shop", types.ApiError("not_found", "There is no service called 'shop'."))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key")
     assert (
         result.exit_code == 4 and "Deploy the service first" in result.stderr and "hush" not in result.output
     )
 
 
-def test_list_shows_what_is_missing(colla: Colla, node: Any) -> None:
+def test_list_shows_what_is_missing(colla: RunColla, node: Any) -> None:
     set_one = types.SecretInfo(
         "KEY", is_set=True, required=True, set_at_s=0.0, set_by="ana", nodes=("attic",)
     )
-    node.answer("GET services/shop/secrets", [set_one, types.SecretInfo("MAIL", is_set=False, required=True)])
+    node.respond(
+        "GET services/shop/secrets", [set_one, types.SecretInfo("MAIL", is_set=False, required=True)]
+    )
     result = colla("secret", "ls", "shop")
     rows = [line.split("\t") for line in result.stdout.splitlines()]
     assert [row[:2] for row in rows] == [["KEY", "required"], ["MAIL", "missing"]] and rows[0][3:] == [
@@ -91,19 +95,21 @@ def test_list_shows_what_is_missing(colla: Colla, node: Any) -> None:
 
 
 def test_deploy_with_secrets_starts_when_they_are_set(
-    colla: Colla, node: Any, samples: Any, tmp_path: Path
+    colla: RunColla, node: Any, samples: Any, tmp_path: Path
 ) -> None:
     (tmp_path / "app.py").write_text("")
     (tmp_path / "colla.toml").write_text('name = "shop"\nsecrets = ["KEY"]\n')
     values = tmp_path.with_name(tmp_path.name + ".env")
     values.write_text("KEY=hush\n")
     written = types.ServiceChangeResponse("11" * 16, "shop", 2, created=True)
-    node.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3)).answer("POST services", written)
-    node.answer("POST services/shop/secrets", written).answer("POST services/shop/activate", written)
-    node.answer("GET services/shop", types.ApiError("not_found", "no"), samples.service("shop"))
+    node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3)).respond(
+        "POST services", written
+    )
+    node.respond("POST services/shop/secrets", written).respond("POST services/shop/activate", written)
+    node.respond("GET services/shop", types.ApiError("not_found", "no"), samples.service("shop"))
     result = colla("deploy", tmp_path, "--secrets", values, "--no-wait")
     assert result.exit_code == 0, result.output
     (body,) = node.bodies("POST services")
     assert body["specification"]["secrets"] == ["KEY"] and not body["activate"]
-    asked = [path for method, path, _ in node.asked if method == "POST"]
+    asked = [path for method, path, _ in node.requests if method == "POST"]
     assert asked == ["objects", "services", "services/shop/secrets", "services/shop/activate"]

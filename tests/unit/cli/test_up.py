@@ -1,4 +1,4 @@
-"""Founding, joining and starting: a node that runs and a whole folder, or nothing."""
+"""`group create`, `join` and `up` end with a running node and a complete directory, or with neither."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode
 from colla.model.ids import GroupId, NodeId
 from colla.node.logs import configure_logging
 
-Colla = Callable[..., Result]
-READY = "import time; time.sleep(60)"
+RunColla = Callable[..., Result]
+HANGS = "import time; time.sleep(60)"
 REFUSES = (
     'import sys; sys.stderr.write(\'{"code":"port_in_use","message":"Taken.","hint":"Use '
     "--port.\"}\\n'); sys.exit(1)"
 )
 CRASHES = 'import sys; sys.stderr.write("Segmentation\\nfault"); sys.exit(7)'
-LIVES = "input()"
+RUNS = "input()"
 
 
 @pytest.fixture
@@ -38,9 +38,7 @@ def spawned(
     make_node: Callable[[Path], Any],
     request: pytest.FixtureRequest,
 ) -> Iterator[list[Path]]:
-    """Instead of a node: a program (the test's parameter), and with `LIVES` an API that answers
-    `samples.node`.
-    """
+    """Replace the node with the program in the test's parameter. With `RUNS`, also serve a fake API."""
     started: list[Path] = []
     fakes: list[Any] = []
     processes: list[subprocess.Popen[bytes]] = []
@@ -55,9 +53,9 @@ def spawned(
                 stderr=stream,
             )
         processes.append(process)
-        if request.param == LIVES:
+        if request.param == RUNS:
             report = msgspec.structs.replace(samples.node, pid=process.pid)
-            fake = make_node(directory).answer("GET node", report).answer("POST shutdown", {})
+            fake = make_node(directory).respond("GET node", report).respond("POST shutdown", {})
             fakes.append(fake.start())
         return process
 
@@ -79,7 +77,7 @@ def join_token(expires_s: float, *, own_node: bool = False) -> str:
     )
 
 
-def test_founding_without_starting(colla: Colla, home: Path) -> None:
+def test_create_without_starting(colla: RunColla, home: Path) -> None:
     words = (
         "--member",
         "ana",
@@ -95,13 +93,17 @@ def test_founding_without_starting(colla: Colla, home: Path) -> None:
     result = colla("group", "create", "choir", "--election", "contention", *words)
     assert result.exit_code == 0 and "colla up" in result.stdout
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
-    given = settings["contribution"]
+    contribution = settings["contribution"]
     assert (settings["member_name"], settings["node_name"], settings["lan_discovery"]) == (
         "ana",
         "nas",
         False,
     )
-    assert (given["cpus"], given["environments"], len(given["agents"])) == (1.5, ["static"], 5)
+    assert (contribution["cpus"], contribution["environments"], len(contribution["agents"])) == (
+        1.5,
+        ["static"],
+        5,
+    )
     again = colla("group", "create", "choir", "--no-up")
     assert again.exit_code == 1 and "--home" in again.stderr
 
@@ -109,15 +111,15 @@ def test_founding_without_starting(colla: Colla, home: Path) -> None:
 @pytest.mark.parametrize(
     "words", [("Our Choir",), ("choir", "--member", "Ana B"), ("choir", "--node-name", "a--b")]
 )
-def test_a_name_that_cannot_be(colla: Colla, home: Path, words: tuple[str, ...]) -> None:
+def test_invalid_names_are_rejected(colla: RunColla, home: Path, words: tuple[str, ...]) -> None:
     result = colla("group", "create", *words, "--no-up")
     assert result.exit_code == 1 and "hyphens" in result.stderr
     assert not (home / words[0]).exists()
 
 
 @pytest.mark.parametrize("spawned", [REFUSES], indirect=True)
-def test_a_node_that_cannot_start_says_why_and_leaves_nothing(
-    colla: Colla, home: Path, spawned: list[Path]
+def test_a_failed_start_reports_why_and_removes_the_directory(
+    colla: RunColla, home: Path, spawned: list[Path]
 ) -> None:
     result = colla("group", "create", "choir", "--json")
     assert result.exit_code == 1 and spawned == [home / "choir"]
@@ -126,14 +128,14 @@ def test_a_node_that_cannot_start_says_why_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("spawned", [CRASHES], indirect=True)
-def test_a_node_that_crashes_at_once_is_told(colla: Colla, home: Path, spawned: list[Path]) -> None:
+def test_a_crash_at_startup_is_reported(colla: RunColla, home: Path, spawned: list[Path]) -> None:
     result = colla("up", "--detach")
     assert result.exit_code == 1 and "exited with code 7" in result.stderr and "fault" in result.stderr
     assert (home / "club").exists()
 
 
-@pytest.mark.parametrize("spawned", [LIVES], indirect=True)
-def test_founding_starts_the_node(colla: Colla, spawned: list[Path]) -> None:
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+def test_create_starts_the_node(colla: RunColla, spawned: list[Path]) -> None:
     result = colla("group", "create", "choir")
     assert (
         result.exit_code == 0
@@ -142,8 +144,8 @@ def test_founding_starts_the_node(colla: Colla, spawned: list[Path]) -> None:
     )
 
 
-@pytest.mark.parametrize("spawned", [READY], indirect=True)
-async def test_a_node_that_never_answers_is_stopped(home: Path, spawned: list[Path]) -> None:
+@pytest.mark.parametrize("spawned", [HANGS], indirect=True)
+async def test_a_node_that_never_responds_is_stopped(home: Path, spawned: list[Path]) -> None:
     with pytest.raises(up.CollaError) as raised:
         await up.start_in_background(home / "club", timeout_s=0.2)
     assert raised.value.code == "timeout"
@@ -158,14 +160,14 @@ async def test_a_node_that_never_answers_is_stopped(home: Path, spawned: list[Pa
         (join_token(time.time() + 99)[:-3], "missing"),
     ],
 )
-def test_a_join_token_that_is_not_right(colla: Colla, home: Path, text: str, part: str) -> None:
+def test_invalid_join_tokens_are_rejected(colla: RunColla, home: Path, text: str, part: str) -> None:
     result = colla("join", input=text)
     assert result.exit_code == 1 and part in result.stderr
     assert not (home / "choir").exists()
 
 
-@pytest.mark.parametrize("spawned", [LIVES], indirect=True)
-def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: list[Path]) -> None:
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+def test_join_contributes_nothing_by_default(colla: RunColla, home: Path, spawned: list[Path]) -> None:
     text = join_token(time.time() + 99)
     refused = colla("join", text)
     assert refused.exit_code and "as an argument" in refused.stderr and not spawned
@@ -177,26 +179,26 @@ def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: l
     assert settings["peers"][0]["addresses"] == ["192.0.2.1:4242"]
 
 
-@pytest.mark.parametrize("spawned", [LIVES], indirect=True)
-def test_joining_with_a_contribution(colla: Colla, home: Path, spawned: list[Path]) -> None:
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+def test_joining_with_a_contribution(colla: RunColla, home: Path, spawned: list[Path]) -> None:
     assert (
         colla("join", "--contribute", "all", "--own-only", input=join_token(time.time() + 99)).exit_code == 0
     )
-    given = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
-    assert len(given["agents"]) == 5 and given["own_only"] is True
+    contribution = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
+    assert len(contribution["agents"]) == 5 and contribution["own_only"] is True
 
 
-@pytest.mark.parametrize("spawned", [LIVES], indirect=True)
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
 @pytest.mark.parametrize(
     ("problem", "again", "code", "part"),
     [
-        ("The ticket was used before.", False, 1, "used before"),
+        ("The join token was used before.", False, 1, "used before"),
         ("Nobody answered.", True, 5, "with the same invite"),
         ("", False, 5, "must be online and reachable"),
     ],
 )
-def test_a_refusal_leaves_nothing(
-    colla: Colla,
+def test_a_failed_join_removes_the_directory(
+    colla: RunColla,
     home: Path,
     spawned: list[Path],
     samples: Any,
@@ -215,12 +217,12 @@ def test_a_refusal_leaves_nothing(
     assert spawned and not (home / "choir").exists()
 
 
-def test_a_second_node_of_a_group_is_refused(colla: Colla, node: Any) -> None:
+def test_a_second_node_of_a_group_is_refused(colla: RunColla, node: Any) -> None:
     result = colla("up")
     assert result.exit_code == 1 and "already running" in result.stderr and "colla down" in result.stderr
 
 
-def test_the_log_goes_to_its_file_and_cannot_move_the_terminal(home: Path) -> None:
+def test_the_log_file_escapes_control_characters(home: Path) -> None:
     root, before = logging.getLogger(), logging.getLogger().handlers[:]
     configure_logging(home / "club", quiet=True)
     added = [handler for handler in root.handlers if handler not in before]
@@ -236,4 +238,7 @@ def test_the_log_goes_to_its_file_and_cannot_move_the_terminal(home: Path) -> No
 
 
 def test_names_are_made_from_any_text() -> None:
-    assert up.label("Ana's NAS.local", "x") == "ana-s-nas-local" and up.label("漢", "computer") == "computer"
+    assert (
+        up.make_valid_name("Ana's NAS.local", "x") == "ana-s-nas-local"
+        and up.make_valid_name("漢", "node") == "node"
+    )

@@ -1,4 +1,4 @@
-"""Commands on the group's files: what they ask, what they show, what they say when something is wrong."""
+"""`colla object`: its requests, its output and its errors."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typer.testing import Result
 
 from colla.api import types
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 ID = "ab" * 32
 PUT = types.ObjectPutResponse(ID, 3_000_000, 3, 3, (), "albums/2026", 12, 2)
 
 
-def listed(name: str, **more: Any) -> types.NamedObjectInfo:
+def make_object(name: str, **more: Any) -> types.NamedObjectInfo:
     return types.NamedObjectInfo(
-        name, ID, 2048, 2, more.pop("folder", False), "ana", 1_700_000_000.0, 3, 3, **more
+        name, ID, 2048, 2, more.pop("is_directory", False), "ana", 1_700_000_000.0, 3, 3, **more
     )
 
 
@@ -30,8 +30,8 @@ def photo(tmp_path: Path) -> Path:
     return path
 
 
-def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo: Path) -> None:
-    node.answer("POST objects", PUT)
+def test_put_chooses_a_name_and_reports_the_copies(colla: RunColla, node: Any, photo: Path) -> None:
+    node.respond("POST objects", PUT)
     result = colla("object", "put", str(photo), "albums/2026")
     assert (result.exit_code, result.stdout) == (0, "albums/2026: 2.86 MiB in 12 files, on 3 nodes\n")
     colla("object", "put", str(photo))
@@ -52,27 +52,27 @@ def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo:
     assert [body["replace"] for body in bodies] == [False, False, False, True, False]
 
 
-def test_too_few_copies_are_told(colla: Colla, node: Any, photo: Path) -> None:
-    node.answer("POST objects", types.ObjectPutResponse(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
+def test_put_warns_about_too_few_copies(colla: RunColla, node: Any, photo: Path) -> None:
+    node.respond("POST objects", types.ObjectPutResponse(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
     result = colla("object", "put", str(photo))
     assert "on 1 node" in result.stdout
     assert "Only 1 of 3 copies are stored: the disk is full" in result.stderr
-    node.answer("POST objects", types.ObjectPutResponse(ID, 5, 1, 1, (), "x", 1, 1))
+    node.respond("POST objects", types.ObjectPutResponse(ID, 5, 1, 1, (), "x", 1, 1))
     assert "while this node is offline" in colla("object", "put", str(photo)).stderr
 
 
-def test_what_is_not_there_is_not_put(colla: Colla, node: Any, tmp_path: Path) -> None:
+def test_put_rejects_a_missing_path(colla: RunColla, node: Any, tmp_path: Path) -> None:
     result = colla("object", "put", str(tmp_path / "missing"))
     assert result.exit_code == 4
-    assert node.asked == []
+    assert node.requests == []
 
 
-def test_get_chooses_a_place(
-    colla: Colla, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_get_chooses_the_destination(
+    colla: RunColla, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there").mkdir()
-    node.answer("POST objects/get", types.ObjectGetResponse("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
+    node.respond("POST objects/get", types.ObjectGetResponse("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
     assert colla("object", "get", "a/lake.jpg").stdout == "lake.jpg: 4 B in 1 file, from ana\n"
     colla("object", "get", "a/lake.jpg", "there")
     colla("object", "get", "a/lake.jpg", "other.jpg", "--replace")
@@ -81,13 +81,13 @@ def test_get_chooses_a_place(
     assert [body["replace"] for body in node.bodies("POST objects/get")] == [False, False, True]
 
 
-def test_get_of_a_version_takes_the_beginning_of_its_id(colla: Colla, node: Any) -> None:
+def test_get_accepts_a_version_id_prefix(colla: RunColla, node: Any) -> None:
     versions = (
         types.ObjectVersionInfo("current", ID, "ana", "nas", 1.0),
         types.ObjectVersionInfo("conflict", "cd" * 32, "ben", "vps", 1.0),
     )
-    node.answer("GET objects/versions", versions)
-    node.answer("POST objects/get", types.ObjectGetResponse("plan", ID, "", 4, 1, False, "ben", 1.0))
+    node.respond("GET objects/versions", versions)
+    node.respond("POST objects/get", types.ObjectGetResponse("plan", ID, "", 4, 1, False, "ben", 1.0))
     colla("object", "get", "plan", "--version", "cdcd")
     assert node.bodies("POST objects/get")[0]["object"] == "cd" * 32
     result = colla("object", "get", "plan", "--version", "ff")
@@ -95,13 +95,13 @@ def test_get_of_a_version_takes_the_beginning_of_its_id(colla: Colla, node: Any)
     assert "colla object inspect plan" in result.stderr
 
 
-def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
-    node.answer(
+def test_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
+    node.respond(
         "GET objects",
         (
-            listed("albums/2026", is_directory=True, conflicts=2),
-            listed("diary", encrypted=True, readable=False),
-            listed("new", encrypted=True),
+            make_object("albums/2026", is_directory=True, conflicts=2),
+            make_object("diary", encrypted=True, readable=False),
+            make_object("new", encrypted=True),
         ),
     )
     lines = [line.split("\t") for line in colla("object", "ls").stdout.splitlines()]
@@ -116,15 +116,15 @@ def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
     ]
 
 
-def test_an_empty_list_says_what_to_do(colla: Colla, node: Any) -> None:
-    node.answer("GET objects", ())
+def test_an_empty_list_prints_a_hint(colla: RunColla, node: Any) -> None:
+    node.respond("GET objects", ())
     result = colla("object", "ls")
     assert result.stdout == ""
     assert "colla object put" in result.stderr
 
 
-def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node: Any) -> None:
-    node.answer(
+def test_inspect_shows_removals_and_conflicts(colla: RunColla, node: Any) -> None:
+    node.respond(
         "GET objects/versions",
         (
             types.ObjectVersionInfo("current", "", "ana", "nas", 1.0),
@@ -138,18 +138,18 @@ def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node
     assert "resolve the conflict" in result.stderr
 
 
-def test_removing_asks_first(colla: Colla, node: Any) -> None:
-    node.answer("DELETE objects", types.ObjectChangeResponse("plan", 2))
+def test_rm_reports_the_removal(colla: RunColla, node: Any) -> None:
+    node.respond("DELETE objects", types.ObjectChangeResponse("plan", 2))
     assert "Removed plan" in colla("object", "rm", "plan", "--yes").stdout
     assert "2 nodes" in colla("object", "rm", "plan", "--replace").stdout
 
 
-def test_sharing_and_checking(colla: Colla, node: Any) -> None:
-    node.answer("POST objects/share", types.ObjectChangeResponse("plan", 2))
+def test_sharing_and_checking(colla: RunColla, node: Any) -> None:
+    node.respond("POST objects/share", types.ObjectChangeResponse("plan", 2))
     assert "ben, carla" in colla("object", "share", "plan", "ben", "carla").stdout
     assert "the whole group" in colla("object", "share", "plan").stdout
     assert [body["members"] for body in node.bodies("POST objects/share")] == [["ben", "carla"], []]
-    node.answer(
+    node.respond(
         "POST objects/check",
         types.ObjectCheckResponse(10, 5_000_000, 0),
         types.ObjectCheckResponse(10, 5_000_000, 2),
@@ -158,8 +158,8 @@ def test_sharing_and_checking(colla: Colla, node: Any) -> None:
     assert "2 corrupt. Run `colla doctor`" in colla("object", "check").stdout
 
 
-def test_rm_alone_still_eliminates_services(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/plan", samples.service("plan", "vps"))
-    node.answer("DELETE services/plan", types.ServiceChangeResponse("1", "plan", 2))
+def test_top_level_rm_removes_a_service(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/plan", samples.service("plan", "vps"))
+    node.respond("DELETE services/plan", types.ServiceChangeResponse("1", "plan", 2))
     colla("rm", "plan", "--yes")
-    assert [path for method, path, _ in node.asked if method == "DELETE"] == ["services/plan"]
+    assert [path for method, path, _ in node.requests if method == "DELETE"] == ["services/plan"]

@@ -1,6 +1,4 @@
-"""`message`, `events` and `member ls --presence`: for people, in pipes, as JSON, and what they ask of the
-node.
-"""
+"""`message`, `events` and `member ls --presence`: their requests and their output in each mode."""
 
 from __future__ import annotations
 
@@ -12,42 +10,43 @@ from typer.testing import Result
 
 from colla.api import types
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 
 ID = "ab" * 16
 
 
-def message(place: int, text: str = "hello", **more: Any) -> types.MessageInfo:
+def message(cursor: int, text: str = "hello", **more: Any) -> types.MessageInfo:
     at = {
-        "id": f"{place:02x}" * 16,
+        "id": f"{cursor:02x}" * 16,
         "sender": "ben",
-        "computer": "vps",
+        "node": "vps",
         "to": ("ana",),
         "at_s": 1000.0,
     } | more
-    return types.MessageInfo(cursor=place, text=text, **at)
+    return types.MessageInfo(cursor=cursor, text=text, **at)
 
 
 def page(*messages: types.MessageInfo) -> types.MessagesResponse:
     return types.MessagesResponse(messages, messages[-1].cursor if messages else 0, True)
 
 
-def presence(member: str, here: bool = True, **more: Any) -> types.MemberPresenceInfo:
+def presence(member: str, online: bool = True, **more: Any) -> types.MemberPresenceInfo:
     values = {
-        "role": "member", "me": False, "since_s": 1000.0, "seen_s": 1000.0, "computers": ("vps",) if here else (),
-        "computers_away": () if here else ("old",), "cpus": 2.0 if here else 0.0, "memory_bytes": 0, "disk_bytes": 0,
+        "role": "member", "me": False, "since_s": 1000.0, "last_seen_s": 1000.0,
+        "online_nodes": ("vps",) if online else (), "offline_nodes": () if online else ("old",),
+        "cpus": 2.0 if online else 0.0, "memory_bytes": 0, "disk_bytes": 0,
         "environments": (),
     }  # fmt: skip
-    return types.MemberPresenceInfo(member=member, online=here, **(values | more))
+    return types.MemberPresenceInfo(member=member, online=online, **(values | more))
 
 
-def sending(node: Any) -> Any:
-    node.answer("POST messages", types.SendMessageResponse(ID, 2, 2))
-    return node.answer("GET presence", (presence("ben"), presence("carla", here=False)))
+def accept_messages(node: Any) -> Any:
+    node.respond("POST messages", types.SendMessageResponse(ID, 2, 2))
+    return node.respond("GET presence", (presence("ben"), presence("carla", online=False)))
 
 
-def test_the_last_word_is_the_text(colla: Colla, node: Any) -> None:
-    sending(node)
+def test_the_last_word_is_the_text(colla: RunColla, node: Any) -> None:
+    accept_messages(node)
     result = colla("message", "send", "ben", "carla", "See you.")
     assert (result.exit_code, result.stdout) == (0, "Sent to ben, carla.\n")
     assert "when they return: carla" in result.stderr and "ben" not in result.stderr
@@ -57,8 +56,8 @@ def test_the_last_word_is_the_text(colla: Colla, node: Any) -> None:
     assert (second["to"], second["text"], second["to_all"]) == ([], "The site is up.", True)
 
 
-def test_a_text_from_another_program(colla: Colla, node: Any) -> None:
-    sending(node)
+def test_the_text_can_come_from_stdin(colla: RunColla, node: Any) -> None:
+    accept_messages(node)
     for words in (("ben", "-"), ("ben",)):
         assert colla("message", "send", *words, input="one\ntwo\n").exit_code == 0
     assert [body["text"] for body in node.bodies("POST messages")] == ["one\ntwo"] * 2
@@ -69,8 +68,8 @@ def test_a_text_from_another_program(colla: Colla, node: Any) -> None:
     }
 
 
-def test_an_answer_goes_to_who_wrote(colla: Colla, node: Any) -> None:
-    sending(node).answer("GET messages", page(message(1), message(2, sender="carla")))
+def test_a_reply_goes_to_the_sender(colla: RunColla, node: Any) -> None:
+    accept_messages(node).respond("GET messages", page(message(1), message(2, sender="carla")))
     assert colla("message", "send", "--reply", "02020202", "Yes.").stdout == "Sent to carla.\n"
     (body,) = node.bodies("POST messages")
     assert (body["to"], body["reply_to"]) == (["carla"], "02" * 16)
@@ -79,9 +78,9 @@ def test_an_answer_goes_to_who_wrote(colla: Colla, node: Any) -> None:
         assert result.exit_code == 4 and "message ls --all" in result.stderr
 
 
-def test_unread_messages_are_shown_once_and_marked(colla: Colla, node: Any) -> None:
-    node.answer("GET messages", page(message(1), message(2, "line one\nline two", to=())), page())
-    node.answer("POST messages/read", types.MarkReadResponse(2))
+def test_unread_messages_are_shown_once_and_marked(colla: RunColla, node: Any) -> None:
+    node.respond("GET messages", page(message(1), message(2, "line one\nline two", to=())), page())
+    node.respond("POST messages/read", types.MarkReadResponse(2))
     lines = colla("message", "ls").stdout.splitlines()
     assert [line.split("\t")[1:] for line in lines] == [
         ["01010101", "ben", "ana", "hello"],
@@ -91,18 +90,18 @@ def test_unread_messages_are_shown_once_and_marked(colla: Colla, node: Any) -> N
     assert "No new messages" in colla("message", "ls").stderr
 
 
-def test_looking_without_being_noticed(colla: Colla, node: Any) -> None:
-    node.answer("GET messages", page(message(1), message(2, read=True)))
+def test_keep_unread_does_not_mark_messages(colla: RunColla, node: Any) -> None:
+    node.respond("GET messages", page(message(1), message(2, read=True)))
     shown = json.loads(colla("message", "ls", "--keep-unread", "--json").stdout)
     assert [each["cursor"] for each in shown] == [1, 2]
     assert node.bodies("POST messages/read") == []
 
 
-def test_what_became_of_sent_messages(colla: Colla, node: Any) -> None:
+def test_sent_messages_show_their_receipts(colla: RunColla, node: Any) -> None:
     sent = message(
         1, sender="ana", to=("ben", "eve"), delivered_s={"ben": 1.0, "eve": 1.0}, read_s={"ben": 2.0}
     )
-    node.answer("GET messages", page(sent))
+    node.respond("GET messages", page(sent))
     assert colla("message", "ls", "--sent").stdout.rstrip().split("\t")[-2:] == [
         "read by ben",
         "delivered to eve",
@@ -110,9 +109,9 @@ def test_what_became_of_sent_messages(colla: Colla, node: Any) -> None:
     assert "read by ben" in colla("message", "ls", "--sent", terminal=True).stdout
 
 
-def test_messages_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
-    node.answer("GET messages", page(message(1, "evil\x1b[2J\x07", sender="x\x1b]0;y\x07")))
-    node.answer("POST messages/read", types.MarkReadResponse(1))
+def test_control_characters_in_messages_are_escaped(colla: RunColla, node: Any) -> None:
+    node.respond("GET messages", page(message(1, "evil\x1b[2J\x07", sender="x\x1b]0;y\x07")))
+    node.respond("POST messages/read", types.MarkReadResponse(1))
     for options in ({}, {"terminal": True}):
         text = (
             colla("message", "ls", **options)
@@ -123,49 +122,49 @@ def test_messages_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
         assert "\x1b" not in text and "\x07" not in text
 
 
-def test_following_the_inbox(colla: Colla, node: Any) -> None:
-    node.answer("GET messages", page(message(1))).answer("GET messages/follow", [message(2, "later")])
-    node.answer("POST messages/read", types.MarkReadResponse(1))
+def test_following_the_inbox(colla: RunColla, node: Any) -> None:
+    node.respond("GET messages", page(message(1))).respond("GET messages/follow", [message(2, "later")])
+    node.respond("POST messages/read", types.MarkReadResponse(1))
     result = colla("message", "ls", "--follow", "--json")
     assert [json.loads(line)["text"] for line in result.stdout.splitlines()] == ["hello", "later"]
     assert result.exit_code == 3 and len(node.bodies("POST messages/read")) == 2
 
 
-def event(place: int, **more: Any) -> types.GroupEventInfo:
+def event(cursor: int, **more: Any) -> types.GroupEventInfo:
     values = {
         "topic": "shop.orders",
-        "data": {"n": place},
+        "data": {"n": cursor},
         "member": "ben",
-        "computer": "vps",
+        "node": "vps",
         "at_s": 1000.0,
     }
-    return types.GroupEventInfo(id=f"{place:02x}" * 16, cursor=place, **(values | more))
+    return types.GroupEventInfo(id=f"{cursor:02x}" * 16, cursor=cursor, **(values | more))
 
 
-def test_events_newest_last(colla: Colla, node: Any) -> None:
-    happened = event(3, topic="group", data=None, kind="joined", text="eve joined with pi")
-    node.answer("GET events", types.EventsResponse((event(1), event(2), happened), 3, True))
+def test_events_newest_last(colla: RunColla, node: Any) -> None:
+    joined = event(3, topic="group", data=None, kind="joined", text="eve joined with pi")
+    node.respond("GET events", types.EventsResponse((event(1), event(2), joined), 3, True))
     lines = [line.split("\t")[1:] for line in colla("events", "-n", "2").stdout.splitlines()]
     assert lines == [["shop.orders", "ben", '{"n":2}'], ["joined", "ben", "eve joined with pi"]]
-    node.answer("GET events/follow", [event(4)])
+    node.respond("GET events/follow", [event(4)])
     result = colla("events", "--follow", "--json", "-n", "0")
     assert [json.loads(line)["cursor"] for line in result.stdout.splitlines()] == [
         4
     ] and result.exit_code == 3
 
 
-def test_a_subscriber_takes_what_it_is_shown(colla: Colla, node: Any) -> None:
-    node.answer(
+def test_a_subscriber_acknowledges_the_events_it_prints(colla: RunColla, node: Any) -> None:
+    node.respond(
         "GET events",
         types.EventsResponse((event(1),), 1, False),
         types.EventsResponse((event(2),), 9, True),
-    ).answer("POST subscribers/books/ack", types.SubscriberInfo("books", 9))
+    ).respond("POST subscribers/books/ack", types.SubscriberInfo("books", 9))
     assert len(colla("events", "--subscriber", "books").stdout.splitlines()) == 2
     assert [body["cursor"] for body in node.bodies("POST subscribers/books/ack")] == [1, 9]
 
 
-def test_publishing(colla: Colla, node: Any) -> None:
-    node.answer("POST events", types.PublishEventResponse(ID, 3))
+def test_publishing(colla: RunColla, node: Any) -> None:
+    node.respond("POST events", types.PublishEventResponse(ID, 3))
     result = colla("events", "--topic", "shop.orders", "--publish", '{"n": 1}')
     assert result.exit_code == 0 and "stored on 3 nodes" in result.stderr
     colla("events", "--topic", "shop.orders", "--publish", "just text")
@@ -173,15 +172,15 @@ def test_publishing(colla: Colla, node: Any) -> None:
     assert colla("events", "--publish", "x").exit_code == 2
 
 
-def test_who_is_here(colla: Colla, node: Any) -> None:
-    node.answer("GET presence", (presence("ana", me=True), presence("ben", here=False)))
+def test_presence_is_listed_and_watched(colla: RunColla, node: Any) -> None:
+    node.respond("GET presence", (presence("ana", me=True), presence("ben", online=False)))
     lines = [line.split("\t") for line in colla("member", "ls", "--presence").stdout.splitlines()]
     assert (
         lines[0][:2] == ["ana (you)", "online"] and lines[0][3] == "vps" and lines[0][5].startswith("2 CPUs")
     )
     assert lines[1][:2] == ["ben", "offline"] and lines[1][2].startswith("seen ") and lines[1][4] == "old"
     assert len(json.loads(colla("member", "ls", "--presence", "--json").stdout)) == 2
-    node.answer(
+    node.respond(
         "GET presence/follow", [presence("ana", me=True), presence("ben"), presence("ben", since_s=1001.0)]
     )
     result = colla("member", "ls", "--watch")

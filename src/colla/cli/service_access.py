@@ -13,7 +13,7 @@ import msgspec
 import typer
 
 from colla.api.types import ServiceInfo
-from colla.cli.command import Here, ServiceArgument, node_stopped
+from colla.cli.command import CommandContext, ServiceArgument, node_stopped_error
 from colla.cli.completion import complete_nodes
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -25,55 +25,60 @@ LoginOption = Annotated[
 ]
 
 
-class PageOpened(msgspec.Struct, frozen=True):
-    """What `dashboard --json` answers."""
+class DashboardOutput(msgspec.Struct, frozen=True):
+    """The JSON output of `colla dashboard`."""
 
     url: str
 
 
-async def dashboard(here: Here, show_only: PrintOption = False, enter: LoginOption = False) -> None:
+async def open_dashboard(
+    context: CommandContext, print_only: PrintOption = False, login: LoginOption = False
+) -> None:
     """Open the dashboard in your browser.
 
     Examples:
         colla dashboard
         colla dashboard --login
     """
-    async with here.client() as client:
-        if enter:
-            entrance = await client.create_dashboard_login_link()
-            here.out.answer(entrance) if here.out.json else here.out.say(entrance.url)
+    async with context.open_client() as client:
+        if login:
+            login_link = await client.create_dashboard_login_link()
+            context.out.print_json(login_link) if context.out.json else context.out.print_text(login_link.url)
             return
-        url = page_url((await client.get_node()).gateway)
-        here.out.result(PageOpened(url), url)
-        if not show_only:
-            await show_page(here, client, url)
+        url = build_dashboard_url((await client.get_node()).gateway)
+        context.out.print_result(DashboardOutput(url), url)
+        if not print_only:
+            await open_dashboard_in_browser(context, client, url)
 
 
-def page_url(gateway: str) -> str:
-    """Where the group's page is, behind this gateway."""
+def build_dashboard_url(gateway: str) -> str:
+    """Return the dashboard's URL for a local gateway address of the form `HOST:PORT`."""
     return f"http://localhost:{gateway.rpartition(':')[2]}/"
 
 
-async def show_page(here: Here, client: Client, url: str) -> None:
-    """Open the group's page, if somebody sits before a screen that can show it."""
-    if not here.out.terminal or not _has_screen():
+async def open_dashboard_in_browser(context: CommandContext, client: Client, url: str) -> None:
+    """Open the dashboard at `url` in a browser, if the command runs on a terminal with a local display."""
+    if not context.out.is_terminal or not _has_display():
         return
     import webbrowser
 
-    entrance = await client.create_dashboard_login_link()
-    # Where it is not needed it stays out of the browser's command line, which others can read.
-    webbrowser.open(entrance.url if entrance.required else url)
+    login_link = await client.create_dashboard_login_link()
+    # Use the login link only if required, because other users can read the browser's command line.
+    webbrowser.open(login_link.url if login_link.required else url)
 
 
-def _has_screen() -> bool:
+def _has_display() -> bool:
     if os.environ.get("CI") or os.environ.get("SSH_CONNECTION"):
         return False
     named = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
     return named or sys.platform in ("darwin", "win32")
 
 
-class Opened(msgspec.Struct, frozen=True):
-    """What `open --json` answers; `loopback_url` is empty where the first URL does for every program."""
+class OpenServiceOutput(msgspec.Struct, frozen=True):
+    """The JSON output of `colla open`.
+
+    `loopback_url` is set only if the host name in `url` does not resolve.
+    """
 
     service: str
     url: str
@@ -88,7 +93,10 @@ def check_active(report: ServiceInfo) -> None:
 
 
 async def open_service(
-    here: Here, name: ServiceArgument, show_only: PrintOption = False, enter: LoginOption = False
+    context: CommandContext,
+    name: ServiceArgument,
+    print_only: PrintOption = False,
+    login: LoginOption = False,
 ) -> None:
     """Open a service in your browser and print its URL.
 
@@ -96,43 +104,43 @@ async def open_service(
         colla open blog
         curl "$(colla open blog --print)"
     """
-    async with here.client() as client:
+    async with context.open_client() as client:
         report = await client.get_service(name)
         check_active(report)
-        opening = here.out.terminal and not show_only
-        entrance = await client.create_login_link(report.name) if enter or opening else None
-        if enter and entrance is not None:
-            here.out.answer(entrance) if here.out.json else here.out.say(entrance.url)
+        opening = context.out.is_terminal and not print_only
+        login_link = await client.create_login_link(report.name) if login or opening else None
+        if login and login_link is not None:
+            context.out.print_json(login_link) if context.out.json else context.out.print_text(login_link.url)
             return
-        loopback = "" if _resolves(report.url) else await _loopback_url(client, report.name)
-    if here.out.json:
-        here.out.answer(Opened(report.name, report.url, loopback))
+        loopback = "" if _can_resolve(report.url) else await _open_loopback_url(client, report.name)
+    if context.out.json:
+        context.out.print_json(OpenServiceOutput(report.name, report.url, loopback))
     else:
-        here.out.say(report.url)
+        context.out.print_text(report.url)
         if loopback:
-            here.out.note(f"Programs that cannot resolve this host name can use {loopback}")
-    if entrance is not None:
+            context.out.note(f"Programs that cannot resolve this host name can use {loopback}")
+    if login_link is not None:
         import webbrowser
 
-        # Where it is not needed it stays out of the browser's command line, which others can read.
-        webbrowser.open(entrance.url if entrance.required else report.url)
+        # Use the login link only if required, because other users can read the browser's command line.
+        webbrowser.open(login_link.url if login_link.required else report.url)
 
 
-def _resolves(url: str) -> bool:
-    # Browsers know that *.localhost is this computer; glibc and Python may not.
+def _can_resolve(url: str) -> bool:
+    # Browsers resolve *.localhost to the loopback address, but glibc and Python may not.
     try:
         return bool(socket.getaddrinfo(urlsplit(url).hostname, None))
     except OSError:
         return False
 
 
-async def _loopback_url(client: Client, name: str) -> str:
-    answer = await client.open_port_forward(name)
-    return f"http://127.0.0.1:{answer.port}/"
+async def _open_loopback_url(client: Client, name: str) -> str:
+    response = await client.open_port_forward(name)
+    return f"http://127.0.0.1:{response.port}/"
 
 
 async def port_forward(
-    here: Here,
+    context: CommandContext,
     name: ServiceArgument,
     port: Annotated[
         int, typer.Argument(min=0, max=65535, help="The local port. Default: any free port.")
@@ -150,30 +158,30 @@ async def port_forward(
         colla port-forward shop 8000
         colla port-forward shop 5432 --to db:5432
     """
-    async with here.client() as client:
-        answer = await client.open_port_forward(name, port, to)
+    async with context.open_client() as client:
+        response = await client.open_port_forward(name, port, to)
         try:
-            if here.out.json:
-                here.out.answer(answer)
+            if context.out.json:
+                context.out.print_json(response)
             else:
-                here.out.say(f"127.0.0.1:{answer.port}")
-                here.out.note(f"Forwarding to {answer.service}. Press Ctrl-C to stop.")
-            # The stream of notices ends when the node does; nothing else ends a forward.
+                context.out.print_text(f"127.0.0.1:{response.port}")
+                context.out.note(f"Forwarding to {response.service}. Press Ctrl-C to stop.")
+            # The event stream ends when the node stops, which also ends the port forward.
             async for _ in client.follow_node_events():
                 pass
         except asyncio.CancelledError:
-            await client.close_port_forward(f"{answer.port}udp" if answer.udp else answer.port)
+            await client.close_port_forward(f"{response.port}udp" if response.udp else response.port)
             raise
-    raise node_stopped("Port forwarding ended because the node stopped.")
+    raise node_stopped_error("Port forwarding ended because the node stopped.")
 
 
 async def execute(
-    here: Here,
+    context: CommandContext,
     name: ServiceArgument,
     words: Annotated[
         list[str], typer.Argument(metavar="COMMAND", help="The command and its arguments, after `--`.")
     ],
-    on: Annotated[
+    node_name: Annotated[
         str,
         typer.Option(
             "--node",
@@ -196,12 +204,14 @@ async def execute(
         colla exec shop --node attic -- ps
     """
     code: int | None = None
-    async with here.client() as client:
-        async for output in client.exec(name, tuple(words), node=on, timeout_s=timeout, container=container):
-            if here.out.json:
-                here.out.answer(output)
+    async with context.open_client() as client:
+        async for output in client.exec(
+            name, tuple(words), node=node_name, timeout_s=timeout, container=container
+        ):
+            if context.out.json:
+                context.out.print_json(output)
             else:
-                here.out.write(output.text)
+                context.out.write_raw(output.text)
             if output.error:
                 raise CollaError("not_run", f"{output.node}: {output.error}")
             code = output.exit_code

@@ -1,6 +1,4 @@
-"""Commands that show: in a pipe, on a terminal, as JSON; and what every command does when
-something is wrong.
-"""
+"""Read-only commands in each output mode, and the error handling that all commands share."""
 
 from __future__ import annotations
 
@@ -18,16 +16,16 @@ from typer.testing import Result
 
 from colla.api import types
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 
 
-def test_members_in_a_pipe(colla: Colla, node: Any) -> None:
-    node.answer("GET members", (types.MemberSummary("1", "ana", "administrator", ("nas", "vps"), True),))
+def test_members_in_a_pipe(colla: RunColla, node: Any) -> None:
+    node.respond("GET members", (types.MemberSummary("1", "ana", "administrator", ("nas", "vps"), True),))
     result = colla("member", "ls")
     assert (result.exit_code, result.stdout) == (0, "ana\tadministrator\tonline\tnas, vps\n")
 
 
-def test_nodes_in_three_forms(colla: Colla, node: Any) -> None:
+def test_node_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
     lines = colla("node", "ls").stdout.splitlines()
     assert [line.split("\t")[0] for line in lines] == ["nas (this node)", "vps", "old"]
     assert lines[1].split("\t")[-1] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
@@ -40,9 +38,9 @@ def test_nodes_in_three_forms(colla: Colla, node: Any) -> None:
     ]
 
 
-def test_names_from_others_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
+def test_control_characters_in_names_are_escaped(colla: RunColla, node: Any) -> None:
     evil = "x\x1b]0;owned\x07\x9b2J\r\n[red]y"
-    node.answer("GET members", (types.MemberSummary("1", evil, "member", (), False),))
+    node.respond("GET members", (types.MemberSummary("1", evil, "member", (), False),))
     for options in ((), ("--json",)):
         text = colla("member", "ls", *options).stdout
         assert "\x1b" not in text and "\x9b" not in text and text.count("\n") == 1
@@ -50,12 +48,12 @@ def test_names_from_others_do_nothing_to_the_terminal(colla: Colla, node: Any) -
     assert "\x1b]" not in shown and "\x9b" not in shown and "[red]y" in shown
 
 
-def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> None:
+def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, samples: Any) -> None:
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
     gone = msgspec.structs.replace(samples.nodes[2], name="sold", status="left")
     nodes = (*samples.nodes, gone)
     report = types.GroupStatusResponse(samples.node, nodes, services, ("blog: 1 of 3 copies answer",))
-    node.answer("GET status", report)
+    node.respond("GET status", report)
     result = colla("status")
     assert (
         result.exit_code == 0
@@ -65,12 +63,12 @@ def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> 
     assert "2 of 3 nodes online" in result.stdout and "warning: blog: 1 of 3" in result.stderr
 
 
-def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
-    colla: Colla, node: Any, samples: Any
+def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
+    colla: RunColla, node: Any, samples: Any
 ) -> None:
     down = types.GroupStatusResponse(samples.node, (), (samples.service("blog"),))
-    outside = msgspec.structs.replace(samples.node, joined=False, join_error="The ticket was used.")
-    node.answer("GET status", down, types.GroupStatusResponse(outside, (), ()))
+    outside = msgspec.structs.replace(samples.node, joined=False, join_error="The join token was used.")
+    node.respond("GET status", down, types.GroupStatusResponse(outside, (), ()))
     result = colla("status")
     assert (
         result.exit_code == 1
@@ -78,16 +76,16 @@ def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
         and "colla why blog" in result.stderr
     )
     result = colla("status", "--json")
-    assert result.exit_code == 1 and json.loads(result.stderr)["message"] == "The ticket was used."
+    assert result.exit_code == 1 and json.loads(result.stderr)["message"] == "The join token was used."
     assert json.loads(result.stdout)["node"]["joined"] is False
 
 
-def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
+def test_why_is_a_table_with_its_history(colla: RunColla, node: Any) -> None:
     lines = (
         types.NodePlacementInfo("vps", "running", "since 12:00", 0.9),
         types.NodePlacementInfo("old", "refused", "own only", 0),
     )
-    node.answer(
+    node.respond(
         "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
     )
     assert colla("why", "blog").stdout == "vps\trunning\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
@@ -100,14 +98,14 @@ def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
     [("inspect blog", "replicas", "master"), ("why blog", "the owner allows", "replicas_max")],
 )
 def test_a_terminal_shows_internal_details_only_with_verbose(
-    colla: Colla, node: Any, samples: Any, line: str, plain: str, inner: str
+    colla: RunColla, node: Any, samples: Any, line: str, plain: str, inner: str
 ) -> None:
     blog = samples.service("blog", "vps")
     refusal = types.NodePlacementInfo(
         "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
     )
-    node.answer("GET services/blog", blog)
-    node.answer(
+    node.respond("GET services/blog", blog)
+    node.respond(
         "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
     )
     shown = colla(*line.split(), terminal=True).stdout
@@ -116,9 +114,9 @@ def test_a_terminal_shows_internal_details_only_with_verbose(
     assert inner in colla(*line.split()).stdout
 
 
-def test_show_locate_and_logs(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/blog", samples.service("blog", "vps", "dd", conflicts=("spec",)))
-    node.answer("GET services/blog/logs", [samples.line("vps", "one"), samples.line("vps", "two\x1b[1m")])
+def test_inspect_ps_and_logs(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/blog", samples.service("blog", "vps", "dd", conflicts=("spec",)))
+    node.respond("GET services/blog/logs", [samples.line("vps", "one"), samples.line("vps", "two\x1b[1m")])
     result = colla("inspect", "blog")
     assert "master\tvps" in result.stdout and "replicas\t2/3" in result.stdout and "spec" in result.stderr
     located = json.loads(colla("ps", "blog", "--json").stdout)
@@ -129,31 +127,31 @@ def test_show_locate_and_logs(colla: Colla, node: Any, samples: Any) -> None:
     assert printed == [["vps", "one"], ["vps", "two\\x1b[1m"]]
 
 
-def test_locate_when_nothing_runs(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("GET services/blog", samples.service("blog"), samples.service("blog", active=False))
+def test_ps_fails_when_no_replica_runs(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/blog", samples.service("blog"), samples.service("blog", active=False))
     result = colla("ps", "blog")
     assert result.exit_code == 1 and "colla why blog" in result.stderr
     assert "colla start blog" in colla("ps", "blog").stderr
 
 
 def test_open_prints_the_address(
-    colla: Colla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
+    colla: RunColla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.answer("GET services/blog", samples.service("blog", "vps"))
-    node.answer("POST forwards", types.PortForwardResponse("blog", 20123))
-    monkeypatch.setattr("colla.cli.use._resolves", lambda url: False)
+    node.respond("GET services/blog", samples.service("blog", "vps"))
+    node.respond("POST forwards", types.PortForwardResponse("blog", 20123))
+    monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: False)
     result = colla("open", "blog")
     assert result.stdout == "http://blog.localhost:8642/\n" and "http://127.0.0.1:20123/" in result.stderr
-    monkeypatch.setattr("colla.cli.use._resolves", lambda url: True)
+    monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: True)
     assert json.loads(colla("open", "blog", "--json").stdout)["loopback_url"] == ""
 
 
-def test_notices_are_followed_until_the_node_stops(colla: Colla, node: Any, samples: Any) -> None:
-    notices = [
+def test_node_events_are_followed_until_the_node_stops(colla: RunColla, node: Any, samples: Any) -> None:
+    events = [
         types.NodeEventInfo(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
         types.NodeEventInfo(2.0, "replica_ready", "of another", "33" * 16),
     ]
-    node.answer("GET node/events", notices).answer("GET services/blog", samples.service("blog"))
+    node.respond("GET node/events", events).respond("GET services/blog", samples.service("blog"))
     result = colla("node", "events", "--service", "blog")
     assert result.exit_code == 3 and "master_elected\tvps is master\\x1b[2J" in result.stdout
     assert "another" not in result.stdout and "node stopped" in result.stderr
@@ -162,21 +160,21 @@ def test_notices_are_followed_until_the_node_stops(colla: Colla, node: Any, samp
     assert colla("node", "events", "--new").stdout == ""
 
 
-def test_the_log_is_read_without_a_node(colla: Colla, home: Path) -> None:
+def test_the_log_is_read_without_a_node(colla: RunColla, home: Path) -> None:
     assert colla("node", "logs").exit_code == 1
     (home / "club" / "node.log").write_text("".join(f"line {number}\n" for number in range(20_000)))
     assert colla("node", "logs", "-n", "2").stdout == "line 19998\nline 19999\n"
     assert len(colla("node", "logs", "-n", "15000").stdout.splitlines()) == 15_000
 
 
-def test_doctor_without_a_node(colla: Colla, home: Path) -> None:
+def test_doctor_without_a_node(colla: RunColla, home: Path) -> None:
     result = colla("doctor", "--json")
     found = {line["subject"]: line["status"] for line in json.loads(result.stdout)}
     assert result.exit_code == 1 and found["node"] == "problem" and "disk" in found
 
 
-def test_doctor_with_a_node(colla: Colla, node: Any) -> None:
-    node.answer("GET doctor", (types.DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
+def test_doctor_with_a_node(colla: RunColla, node: Any) -> None:
+    node.respond("GET doctor", (types.DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
     result = colla("doctor")
     assert result.exit_code == 0 and "warning\tnat\tNo way in.\tForward a port." in result.stdout
 
@@ -184,19 +182,21 @@ def test_doctor_with_a_node(colla: Colla, node: Any) -> None:
 @pytest.mark.parametrize(
     "words", [("ls",), ("deploy", "."), ("node", "contribute"), ("down",), ("node", "connect", "a:1")]
 )
-def test_a_node_that_does_not_run(colla: Colla, home: Path, words: tuple[str, ...], tmp_path: Path) -> None:
+def test_a_stopped_node_gives_exit_code_3(
+    colla: RunColla, home: Path, words: tuple[str, ...], tmp_path: Path
+) -> None:
     (tmp_path / "index.html").write_text("x")
     result = colla(*(tmp_path if word == "." else word for word in words))
     assert result.exit_code == 3 and "colla up" in result.stderr and not result.stdout
 
 
-def test_a_socket_that_nobody_serves_is_no_node(colla: Colla, node: Any) -> None:
+def test_a_stale_socket_counts_as_a_stopped_node(colla: RunColla, node: Any) -> None:
     node.stop()
     assert colla("ls").exit_code == 3
 
 
-def test_which_group(colla: Colla, home: Path, node: Any) -> None:
-    node.answer("GET services", ())
+def test_group_selection(colla: RunColla, home: Path, node: Any) -> None:
+    node.respond("GET services", ())
     other = home / "lab"
     other.mkdir()
     (other / "settings.toml").write_text("")
@@ -208,19 +208,21 @@ def test_which_group(colla: Colla, home: Path, node: Any) -> None:
     assert colla("ls", "--home", home / "empty").exit_code == 4
 
 
-def test_errors_of_the_node_are_shown_with_their_hint(colla: Colla, node: Any) -> None:
+def test_errors_of_the_node_are_shown_with_their_hint(colla: RunColla, node: Any) -> None:
     result = colla("inspect", "nothing")
     assert result.exit_code == 4 and "Nothing is at" in result.stderr and "A hint." in result.stderr
     assert json.loads(colla("inspect", "nothing", "--json").stderr)["code"] == "not_found"
 
 
-def test_a_name_cannot_reach_another_path(colla: Colla, node: Any) -> None:
-    node.answer("GET node", types.ApiError("wrong", "reached"))
+def test_a_name_cannot_reach_another_path(colla: RunColla, node: Any) -> None:
+    node.respond("GET node", types.ApiError("wrong", "reached"))
     assert colla("inspect", "../node").exit_code == 4
 
 
-def test_a_fault_is_no_traceback(colla: Colla, node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("colla.client.client.Client.members", lambda self: 1 / 0)
+def test_an_internal_error_prints_no_traceback(
+    colla: RunColla, node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.client.client.Client.list_members", lambda self: 1 / 0)
     result = colla("member", "ls")
     assert result.exit_code == 1 and "ZeroDivisionError" in result.stderr and "Traceback" not in result.stderr
 
@@ -228,11 +230,11 @@ def test_a_fault_is_no_traceback(colla: Colla, node: Any, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     "words", [("dance",), ("scale", "blog", "0"), ("scale", "blog"), ("invite", "--expires", "soon")]
 )
-def test_wrong_use(colla: Colla, node: Any, words: tuple[str, ...]) -> None:
+def test_bad_usage_gives_exit_code_2(colla: RunColla, node: Any, words: tuple[str, ...]) -> None:
     assert colla(*words).exit_code == 2
 
 
-def test_the_programs_help_is_whole() -> None:
+def test_help_prints_the_description_and_the_commands() -> None:
     shown = subprocess.run(
         [sys.executable, "-m", "colla", "help"], capture_output=True, text=True, check=True
     )
@@ -241,8 +243,8 @@ def test_the_programs_help_is_whole() -> None:
     )
 
 
-def test_the_first_help_fits_a_screen_and_names_what_there_is(colla: Colla) -> None:
-    said = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
-    assert len(said.splitlines()) < 24 and max(map(len, said.splitlines())) <= 80
-    named = {words.strip() for words in re.findall(r"(?m)^  colla ([a-z]+(?: [a-z]+)?)", said)} - {"help"}
+def test_the_first_help_fits_a_screen_and_names_only_real_commands(colla: RunColla) -> None:
+    text = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
+    assert len(text.splitlines()) < 24 and max(map(len, text.splitlines())) <= 80
+    named = {words.strip() for words in re.findall(r"(?m)^  colla ([a-z]+(?: [a-z]+)?)", text)} - {"help"}
     assert len(named) > 10 and [one for one in named if colla(*one.split(), "--help").exit_code] == []

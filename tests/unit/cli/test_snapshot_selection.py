@@ -1,4 +1,4 @@
-"""How people name a state of the past."""
+"""Selecting a snapshot by name or by time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from datetime import datetime
 import pytest
 
 from colla.api.types import SnapshotInfo, VolumeStatusResponse
-from colla.cli.snapshots import chosen, parse_moment
+from colla.cli.snapshots import parse_time, resolve_state
 from colla.model.errors import CollaError
 
 
@@ -16,7 +16,7 @@ def at(text: str) -> float:
 
 
 @pytest.mark.parametrize(
-    ("said", "meant"),
+    ("text", "expected"),
     [
         ("14:05", "10 14:05:59"),
         ("14:06", "09 14:06:59"),
@@ -27,14 +27,16 @@ def at(text: str) -> float:
         ("3h ago", "10 11:05:20"),
     ],
 )
-def test_a_time_is_the_last_such_one(said: str, meant: str) -> None:
-    assert int(parse_moment(said, at("10 14:05:20"))) == at(meant)
+def test_a_time_means_its_most_recent_occurrence(text: str, expected: str) -> None:
+    assert int(parse_time(text, at("10 14:05:20"))) == at(expected)
 
 
-def test_the_cut_is_the_last_until_then_and_never_a_later_one() -> None:
-    cuts = tuple(SnapshotInfo(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14))
-    report = VolumeStatusResponse("wiki", "consistent", (), "", 0, 0, snapshots=cuts)
-    assert {chosen(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
+def test_a_time_selects_the_last_snapshot_before_it() -> None:
+    snapshots = tuple(
+        SnapshotInfo(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14)
+    )
+    report = VolumeStatusResponse("wiki", "consistent", (), "", 0, 0, snapshots=snapshots)
+    assert {resolve_state(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
         "cut-14"
     }
     for wrong, why in (
@@ -43,4 +45,4 @@ def test_the_cut_is_the_last_until_then_and_never_a_later_one() -> None:
         ("25:00", "neither a snapshot"),
     ):
         with pytest.raises(CollaError, match=why):
-            chosen(report, wrong)
+            resolve_state(report, wrong)

@@ -1,4 +1,4 @@
-"""A command begins at once: it imports what it needs, and no more."""
+"""Commands start quickly because each imports only what it needs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import typer
 
-from colla.cli.app import ALIASES, COMMANDS, program
+from colla.cli.app import ALIASES, COMMANDS, build_cli
 
 
 def command_paths(app: typer.Typer) -> list[str]:
@@ -19,9 +19,9 @@ def command_paths(app: typer.Typer) -> list[str]:
 
 
 def test_each_command_is_loaded_without_the_others() -> None:
-    assert sorted(command_paths(program("mistyped"))) == sorted([*COMMANDS, *ALIASES])
+    assert sorted(command_paths(build_cli("mistyped"))) == sorted([*COMMANDS, *ALIASES])
     for path in (*COMMANDS, *ALIASES):
-        assert command_paths(program(*path.split(), "argument")) == [path]
+        assert command_paths(build_cli(*path.split(), "argument")) == [path]
 
 
 def test_status_in_a_pipe_imports_neither_rich_nor_other_commands(home: Path) -> None:

@@ -1,4 +1,4 @@
-"""Commands that change something: what they ask of the node, what they wait for, and what they say."""
+"""Commands that change state: the requests they send, what they wait for, and what they print."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from colla.api import types
 from colla.cli import command
 from colla.model.contribution import NO_CONTRIBUTION
 
-Colla = Callable[..., Result]
+RunColla = Callable[..., Result]
 NOT_FOUND = types.ApiError("not_found", "no")
 
 
@@ -29,13 +29,13 @@ def site(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def prepared(node: Any) -> Any:
-    node.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3))
-    node.answer("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, created=True))
+    node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3))
+    node.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, created=True))
     return node
 
 
-def test_deploy_waits_for_all_replicas(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
-    prepared.answer(
+def test_deploy_waits_for_all_replicas(colla: RunColla, prepared: Any, samples: Any, site: Path) -> None:
+    prepared.respond(
         "GET services/blog",
         NOT_FOUND,
         samples.service("blog"),
@@ -55,12 +55,12 @@ def test_deploy_waits_for_all_replicas(colla: Colla, prepared: Any, samples: Any
     )
 
 
-def test_a_change_waits_until_no_old_replica_is_left(
-    colla: Colla, prepared: Any, samples: Any, site: Path
+def test_an_update_waits_until_no_old_replica_is_left(
+    colla: RunColla, prepared: Any, samples: Any, site: Path
 ) -> None:
     new = samples.service("blog", "dd", "ee", "ff", version=2)
-    prepared.answer("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2))
-    prepared.answer(
+    prepared.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2))
+    prepared.respond(
         "GET services/blog",
         samples.service("blog", "aa", "bb", "cc"),
         samples.service("blog", "aa", "bb", "cc", version=2),
@@ -72,53 +72,59 @@ def test_a_change_waits_until_no_old_replica_is_left(
 
 
 @pytest.mark.parametrize(("asked", "replicas"), [((), 5), (("--replicas", "2"), 2)])
-def test_a_change_keeps_the_number_of_replicas_unless_told(
-    colla: Colla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int
+def test_an_update_keeps_the_replica_count_by_default(
+    colla: RunColla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int
 ) -> None:
-    held = msgspec.structs.replace(samples.service("blog", "aa"), desired_replicas=5)
-    prepared.answer("GET services/blog", held)
+    current = msgspec.structs.replace(samples.service("blog", "aa"), desired_replicas=5)
+    prepared.respond("GET services/blog", current)
     assert colla("deploy", site, "--name", "blog", "--no-wait", *asked).exit_code == 0
     assert [body["replicas"] for body in prepared.bodies("POST services")] == [replicas]
 
 
-def test_fewer_replicas_than_wanted_are_told(
-    colla: Colla, prepared: Any, samples: Any, site: Path, monkeypatch: pytest.MonkeyPatch
+def test_deploy_warns_about_missing_replicas(
+    colla: RunColla, prepared: Any, samples: Any, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(command, "SETTLED_S", 0.0)
-    prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", "aa"))
+    monkeypatch.setattr(command, "STALL_TIMEOUT_S", 0.0)
+    prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa"))
     result = colla("deploy", site, "--name", "blog")
     assert result.exit_code == 0 and "1 of 3 replicas of blog are ready" in result.stderr
 
 
-def test_no_replica_at_all_is_too_late(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
-    prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog"))
+def test_deploy_times_out_without_any_replica(
+    colla: RunColla, prepared: Any, samples: Any, site: Path
+) -> None:
+    prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog"))
     result = colla("deploy", site, "--name", "blog", "--timeout", "0")
     assert result.exit_code == 5 and "colla why blog" in result.stderr
 
 
 @pytest.mark.parametrize("option", ["--inactive", "--no-wait"])
-def test_deploy_without_waiting(colla: Colla, prepared: Any, samples: Any, site: Path, option: str) -> None:
-    prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", active=option != "--inactive"))
+def test_deploy_without_waiting(
+    colla: RunColla, prepared: Any, samples: Any, site: Path, option: str
+) -> None:
+    prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", active=option != "--inactive"))
     assert colla("deploy", site, "--name", "blog", option).exit_code == 0
     assert prepared.bodies("POST services")[0]["activate"] is (option != "--inactive")
 
 
-def test_missing_copies_are_told(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
-    prepared.answer("POST objects", types.ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
-    prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", "aa", "bb", "cc"))
+def test_deploy_warns_about_missing_object_copies(
+    colla: RunColla, prepared: Any, samples: Any, site: Path
+) -> None:
+    prepared.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
+    prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa", "bb", "cc"))
     assert "1 of 3 copies" in colla("deploy", site, "--name", "blog").stderr
 
 
-def test_a_directory_that_is_nothing_asks_nobody(colla: Colla, prepared: Any, tmp_path: Path) -> None:
+def test_a_missing_directory_fails_before_any_request(colla: RunColla, prepared: Any, tmp_path: Path) -> None:
     result = colla("deploy", tmp_path / "nowhere")
-    assert result.exit_code == 4 and not prepared.asked
+    assert result.exit_code == 4 and not prepared.requests
     assert colla("deploy", tmp_path, "--env", "A").exit_code == 2
 
 
-def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) -> None:
+def test_scale_activate_and_deactivate(colla: RunColla, node: Any, samples: Any) -> None:
     for verb in ("scale", "activate", "deactivate"):
-        node.answer(f"POST services/blog/{verb}", types.ServiceChangeResponse("11" * 16, "blog", 2))
-    node.answer("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
+        node.respond(f"POST services/blog/{verb}", types.ServiceChangeResponse("11" * 16, "blog", 2))
+    node.respond("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
     result = colla("scale", "blog", 3)
     assert result.stdout == "Scaled blog to 3 replicas. It runs on aa, bb, cc.\n"
     assert node.bodies("POST services/blog/scale") == [{"replicas": 3}]
@@ -128,16 +134,16 @@ def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) ->
 
 @pytest.mark.parametrize(("words", "code"), [(("rm", "blog"), 1), (("rm", "blog", "--yes"), 0)])
 def test_removal_is_confirmed(
-    colla: Colla, node: Any, samples: Any, words: tuple[str, ...], code: int
+    colla: RunColla, node: Any, samples: Any, words: tuple[str, ...], code: int
 ) -> None:
-    node.answer("GET services/blog", samples.service("blog"))
-    node.answer("DELETE services/blog", types.ServiceChangeResponse("11" * 16, "blog", 2))
+    node.respond("GET services/blog", samples.service("blog"))
+    node.respond("DELETE services/blog", types.ServiceChangeResponse("11" * 16, "blog", 2))
     assert colla(*words).exit_code == code
     assert len(node.bodies("DELETE services/blog")) == (1 if code == 0 else 0)
 
 
-def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
-    node.answer("POST invites", types.InviteResponse("colla1abc", "club", 2e9, 1))
+def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
+    node.respond("POST invites", types.InviteResponse("colla1abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
     assert "source code" in install and join == "echo colla1abc | colla join"
@@ -159,12 +165,12 @@ def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
     )
 
 
-def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> None:
+def test_contribute_shows_and_changes(colla: RunColla, node: Any, samples: Any) -> None:
     for_ana = msgspec.structs.replace(NO_CONTRIBUTION, allowed_members=("ab" * 32,))
-    node.answer("POST contribute", types.ContributeResponse(for_ana, 2))
+    node.respond("POST contribute", types.ContributeResponse(for_ana, 2))
     assert "agents\tuser" in colla("node", "contribute").stdout
     assert not node.bodies("POST contribute")
-    node.answer("GET members", (types.MemberSummary("ab" * 32, "ana", "member", (), True),))
+    node.respond("GET members", (types.MemberSummary("ab" * 32, "ana", "member", (), True),))
     result = colla(
         "node",
         "contribute",
@@ -188,26 +194,26 @@ def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> 
     )
 
 
-def test_drain_waits_until_the_node_is_empty(colla: Colla, node: Any, samples: Any) -> None:
+def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples: Any) -> None:
     full = msgspec.structs.replace(samples.node, replicas=2)
-    node.answer("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 2))
-    node.answer("GET node", full, full, samples.node)
-    node.answer("GET nodes", samples.nodes)
+    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 2))
+    node.respond("GET node", full, full, samples.node)
+    node.respond("GET nodes", samples.nodes)
     assert "drained" in colla("node", "drain").stdout
     assert node.bodies("POST contribute")[0]["contribution"]["draining"] is True
-    node.answer("GET node", full)
+    node.respond("GET node", full)
     result = colla("node", "drain", "--timeout", "0")
     assert result.exit_code == 5 and "2 replicas did not move" in result.stderr
     alone = tuple(msgspec.structs.replace(each, status="offline") for each in samples.nodes if not each.me)
-    node.answer("GET nodes", alone)
+    node.respond("GET nodes", alone)
     result = colla("node", "drain")
     assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
     assert colla("node", "drain", "--undo").exit_code == 0
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 
 
-def test_pause_and_resume(colla: Colla, node: Any) -> None:
-    node.answer("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+def test_pause_and_resume(colla: RunColla, node: Any) -> None:
+    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
     assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
     paused = [body["contribution"]["paused"] for body in node.bodies("POST contribute")]
     assert paused == [True, False]
@@ -215,53 +221,53 @@ def test_pause_and_resume(colla: Colla, node: Any) -> None:
 
 @pytest.fixture
 def process() -> Iterator[subprocess.Popen[bytes]]:
-    """Something that runs and has a process id."""
+    """Yield a running process that stands in for a node."""
     running = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     yield running
     running.kill()
     running.wait()
 
 
-def test_down_waits_until_the_process_is_gone(colla: Colla, node: Any, samples: Any, process: Any) -> None:
-    node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
-    node.answer("POST shutdown", {})
+def test_down_waits_until_the_process_is_gone(colla: RunColla, node: Any, samples: Any, process: Any) -> None:
+    node.respond("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
+    node.respond("POST shutdown", {})
     process.kill()
     assert colla("down", "--keep-replicas").exit_code == 0
     assert node.bodies("POST shutdown") == [{"keep_replicas": True}]
 
 
 def test_down_kills_a_node_that_does_not_stop(
-    colla: Colla, node: Any, samples: Any, process: Any, monkeypatch: pytest.MonkeyPatch
+    colla: RunColla, node: Any, samples: Any, process: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("colla.cli.local_node.STOP_TIMEOUT_S", 0.3)
     monkeypatch.setattr("colla.cli.local_node.KILL_TIMEOUT_S", 60.0)
     (node.directory / "node.pid").write_text(str(process.pid))
-    node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
-    node.answer("POST shutdown", {})
+    node.respond("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
+    node.respond("POST shutdown", {})
     result = colla("down")
     assert result.exit_code == 0 and "will be killed" in result.stderr
     assert process.wait() == -9
 
 
-def test_leaving_is_confirmed_and_puts_the_directory_aside(colla: Colla, node: Any, home: Path) -> None:
-    node.answer("POST leave", {})
+def test_leave_needs_confirmation_and_archives_the_directory(colla: RunColla, node: Any, home: Path) -> None:
+    node.respond("POST leave", {})
     assert colla("group", "leave").exit_code == 1 and not node.bodies("POST leave")
     result = colla("group", "leave", "--yes")
     assert result.exit_code == 0 and node.bodies("POST leave")
-    (aside,) = (home / "left").iterdir()
-    assert str(aside) in result.stdout and (aside / "settings.toml").exists()
+    (archive,) = (home / "left").iterdir()
+    assert str(archive) in result.stdout and (archive / "settings.toml").exists()
     assert colla("status").exit_code == 4
 
 
-def test_leaving_at_once_and_for_good(colla: Colla, node: Any, home: Path) -> None:
-    node.answer("POST leave", {})
+def test_leave_can_skip_the_drain_and_delete_the_directory(colla: RunColla, node: Any, home: Path) -> None:
+    node.respond("POST leave", {})
     assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
     assert node.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]
     assert not (home / "club").exists() and not (home / "left").exists()
 
 
-def test_connect(colla: Colla, node: Any) -> None:
-    node.answer("POST connect", {})
+def test_connect(colla: RunColla, node: Any) -> None:
+    node.respond("POST connect", {})
     assert "1 other node" in colla("node", "connect", "[2001:db8::1]:4242").stdout
     assert node.bodies("POST connect") == [{"address": "[2001:db8::1]:4242"}]
     for address in ("nowhere", "a:", ":1", "a:70000"):

@@ -1,0 +1,559 @@
+"""Turns command-line options and interactive answers into a node's `Contribution`.
+
+`group create`, `join` and `node contribute` share these options. Only the settings that the owner specifies
+change. A node always runs the user agent, because its owner reaches the group through it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import shutil
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+import msgspec
+import typer
+
+from colla.cli.command import parse_option, poll_until
+from colla.cli.output import (
+    GIB,
+    CommandOutput,
+    format_cores,
+    format_list,
+    format_size,
+    parse_pairs,
+    parse_size,
+)
+from colla.client import bubblewrap
+from colla.client.client import Client
+from colla.model import legacy_names
+from colla.model.contribution import (
+    ALL_AGENTS,
+    ISOLATIONS,
+    NO_CONTRIBUTION,
+    AgentKind,
+    Contribution,
+    full_contribution,
+)
+from colla.model.service import KIND_PATTERN
+
+DEFAULT_DISK_BYTES_MAX = 10_000_000_000
+BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container")
+ENVIRONMENTS_WAIT_S = 20.0
+PANEL = "Contribution of this node"
+ANY, NONE = "any", "none"
+STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
+
+
+class HostResources(msgspec.Struct, frozen=True):
+    """The hardware and sandboxes of this computer, from which the default contribution is derived."""
+
+    cpus: int
+    memory_bytes: int
+    disk_free_bytes: int
+    disk_bytes: int
+    has_sandbox: bool
+    """Whether bubblewrap works, so that untrusted programs can be isolated."""
+    has_webassembly: bool = False
+
+
+def _declare_option(names: str, text: str, metavar: str | None = None, **limits: Any) -> Any:
+    return typer.Option(names, help=text, metavar=metavar, rich_help_panel=PANEL, **limits)
+
+
+@dataclass(frozen=True)
+class ContributionOptions:
+    """The command-line options that change a contribution. None means that an option was not specified."""
+
+    preset: Annotated[
+        str | None,
+        _declare_option(
+            "--contribute",
+            "`all` (every agent, with default limits), `nothing`, or agents such as executor,repository.",
+            "WHAT",
+        ),
+    ] = None
+    agents: Annotated[
+        str | None, _declare_option("--agents", "Run exactly these agents, separated by commas.")
+    ] = None
+    cpus: Annotated[
+        float | None, _declare_option("--cpus", "CPU cores for replicas, such as 1.5.", min=0.0)
+    ] = None
+    memory: Annotated[
+        str | None, _declare_option("--memory", "Memory for replicas, such as 2GiB.", "SIZE")
+    ] = None
+    disk: Annotated[
+        str | None, _declare_option("--disk", "Disk space for the group, such as 10GB.", "SIZE")
+    ] = None
+    upload: Annotated[
+        str | None,
+        _declare_option(
+            "--upload",
+            "The upload limit per second for volume replication, such as 500kB, or `none`.",
+            "SIZE",
+        ),
+    ] = None
+    share: Annotated[
+        int | None,
+        _declare_option(
+            "--share",
+            "The share of CPU, memory and disk that one other member may use, together with the people they "
+            "recently invited.",
+            "PERCENT",
+            min=1,
+            max=100,
+        ),
+    ] = None
+    environments: Annotated[
+        str | None,
+        _declare_option(
+            "--environments",
+            "Allowed environments, such as static,process,wasm,container, or `none`.",
+            "LIST",
+        ),
+    ] = None
+    unsandboxed: Annotated[
+        bool | None,
+        _declare_option(
+            "--unsandboxed/--sandboxed",
+            "Run other members' programs without a sandbox if none is available. This is dangerous.",
+        ),
+    ] = None
+    allowed_members: Annotated[
+        list[str] | None,
+        _declare_option("--allow-member", "Run only this member's services, or `any`. Repeatable."),
+    ] = None
+    own_only: Annotated[
+        bool | None, _declare_option("--own-only/--no-own-only", "Run only your own services.")
+    ] = None
+    denied_members: Annotated[
+        list[str] | None,
+        _declare_option("--deny-member", "Never run this member's services, or `none`. Repeatable."),
+    ] = None
+    allowed_labels: Annotated[
+        list[str] | None,
+        _declare_option(
+            "--allow-label", "Run only services that require this label, such as gpu=yes, or `none`."
+        ),
+    ] = None
+    denied_labels: Annotated[
+        list[str] | None,
+        _declare_option("--deny-label", "Never run services that require this label, or `none`."),
+    ] = None
+    min_isolation: Annotated[
+        str | None,
+        _declare_option(
+            "--min-isolation",
+            "The weakest isolation for services of members who are not listed in --allow-member: "
+            f"{', '.join(ISOLATIONS)}, or `none`.",
+        ),
+    ] = None
+    egress: Annotated[
+        bool | None,
+        _declare_option(
+            "--egress/--no-egress",
+            "Let services that request it reach the Internet. This computer and its LAN stay unreachable.",
+        ),
+    ] = None
+    exec: Annotated[
+        bool | None,
+        _declare_option(
+            "--exec/--no-exec", "Let service owners and administrators use `colla exec` on this node."
+        ),
+    ] = None
+    replicas_max: Annotated[
+        int | None,
+        _declare_option("--replicas-max", "The maximum number of replicas on this node.", "COUNT", min=0),
+    ] = None
+    label: Annotated[
+        list[str] | None,
+        _declare_option(
+            "--label", "Label this node, such as site=home. `site=` removes the label.", "KEY=VALUE"
+        ),
+    ] = None
+    gateway: Annotated[
+        str | None,
+        _declare_option(
+            "--gateway",
+            "Serve public services to anyone, and other services to LAN devices with an access token. Use "
+            "lan:PORT to listen on the LAN only, or `none`.",
+            "ADDRESS:PORT",
+        ),
+    ] = None
+    address: Annotated[
+        str | None,
+        _declare_option(
+            "--address",
+            "The public address of this node if it cannot be detected, as with a forwarded port, or `none`.",
+            "HOST[:PORT]",
+        ),
+    ] = None
+    relay: Annotated[
+        str | None,
+        _declare_option(
+            "--relay",
+            "Relay traffic between nodes that cannot connect directly. Specify this node's URL, such as "
+            "http://203.0.113.7:3340, or `none`.",
+            "URL",
+        ),
+    ] = None
+
+    @property
+    def is_specified(self) -> bool:
+        """Whether at least one option was specified."""
+        return self != ContributionOptions()
+
+
+def inspect_host(home: Path) -> HostResources:
+    """Measure this computer's resources. Disk sizes are those of the file system that holds `home`."""
+    import psutil
+
+    existing_path = home
+    while not existing_path.exists():
+        existing_path = existing_path.parent
+    disk = shutil.disk_usage(existing_path)
+    return HostResources(
+        cpus=os.cpu_count() or 1,
+        memory_bytes=psutil.virtual_memory().total,
+        disk_free_bytes=disk.free,
+        disk_bytes=disk.total,
+        has_sandbox=not bubblewrap.find_problem(),
+        has_webassembly=importlib.util.find_spec("wasmtime") is not None,
+    )
+
+
+def build_default_contribution(host: HostResources) -> Contribution:
+    """Return the default contribution for `host`.
+
+    It has all agents, half of the cores, a quarter of the memory, a tenth of the free disk up to 10 GB, and
+    the environments that can isolate untrusted code.
+    """
+    defaults = full_contribution(
+        cpus=max(0.5, host.cpus / 2),
+        memory_bytes=host.memory_bytes // 4,
+        disk_bytes=min(DEFAULT_DISK_BYTES_MAX, host.disk_free_bytes // 10),
+        environments=list_safe_environments(host),
+    )
+    return (
+        defaults
+        if host.has_sandbox or sys.platform != "linux"
+        else msgspec.structs.replace(defaults, awaits_sandbox=True)
+    )
+
+
+def list_safe_environments(host: HostResources) -> tuple[str, ...]:
+    """Return the environments that can isolate untrusted code on `host`. Containers are always opt-in."""
+    found = {"static": True, "process": host.has_sandbox, "wasm": host.has_webassembly}
+    return tuple(name for name, safe in found.items() if safe)
+
+
+def apply_contribution_options(
+    options: ContributionOptions, base: Contribution, host: HostResources
+) -> Contribution:
+    """Return the contribution `base` with the specified `options` applied.
+
+    Raises:
+        typer.BadParameter: If a value is malformed or exceeds the resources of `host`.
+    """
+    _check_host_limits(options, host)
+    result = _apply_preset(options.preset, base, host)
+    if options.agents is not None:
+        result = _set_agents(result, parse_agents(options.agents), host)
+    changes: dict[str, object] = {
+        name: value
+        for name, value in (
+            ("cpus", options.cpus),
+            ("memory_bytes", _parse_optional_size(options.memory, "--memory")),
+            ("disk_bytes", _parse_optional_size(options.disk, "--disk")),
+            ("environments", _parse_environments(options.environments)),
+            (
+                "upload_bytes_per_s",
+                0 if options.upload == NONE else _parse_optional_size(options.upload, "--upload"),
+            ),
+            ("share_percent", options.share),
+            ("unsandboxed", options.unsandboxed),
+            ("own_only", options.own_only),
+            ("replicas_max", options.replicas_max),
+            ("gateway", _parse_gateway(options.gateway)),
+            ("relay", _parse_relay(options.relay)),
+            ("address", _parse_address(options.address)),
+            ("denied_members", _parse_member_list(options.denied_members)),
+            ("allowed_labels", _parse_label_list(options.allowed_labels, "--allow-label")),
+            ("denied_labels", _parse_label_list(options.denied_labels, "--deny-label")),
+            ("min_isolation", _parse_isolation(options.min_isolation)),
+            ("egress", options.egress),
+            ("exec", options.exec),
+        )
+        if value is not None
+    }
+    if options.allowed_members is not None:
+        changes["allowed_members"] = () if ANY in options.allowed_members else tuple(options.allowed_members)
+    if options.environments is not None:
+        changes["awaits_sandbox"] = msgspec.UNSET
+    if options.label is not None:
+        changes["labels"] = _merge_labels(result.labels, options.label)
+    return msgspec.structs.replace(result, **changes)
+
+
+def _check_host_limits(options: ContributionOptions, host: HostResources) -> None:
+    """Reject limits above what the computer has, because services placed on that basis would starve."""
+    for option, requested, available, shown in (
+        ("--cpus", options.cpus, host.cpus, format_cores(host.cpus)),
+        (
+            "--memory",
+            _parse_optional_size(options.memory, "--memory"),
+            host.memory_bytes,
+            format_size(host.memory_bytes) + " of memory",
+        ),
+        (
+            "--disk",
+            _parse_optional_size(options.disk, "--disk"),
+            host.disk_bytes,
+            format_size(host.disk_bytes) + " of disk",
+        ),
+    ):
+        # `not <=` also rejects NaN.
+        if requested is not None and not requested <= available:
+            raise typer.BadParameter(f"this computer has only {shown}", param_hint=option)
+
+
+def parse_agents(text: str) -> tuple[AgentKind, ...]:
+    """Parse a list such as `executor,repository` into agents in canonical order, adding the user agent.
+
+    Raises:
+        typer.BadParameter: If the list is empty or names an unknown agent.
+    """
+    known_agents = {str(agent): agent for agent in ALL_AGENTS}
+    requested = [name.strip().lower() for name in text.split(",") if name.strip()]
+    unknown = [name for name in requested if name not in known_agents and name != "all"]
+    if unknown or not requested:
+        raise typer.BadParameter(
+            f"{text!r} is not valid; the agents are {', '.join(known_agents)} (or all, or nothing)"
+        )
+    if "all" in requested:
+        return ALL_AGENTS
+    return tuple(agent for agent in ALL_AGENTS if agent == AgentKind.USER or agent in requested)
+
+
+def _apply_preset(preset: str | None, base: Contribution, host: HostResources) -> Contribution:
+    if preset is None:
+        return base
+    if preset == "all":
+        return msgspec.structs.replace(build_default_contribution(host), labels=base.labels)
+    if preset == "nothing":
+        return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels)
+    return _set_agents(base, parse_agents(preset), host)
+
+
+def _set_agents(base: Contribution, agents: tuple[AgentKind, ...], host: HostResources) -> Contribution:
+    """Return `base` with `agents`, using the defaults for resources that they need and that are unset."""
+    defaults = build_default_contribution(host)
+    result = msgspec.structs.replace(base, agents=agents)
+    if result.has_agent(AgentKind.EXECUTOR) and not base.has_agent(AgentKind.EXECUTOR):
+        result = msgspec.structs.replace(
+            result,
+            cpus=base.cpus or defaults.cpus,
+            memory_bytes=base.memory_bytes or defaults.memory_bytes,
+            environments=base.environments or defaults.environments,
+        )
+    if result.has_agent(AgentKind.EXECUTOR) or result.has_agent(AgentKind.REPOSITORY):
+        result = msgspec.structs.replace(result, disk_bytes=base.disk_bytes or defaults.disk_bytes)
+    return result
+
+
+def _parse_optional_size(text: str | None, option: str) -> int | None:
+    return None if text is None else parse_option(parse_size, text, option)
+
+
+def _parse_environments(text: str | None) -> tuple[str, ...] | None:
+    if text is None:
+        return None
+    names = tuple(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
+    if names == (NONE,):
+        return ()
+    if not names or not all(KIND_PATTERN.fullmatch(name) for name in names):
+        raise typer.BadParameter(
+            f"{text!r} is not valid; list environments such as "
+            f"{format_list(BUILT_IN_ENVIRONMENTS)}, or use none",
+            param_hint="--environments",
+        )
+    return names
+
+
+def _parse_gateway(text: str | None) -> str | None:
+    if text is None or text == NONE:
+        return None if text is None else ""
+    address, _, port = text.rpartition(":")
+    if not address or not port.isdigit() or not 0 < int(port) < 65536:
+        raise typer.BadParameter(
+            f"{text!r} must have the form ADDRESS:PORT, such as 0.0.0.0:8080", param_hint="--gateway"
+        )
+    return STORED_LAN_PREFIX + port if text == LAN_PREFIX + port else text
+
+
+def _parse_relay(text: str | None) -> str | None:
+    if text is None or text == NONE:
+        return None if text is None else ""
+    url = urlsplit(text)
+    try:
+        valid = url.scheme == "http" and bool(url.hostname) and bool(url.port)
+    except ValueError:
+        valid = False
+    if not valid:
+        raise typer.BadParameter(
+            f"{text!r} must be an http URL with a port, such as http://203.0.113.7:3340", param_hint="--relay"
+        )
+    return text
+
+
+def _parse_address(text: str | None) -> str | None:
+    """Validate a host name or IP address with an optional port. `none` becomes the empty string."""
+    if text is None or text == NONE:
+        return None if text is None else ""
+    bare = text.count(":") > 1 and not text.startswith("[")
+    name, _, port = (text, "", "") if bare else text.partition("]:" if text.startswith("[") else ":")
+    name = name.strip("[]")
+    wrong_port = bool(port) and not (port.isdigit() and 0 < int(port) < 65536)
+    if not name or wrong_port or any(not (item.isalnum() or item in ".-:_") for item in name):
+        raise typer.BadParameter(
+            f"{text!r} must have the form HOST or HOST:PORT, such as example.org or 203.0.113.7:4242",
+            param_hint="--address",
+        )
+    return text
+
+
+def _merge_labels(current: tuple[tuple[str, str], ...], changes: list[str]) -> tuple[tuple[str, str], ...]:
+    merged = dict(current) | parse_option(parse_pairs, changes, "--label")
+    return tuple(sorted((key, value) for key, value in merged.items() if value))
+
+
+def _parse_member_list(names: list[str] | None) -> tuple[str, ...] | None:
+    return None if names is None else () if NONE in names else tuple(names)
+
+
+def _parse_label_list(texts: list[str] | None, option: str) -> tuple[tuple[str, str], ...] | None:
+    if texts is None or NONE in texts:
+        return None if texts is None else ()
+    return tuple(sorted(parse_option(parse_pairs, texts, option).items()))
+
+
+def _parse_isolation(text: str | None) -> str | None:
+    if text is None or text == NONE:
+        return None if text is None else ""
+    if text not in ISOLATIONS:
+        raise typer.BadParameter(
+            f"{text!r} is not valid; choose from {', '.join(ISOLATIONS)}", param_hint="--min-isolation"
+        )
+    return text
+
+
+def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
+    """Return the settings of a contribution as pairs of a label and a value."""
+    members_text = "only you" if contribution.own_only else format_list(contribution.allowed_members, "any")
+    gateway = contribution.gateway
+    if gateway.startswith(STORED_LAN_PREFIX):
+        gateway = LAN_PREFIX + gateway.removeprefix(STORED_LAN_PREFIX)
+    agents = [str(agent) for agent in contribution.agents]
+    upload = contribution.upload_bytes_per_s
+    return [
+        ("agents", format_list(agents)),
+        ("cpus", f"{contribution.cpus:g}"),
+        ("memory", format_size(contribution.memory_bytes)),
+        ("disk", format_size(contribution.disk_bytes)),
+        ("upload limit", f"{format_size(upload)}/s" if upload else "none"),
+        ("share per member", f"{contribution.share_percent} %"),
+        ("environments", format_list(contribution.environments)),
+        ("unsandboxed", "yes (dangerous)" if contribution.unsandboxed else "no"),
+        ("allowed members", members_text),
+        ("denied members", format_list(contribution.denied_members)),
+        (
+            "allowed labels",
+            format_list([f"{key}={value}" for key, value in contribution.allowed_labels], "any"),
+        ),
+        ("denied labels", format_list([f"{key}={value}" for key, value in contribution.denied_labels])),
+        ("minimum isolation", contribution.min_isolation or "none"),
+        ("maximum replicas", str(contribution.replicas_max)),
+        ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
+        ("gateway", gateway or "this computer only"),
+        ("relay", contribution.relay or "no"),
+        ("address", contribution.address or "detected automatically"),
+        ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
+    ]
+
+
+async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: Contribution) -> None:
+    """Warn if the sandbox is missing, or if an environment will refuse untrusted programs.
+
+    Environments report this only once they have started, so this waits up to `ENVIRONMENTS_WAIT_S` for them.
+    """
+    if contribution.awaits_sandbox and (problem := bubblewrap.find_problem()):
+        out.note(
+            f"This node can serve websites, but cannot run programs yet, because {problem}. To "
+            "enable them, run:"
+        )
+        out.note_verbatim(f"  {bubblewrap.suggest_fix(problem)}")
+    if all(kind in ("static", "wasm") for kind in contribution.environments):
+        return
+    reports = await poll_until(
+        client.list_environments,
+        lambda found: all(item.attached or item.error or not item.contributed for item in found),
+        ENVIRONMENTS_WAIT_S,
+    )
+    for report in reports:
+        if report.refuses_untrusted:
+            out.warn(
+                f"This node cannot enforce all resource limits in the {report.kind} environment (see "
+                "`colla environment ls`). It therefore runs only your programs there, and those of members "
+                "listed in --allow-member. Other members can use only static and wasm."
+            )
+
+
+def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
+    """Prompt the user for what a new node should contribute. An empty answer accepts the default."""
+    defaults = build_default_contribution(host)
+    out.note(
+        "What should this node contribute to the group? You can change this later with `colla node "
+        "contribute`."
+    )
+    out.note(
+        f"  some     Up to {defaults.cpus:g} of its {format_cores(host.cpus)}, "
+        f"{format_size(defaults.memory_bytes)} of "
+        f"memory and {format_size(defaults.disk_bytes)} of disk. Services cannot see your files."
+    )
+    out.note("  choose   Set each limit yourself.")
+    out.note("  nothing  Only use the group's services.")
+    while True:
+        match out.ask_text("some, choose or nothing", "some").lower():
+            case "nothing":
+                return NO_CONTRIBUTION
+            case "some" | "all":
+                return defaults
+            case "choose":
+                return _ask_for_limits(out, defaults, host)
+            case other:
+                out.note(f"{other!r} is not one of the choices.")
+
+
+def _ask_for_limits(out: CommandOutput, defaults: Contribution, host: HostResources) -> Contribution:
+    while True:
+        answers = ContributionOptions(
+            cpus=_parse_cores(out.ask_text("cores", f"{defaults.cpus:g}")),
+            memory=out.ask_text("memory", f"{defaults.memory_bytes / GIB:.1f}GiB"),
+            disk=out.ask_text("disk", f"{defaults.disk_bytes / 1e9:.1f}GB"),
+            environments=out.ask_text("environments", ",".join(defaults.environments)),
+        )
+        try:
+            return apply_contribution_options(answers, defaults, host)
+        except typer.BadParameter as error:
+            out.note(error.message)
+
+
+def _parse_cores(text: str) -> float | None:
+    try:
+        return max(0.0, float(text))
+    except ValueError:
+        return None

@@ -1,0 +1,155 @@
+"""Applying command-line options to a contribution changes only the specified settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import typer
+
+from colla.cli.contribution import (
+    ContributionOptions,
+    HostResources,
+    apply_contribution_options,
+    build_default_contribution,
+    describe_contribution,
+    inspect_host,
+    parse_agents,
+)
+from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
+
+BIG = HostResources(
+    cpus=8, memory_bytes=16 << 30, disk_free_bytes=10**12, disk_bytes=10**13, has_sandbox=True
+)
+SMALL = HostResources(
+    cpus=1, memory_bytes=1 << 30, disk_free_bytes=10**9, disk_bytes=10**10, has_sandbox=False
+)
+
+
+def test_the_default_contribution_scales_with_the_host() -> None:
+    big, small = build_default_contribution(BIG), build_default_contribution(SMALL)
+    assert (big.cpus, big.memory_bytes, big.disk_bytes) == (4, 4 << 30, 10**10)
+    assert (small.cpus, small.memory_bytes, small.disk_bytes) == (0.5, 1 << 28, 10**8)
+    assert big.environments == ("static", "process") and small.environments == ("static",)
+    assert big.agents == ALL_AGENTS and not big.unsandboxed
+
+
+def test_presets_keep_the_labels() -> None:
+    base = msgspec.structs.replace(build_default_contribution(BIG), labels=(("site", "home"),), own_only=True)
+    nothing = apply_contribution_options(ContributionOptions(preset="nothing"), base, BIG)
+    assert nothing == msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels)
+    assert apply_contribution_options(
+        ContributionOptions(preset="all"), nothing, BIG
+    ) == msgspec.structs.replace(build_default_contribution(BIG), labels=base.labels)
+
+
+def test_new_agents_get_default_resources() -> None:
+    contribution = apply_contribution_options(ContributionOptions(preset="executor"), NO_CONTRIBUTION, BIG)
+    assert contribution.agents == (AgentKind.USER, AgentKind.EXECUTOR)
+    assert (contribution.cpus, contribution.environments) == (
+        4,
+        ("static", "process"),
+    ) and contribution.disk_bytes
+    updated = apply_contribution_options(
+        ContributionOptions(agents="executor,group"), msgspec.structs.replace(contribution, cpus=1.0), BIG
+    )
+    assert updated.cpus == 1.0 and AgentKind.GROUP in updated.agents
+    assert apply_contribution_options(ContributionOptions(agents="group"), NO_CONTRIBUTION, BIG).cpus == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "field", "value"),
+    [
+        (ContributionOptions(cpus=1.5), "cpus", 1.5),
+        (ContributionOptions(cpus=0.0), "cpus", 0.0),
+        (ContributionOptions(memory="2GiB"), "memory_bytes", 2 << 30),
+        (ContributionOptions(disk="5GB"), "disk_bytes", 5 * 10**9),
+        (ContributionOptions(environments="static, process,static"), "environments", ("static", "process")),
+        (ContributionOptions(environments="none"), "environments", ()),
+        (ContributionOptions(unsandboxed=True), "unsandboxed", True),
+        (ContributionOptions(own_only=True), "own_only", True),
+        (ContributionOptions(allowed_members=["ana", "ben"]), "allowed_members", ("ana", "ben")),
+        (ContributionOptions(allowed_members=["any"]), "allowed_members", ()),
+        (ContributionOptions(replicas_max=2), "replicas_max", 2),
+        (ContributionOptions(gateway="0.0.0.0:8080"), "gateway", "0.0.0.0:8080"),
+        (ContributionOptions(gateway="lan:8642"), "gateway", "home:8642"),
+        (ContributionOptions(gateway="none"), "gateway", ""),
+        (ContributionOptions(relay="http://203.0.113.7:3340"), "relay", "http://203.0.113.7:3340"),
+        (ContributionOptions(relay="none"), "relay", ""),
+        (
+            ContributionOptions(label=["site=attic", "rack=", "room=2"]),
+            "labels",
+            (("room", "2"), ("site", "attic")),
+        ),
+    ],
+)
+def test_only_the_specified_setting_changes(options: ContributionOptions, field: str, value: Any) -> None:
+    base = msgspec.structs.replace(
+        build_default_contribution(BIG),
+        labels=(("rack", "1"), ("site", "home")),
+        allowed_members=("zoe",),
+        gateway="a:1",
+        relay="http://a:1",
+        draining=True,
+    )
+    changed = apply_contribution_options(options, base, BIG)
+    assert getattr(changed, field) == value
+    assert msgspec.structs.replace(changed, **{field: getattr(base, field)}) == base
+
+
+def test_zero_and_false_count_as_specified() -> None:
+    assert not ContributionOptions().is_specified
+    assert ContributionOptions(cpus=0.0).is_specified and ContributionOptions(own_only=False).is_specified
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ContributionOptions(preset="everything"),
+        ContributionOptions(agents=""),
+        ContributionOptions(agents="executor,cook"),
+        ContributionOptions(memory="lots"),
+        ContributionOptions(cpus=9.0),
+        ContributionOptions(cpus=float("nan")),
+        ContributionOptions(cpus=float("inf")),
+        ContributionOptions(memory="17GiB"),
+        ContributionOptions(memory="9" * 400 + "TB"),
+        ContributionOptions(disk="11TB"),
+        ContributionOptions(environments="static,no good"),
+        ContributionOptions(environments=","),
+        ContributionOptions(label=["home"]),
+        ContributionOptions(gateway="8080"),
+        ContributionOptions(gateway="a:0"),
+        ContributionOptions(relay="203.0.113.7:3340"),
+        ContributionOptions(relay="http://203.0.113.7"),
+        ContributionOptions(relay="http://a:port"),
+    ],
+)
+def test_invalid_values_are_rejected(options: ContributionOptions) -> None:
+    with pytest.raises(typer.BadParameter):
+        apply_contribution_options(options, NO_CONTRIBUTION, BIG)
+
+
+def test_agents_are_ordered_and_include_the_user_agent() -> None:
+    assert parse_agents("executor, REPOSITORY") == (AgentKind.USER, AgentKind.REPOSITORY, AgentKind.EXECUTOR)
+    assert parse_agents("all") == ALL_AGENTS
+
+
+def test_the_host_is_inspected_before_the_data_directory_exists(tmp_path: Path) -> None:
+    node = inspect_host(tmp_path / "not" / "yet")
+    assert node.cpus >= 1 and node.memory_bytes > 1 << 20 and node.disk_free_bytes > 0
+
+
+def test_a_contribution_is_described() -> None:
+    words = dict(
+        describe_contribution(
+            msgspec.structs.replace(
+                build_default_contribution(BIG), own_only=True, draining=True, unsandboxed=True
+            )
+        )
+    )
+    assert words["allowed members"] == "only you" and words["status"] == "draining"
+    assert "dangerous" in words["unsandboxed"]
+    assert dict(describe_contribution(NO_CONTRIBUTION))["environments"] == "–"
