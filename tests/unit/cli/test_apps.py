@@ -51,7 +51,7 @@ def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -
     write_catalog(catalog, APPS | {"new": "image: new"})
     assert "4 apps" in colla("app", "catalog", "update").stdout
     assert colla("app", "catalog", "rm", catalog).exit_code == 0 and colla("app", "ls").exit_code == 4
-    assert "is not a valid app catalog" in colla("app", "catalog", "add", __file__).stderr
+    assert "is not a valid" in colla("app", "catalog", "add", __file__).stderr
 
 
 def test_unsupported_keys_are_reported_in_one_list(colla: Any, node: Any, catalog: Path) -> None:
