@@ -17,7 +17,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import typer
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
 from colla.model.contribution import AgentKind
@@ -830,7 +830,7 @@ def _replace_service(services: Sequence[InitialService], number: int, **changes:
 
 
 async def chaos(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     count: Annotated[
         int, typer.Option("--count", min=1, help="How many seeds, beginning with --seed.")
@@ -847,7 +847,7 @@ async def chaos(
     fails.
     """
     await run_campaign(
-        here,
+        context,
         options,
         count,
         out,
@@ -865,7 +865,7 @@ class ChaosCampaign(msgspec.Struct, frozen=True):
 
 
 async def run_campaign(
-    here: Here, options: ExperimentOptions, count: int, out: Path, campaign: ChaosCampaign
+    context: CommandContext, options: ExperimentOptions, count: int, out: Path, campaign: ChaosCampaign
 ) -> None:
     """Run `count` seeds of a campaign, skipping those already done, then write and print the result tables.
 
@@ -883,12 +883,12 @@ async def run_campaign(
             (failures / f"{case.seed}.toml").write_text(
                 format_scenario(campaign.generate(case.seed)), encoding="utf-8"
             )
-            here.out.warn(f"seed {case.seed}: {result.reason}")
+            context.out.warn(f"seed {case.seed}: {result.reason}")
 
     cases = [SeedCase(seed) for seed in range(options.seed, options.seed + count)]
     results_path = out / f"{campaign.name}.jsonl"
     outcome = await run_experiment(
-        here,
+        context,
         options,
         "random scenarios",
         cases,
@@ -906,7 +906,7 @@ async def run_campaign(
     }
     for name, table in zip(("summary", "actions", "failures"), tables.values(), strict=True):
         write_csv(out / f"{name}.csv", table)
-    print_tables(here, tables)
+    print_tables(context, tables)
     failed = sum(result.failed for result in results)
     if failed:
         raise CollaError(
@@ -917,7 +917,7 @@ async def run_campaign(
 
 
 async def run(
-    here: Here,
+    context: CommandContext,
     file: Annotated[
         Path | None, typer.Argument(help="A scenario. Without one, the random scenario of the seed.")
     ] = None,
@@ -948,30 +948,30 @@ async def run(
             f"{replay_command} --election {election.value}",
         )
     if save is not None:
-        _write_scenario_file(here, scenario, save)
+        _write_scenario_file(context, scenario, save)
         return
     scenario_run = ScenarioRun(scenario, seed, replay_command)
-    with here.out.progress("The scenario is played …"):
+    with context.out.show_progress("The scenario is played …"):
         outcome = await asyncio.to_thread(execute_run, scenario_run)
     if shrink is not None and outcome.failed:
-        await _shrink(here, scenario, outcome, shrink)
-    _print_result(here, outcome, scenario_run.context.log)
+        await _shrink(context, scenario, outcome, shrink)
+    _print_result(context, outcome, scenario_run.context.log)
     if shrink is not None and not outcome.failed:
-        here.out.note("There is nothing to reduce: it did not fail.")
+        context.out.note("There is nothing to reduce: it did not fail.")
     if outcome.failed:
         hint = "" if shrink is not None else "--shrink FILE reduces the scenario."
         raise CollaError("violated", f"The scenario failed: {outcome.reason}", hint)
 
 
-def _print_result(here: Here, outcome: ScenarioResult, log: list[str]) -> None:
-    if here.out.json:
-        here.out.answer(outcome)
+def _print_result(context: CommandContext, outcome: ScenarioResult, log: list[str]) -> None:
+    if context.out.json:
+        context.out.print_json(outcome)
     elif outcome.failed:
-        here.out.say(outcome.report)
+        context.out.print_text(outcome.report)
     else:
         for line in log:
-            here.out.say(line)
-        here.out.say(
+            context.out.print_text(line)
+        context.out.print_text(
             f"Consistent {outcome.consistent_s:.2f} s after the faults ended, and it stayed so. "
             f"{outcome.virtual_s:.0f} virtual seconds, {outcome.messages} messages, {outcome.steps} "
             "steps checked, "
@@ -979,8 +979,8 @@ def _print_result(here: Here, outcome: ScenarioResult, log: list[str]) -> None:
         )
 
 
-async def _shrink(here: Here, scenario: Scenario, outcome: ScenarioResult, target: Path) -> None:
-    with here.out.progress("It failed; it is being reduced …") as progress_line:
+async def _shrink(context: CommandContext, scenario: Scenario, outcome: ScenarioResult, target: Path) -> None:
+    with context.out.show_progress("It failed; it is being reduced …") as progress_line:
 
         def report_progress(runs: int, smallest: Scenario) -> None:
             progress_line.update(
@@ -989,17 +989,17 @@ async def _shrink(here: Here, scenario: Scenario, outcome: ScenarioResult, targe
 
         shrinker = ScenarioShrinker(scenario, outcome, progress=report_progress)
         await asyncio.to_thread(shrinker.run)
-    _write_scenario_file(here, shrinker.scenario, target)
-    here.out.note(
+    _write_scenario_file(context, shrinker.scenario, target)
+    context.out.note(
         f"{len(shrinker.scenario.actions)} of {len(scenario.actions)} acts are left after "
         f"{shrinker.runs} runs. "
         f"It fails with: {RUN_COMMAND} {target} --seed {shrinker.outcome.seed}"
     )
 
 
-def _write_scenario_file(here: Here, scenario: Scenario, target: Path) -> None:
+def _write_scenario_file(context: CommandContext, scenario: Scenario, target: Path) -> None:
     target.write_text(format_scenario(scenario), encoding="utf-8")
-    here.out.note(f"Written: {target}")
+    context.out.note(f"Written: {target}")
 
 
 def register_commands(app: typer.Typer) -> None:

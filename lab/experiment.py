@@ -36,8 +36,9 @@ import typer
 from blake3 import blake3
 
 import colla
-from colla.cli.command import Body, Here, command
-from colla.cli.output import Progress, duration_text, parse_duration
+from colla.cli.command import CommandContext, CommandHandler
+from colla.cli.command import register_command as register_cli_command
+from colla.cli.output import StatusLine, format_duration, parse_duration
 from colla.model.errors import CollaError
 from lab.results import ResultTable
 
@@ -379,7 +380,7 @@ class ExperimentOptions:
 
 
 async def run_experiment(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     label: str,
     cases: Sequence[C],
@@ -412,17 +413,17 @@ async def run_experiment(
             stop=stopped.is_set,
         )
 
-    with here.out.progress(f"{label} …") as line:
-        running = asyncio.create_task(asyncio.to_thread(run, _ProgressReporter(here, label, line)))
+    with context.out.show_progress(f"{label} …") as line:
+        running = asyncio.create_task(asyncio.to_thread(run, _ProgressReporter(context, label, line)))
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
             stopped.set()
             remaining = (await running).missing
-            here.out.note(f"Broken off; {remaining} left. The same command goes on where it stopped.")
+            context.out.note(f"Broken off; {remaining} left. The same command goes on where it stopped.")
             raise
     if outcome.missing:
-        here.out.warn(
+        context.out.warn(
             f"the budget is used up: {outcome.missing} of {len(cases)} are left; call again to go on"
         )
     return outcome
@@ -431,8 +432,8 @@ async def run_experiment(
 class _ProgressReporter:
     """Reports an experiment's progress: continuously on a terminal, and periodically otherwise."""
 
-    def __init__(self, here: Here, label: str, line: Progress) -> None:
-        self._here = here
+    def __init__(self, context: CommandContext, label: str, line: StatusLine) -> None:
+        self._command_context = context
         self._label = label
         self._line = line
         self._started_s = self._reported_s = time.monotonic()
@@ -443,31 +444,33 @@ class _ProgressReporter:
             self._resumed = done
         now_s = time.monotonic()
         took_s, new = now_s - self._started_s, done - self._resumed
-        text = f"{self._label}: {done} of {total} after {duration_text(took_s)}"
+        text = f"{self._label}: {done} of {total} after {format_duration(took_s)}"
         if new and done < total:
-            text += f", {duration_text(took_s * (total - done) / new)} left"
+            text += f", {format_duration(took_s * (total - done) / new)} left"
         self._line.update(text)
-        if not self._here.out.watched and (now_s - self._reported_s >= PROGRESS_INTERVAL_S or done == total):
+        if not self._command_context.out.shows_progress and (
+            now_s - self._reported_s >= PROGRESS_INTERVAL_S or done == total
+        ):
             self._reported_s = now_s
-            self._here.out.note(text)
+            self._command_context.out.note(text)
 
 
-def print_tables(here: Here, tables: Mapping[str, ResultTable]) -> None:
+def print_tables(context: CommandContext, tables: Mapping[str, ResultTable]) -> None:
     """Print named tables as JSON, as formatted tables on a terminal, or as rows prefixed with the name in a
     pipe.
     """
-    if here.out.json:
-        here.out.answer({name: table.to_builtins() for name, table in tables.items()})
+    if context.out.json:
+        context.out.print_json({name: table.to_builtins() for name, table in tables.items()})
         return
     for name, table in tables.items():
-        if here.out.terminal:
-            here.out.table(table.columns, table.format_cells(), title=table.title)
+        if context.out.is_terminal:
+            context.out.print_table(table.columns, table.format_cells(), title=table.title)
         else:
-            here.out.table((), [[name, *cells] for cells in table.format_cells()])
+            context.out.print_table((), [[name, *cells] for cells in table.format_cells()])
 
 
-def register_command(app: typer.Typer, *examples: str) -> Callable[[Body], Body]:
+def register_command(app: typer.Typer, *examples: str) -> Callable[[CommandHandler], CommandHandler]:
     """Return a decorator that registers a lab command with the given usage examples."""
-    return command(
+    return register_cli_command(
         app, "Commands", shared=("json",), examples=tuple(f"python -m lab {example}" for example in examples)
     )

@@ -25,7 +25,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.config import CoreConfig, MembershipConfig
 from colla.core.contract.effects import DurableState, Persist, SendToPeer
@@ -651,7 +651,7 @@ def _check_join_token_uses(membership: Membership) -> list[str]:
 
 
 async def membership(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     count: Annotated[int, typer.Option("--count", min=1, help="How many worlds.")] = 1000,
     out: Annotated[Path, typer.Option("--out", file_okay=False, help="The folder for results.")] = Path(
@@ -669,7 +669,7 @@ async def membership(
     ]
     results_path = out / "membership.jsonl"
     outcome = await run_experiment(
-        here,
+        context,
         options,
         "worlds",
         cases,
@@ -686,7 +686,7 @@ async def membership(
         "worlds": ResultTable("Worlds", ("worlds", *columns), ((len(found), *sums),)),
         "problems": ResultTable("Broken promises", ("seed", "what"), tuple(problems)),
     }
-    print_tables(here, tables)
+    print_tables(context, tables)
     if problems:
         raise CollaError("violated", f"{len(dict(problems))} of {len(found)} worlds have a broken promise.")
 

@@ -25,7 +25,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.config import CoreConfig, IterationConfig, PresenceConfig
 from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import ObjectPlaced, PlaceObject
@@ -938,7 +938,7 @@ def _draw_sizes(axes: Any, groups: Sequence[ResultSeries], color: str) -> None:
 
 
 async def paper(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     plan: PaperPlan,
     activity: PaperActivity,
@@ -957,7 +957,9 @@ async def paper(
     """
     header = make_header("paper", {"seed": options.seed, "activity": msgspec.to_builtins(activity)})
     cases, results_path = plan.make_cases(options.seed, activity), out / "paper.jsonl"
-    outcome = await run_experiment(here, options, "runs", cases, run_case, PaperResult, header, results_path)
+    outcome = await run_experiment(
+        context, options, "runs", cases, run_case, PaperResult, header, results_path
+    )
     found = make_tables(outcome.results)
     shown = {name: table for name, table in found.items() if name not in HIDDEN_TABLES and table.rows}
     for name, table in found.items():
@@ -965,8 +967,8 @@ async def paper(
     write_json(out / "summary.json", {name: table.to_builtins() for name, table in shown.items()})
     write_markdown(out / "tables.md", shown.values())
     draw_figure(out / "consistent", group_results(outcome.results))
-    print_tables(here, shown)
-    here.out.note(f"Tables, figure and all runs are in {out}.")
+    print_tables(context, shown)
+    context.out.note(f"Tables, figure and all runs are in {out}.")
 
 
 def register_commands(app: typer.Typer) -> None:

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.views import ElectionKind
 from colla.model.errors import CollaError
 from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment
@@ -97,7 +97,7 @@ def _run_stalls(group: SimGroup) -> tuple[float, ...]:
 
 
 async def presence(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     crashes: Annotated[int, typer.Option("--crashes", min=0, help="How many plugs to pull.")] = 200,
     hours: Annotated[
@@ -118,7 +118,7 @@ async def presence(
     ]
     results_path = out / "presence.jsonl"
     outcome = await run_experiment(
-        here,
+        context,
         options,
         "groups",
         cases,
@@ -140,7 +140,7 @@ async def presence(
     )
     columns = ("crashes", "known to all after s, mean", "p50", "p99", "longest", "too late")
     table = ResultTable("Presence on bad lines", (*columns, "hours with stalls", "false absences"), (row,))
-    print_tables(here, {"presence": table})
+    print_tables(context, {"presence": table})
     if false_absences:
         raise CollaError("violated", f"{false_absences} times somebody who ran was called absent.")
 

@@ -20,7 +20,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.effects import Effect, Notify, SendToPeer
 from colla.core.contract.views import ElectionKind
 from colla.model.ids import NodeId
@@ -446,7 +446,7 @@ def draw_figure(path: Path, costs: Sequence[ScaleResult]) -> None:
 
 
 async def scale(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     nodes: Annotated[
         list[int] | None,
@@ -469,7 +469,7 @@ async def scale(
     cases = [ScaleCase(count, one, options.seed) for count in sizes for one in election or ElectionKind]
     results_path = out / "scale.jsonl"
     outcome = await run_experiment(
-        here, options, "sizes", cases, run_scale_case, ScaleResult, make_header("scale", {}), results_path
+        context, options, "sizes", cases, run_scale_case, ScaleResult, make_header("scale", {}), results_path
     )
     costs = [cost for _, cost in outcome.results]
     result_tables = make_tables(costs)
@@ -478,8 +478,8 @@ async def scale(
     write_json(out / "scale.json", costs)
     write_markdown(out / "scale.md", result_tables.values())
     draw_figure(out / "scale", costs)
-    print_tables(here, result_tables)
-    here.out.note(
+    print_tables(context, result_tables)
+    context.out.note(
         f"Written to {out}: tables as CSV and Markdown, everything as JSON, the figure as PNG and SVG."
     )
 

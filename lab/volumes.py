@@ -18,7 +18,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import Here
+from colla.cli.command import CommandContext
 from colla.core.contract.views import ElectionKind
 from colla.model.volume import Consistency
 from lab.chaos import NETWORK_PROFILES, RUN_COMMAND, ChaosCampaign, SeedCase, run_campaign
@@ -322,14 +322,14 @@ def run_seed_forked(case: SeedCase) -> ScenarioResult:
         scenario_run = _get_formed_run(case.seed // SEEDS_PER_GROUP)
     except AssertionError:
         return run_seed(case)  # The failure repeats there and is reported.
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
+    forking = multiprocessing.get_context("fork")
+    receiver, sender = forking.Pipe(duplex=False)
 
     def run() -> None:
         gc.disable()
         sender.send(_run_case(scenario_run, case))
 
-    child = context.Process(target=run)
+    child = forking.Process(target=run)
     child.start()
     sender.close()
     with receiver:
@@ -422,7 +422,7 @@ CountOption = Annotated[int, typer.Option("--count", min=1, help="How many seeds
 
 
 async def volumes(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     count: CountOption = 200,
     out: OutOption = Path("colla-chaos/data"),
@@ -434,7 +434,7 @@ async def volumes(
     Running the command again resumes where it stopped.
     """
     await run_campaign(
-        here,
+        context,
         options,
         count,
         out,
@@ -443,7 +443,7 @@ async def volumes(
 
 
 async def failover(
-    here: Here,
+    context: CommandContext,
     options: ExperimentOptions,
     count: CountOption = 200,
     out: OutOption = Path("colla-chaos/data"),
@@ -456,7 +456,14 @@ async def failover(
     cases = [FailoverCase(writes, seed) for writes in get_args(Consistency) for seed in seeds]
     path = out / "failover.jsonl"
     outcome = await run_experiment(
-        here, options, "deaths", cases, measure_failover_s, float, make_header("failover", {}), path
+        context,
+        options,
+        "deaths",
+        cases,
+        measure_failover_s,
+        float,
+        make_header("failover", {}),
+        path,
     )
     rows = tuple(
         (writes, len(took_s), *(quantile(took_s, at) for at in (0.5, 0.99, 1.0)))
@@ -464,7 +471,8 @@ async def failover(
         if (took_s := sorted(result for case, result in outcome.results if case.writes == writes))
     )
     print_tables(
-        here, {"failover": ResultTable("Failover", ("writes", "deaths", "seconds, p50", "p99", "max"), rows)}
+        context,
+        {"failover": ResultTable("Failover", ("writes", "deaths", "seconds, p50", "p99", "max"), rows)},
     )
 
 

@@ -28,9 +28,9 @@ import reference_words as words
 import typer.main
 
 from colla.api import types
-from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, program
-from colla.cli.command import EXIT_CODES, SHARED_PANEL
-from colla.cli.help_text import argument_text, option_help, option_text
+from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
+from colla.cli.command import EXIT_CODES, GLOBAL_OPTIONS_PANEL
+from colla.cli.help_text import format_argument, format_option, format_option_help
 from colla.client import deploy_plan, wheels
 from colla.client.volumes import VolumeSettings
 from colla.core.contract import config
@@ -192,7 +192,7 @@ def struct_section(struct: type[msgspec.Struct]) -> str:
 
 def commands() -> Iterator[tuple[str, Any]]:
     """Yield the full name and the Typer object of each command. Aliases are left out."""
-    root = typer.main.get_command(program())
+    root = typer.main.get_command(build_cli())
     for path in COMMANDS:
         found: Any = root
         for name in path.split():
@@ -212,14 +212,14 @@ def command_line() -> str:
 def command_section(name: str, command: Any) -> str:
     options = [each for each in command.params if each.opts[0].startswith("-")]
     places = [each for each in command.params if each not in options and not getattr(each, "hidden", False)]
-    own = [each for each in options if each.rich_help_panel != SHARED_PANEL and each.name != "help"]
-    usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(argument_text(each) for each in places)])
+    own = [each for each in options if each.rich_help_panel != GLOBAL_OPTIONS_PANEL and each.name != "help"]
+    usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(format_argument(each) for each in places)])
     examples = [line.removeprefix("  $ ") for line in command.epilog.splitlines()[1:]]
     aliases = [code(f"colla {alias}") for alias, target in ALIASES.items() if f"colla {target}" == name]
     text = f"### {name}\n\n{command.help}\n\n    {usage}\n\n"
     text += f"Aliases: {', '.join(aliases)}\n\n" if aliases else ""
-    rows = [(code(argument_text(each)), each.help or "") for each in places]
-    rows += [(code(option_text(each)), option_help(each)) for each in own]
+    rows = [(code(format_argument(each)), each.help or "") for each in places]
+    rows += [(code(format_option(each)), format_option_help(each)) for each in own]
     if rows:
         text += table(("argument or option", "meaning"), rows) + "\n"
     return text + "Examples:\n\n" + "".join(f"    $ {line}\n" for line in examples)

@@ -27,7 +27,8 @@ Wants=network-online.target
 ExecStart={command}
 Restart=on-failure
 RestartSec=5
-# The node stops its own child processes. After a crash, replicas keep running and the node reattaches to them.
+# The node stops its own child processes. After a crash, replicas keep running and the node reattaches \
+to them.
 KillMode=process
 TimeoutStopSec=60
 

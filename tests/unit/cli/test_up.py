@@ -152,17 +152,17 @@ async def test_a_node_that_never_responds_is_stopped(home: Path, spawned: list[P
 
 
 @pytest.mark.parametrize(
-    ("text", "part"),
+    ("text", "code"),
     [
-        ("colla1zzz", "missing"),
-        ("hello", "not a ticket"),
-        (join_token(time.time() - 1), "expired"),
-        (join_token(time.time() + 99)[:-3], "missing"),
+        ("colla1zzz", "invite_truncated"),
+        ("hello", "invite_malformed"),
+        (join_token(time.time() - 1), "invite_expired"),
+        (join_token(time.time() + 99)[:-3], "invite_truncated"),
     ],
 )
-def test_invalid_join_tokens_are_rejected(colla: RunColla, home: Path, text: str, part: str) -> None:
-    result = colla("join", input=text)
-    assert result.exit_code == 1 and part in result.stderr
+def test_invalid_join_tokens_are_rejected(colla: RunColla, home: Path, text: str, code: str) -> None:
+    result = colla("join", "--json", input=text)
+    assert result.exit_code == 1 and json.loads(result.stderr)["code"] == code
     assert not (home / "choir").exists()
 
 
