@@ -45,8 +45,8 @@ PACKAGE = SOURCE / "colla"
 STATEMENTS_MIN = 3
 
 SEEDS = range(1, 7)
-STARTUP_TIMEOUT_S = 30.0
-"""How long a node may take to start responding."""
+STARTUP_TIMEOUT_S = 120.0
+"""How long a node may take to start responding. The profiler makes the start many times slower."""
 
 # The only names of colla that this tool depends on. They may be defined in any module; a `directory/` prefix
 # disambiguates.
@@ -356,7 +356,7 @@ def _repair(seed: int) -> CallPath:
     group.grow(5)
     group.run(5.0)
     service = group.deploy("web", replicas=3)
-    group.run_until(lambda: group.running(service) == 3, 30.0)
+    group.run_until(lambda: group.count_serving(service) == 3, 30.0)
     group.run(15.0)
     master, running = group.get_master(service), group.get_serving_hosts(service)
     lost = next(one for one in running if one is not master)
@@ -367,7 +367,7 @@ def _repair(seed: int) -> CallPath:
     recorder.start()
     recorder.enabled = True
     group.crash(lost, idle)
-    group.run_until(lambda: group.running(service) == 3, 30.0)
+    group.run_until(lambda: group.count_serving(service) == 3, 30.0)
     group.run(0.5)
     recorder.stop()
     call_path = CallPath(recorder)

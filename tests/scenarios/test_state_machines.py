@@ -98,7 +98,7 @@ PROBES: dict[str, Callable[[Core], States]] = {
     "one node's presence": _presence,
     "one replica's key request": _questions,
     "one replica": _replicas,
-    "one anti-entropy session": _sessions,
+    "one session with one peer": _sessions,
     "one offer": _offers,
 }
 """Table title -> function that reads the states on one node.

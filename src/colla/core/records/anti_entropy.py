@@ -10,7 +10,7 @@ times. The messages are:
     SegmentsRequest, InventoryRequest, RecordsRequest ⇄ RecordsDelta, InventoryResponse
     PullFinished    ⇄  fingerprints; if they differ, a second round follows with log hashes
 
-Transitions of one anti-entropy session:
+Transitions of one session with one peer:
     -        open                                        -> opening  the fingerprint is sent
     -        SessionOpen, equal fingerprints             -> -        finished: in sync
     -        SessionOpen, different fingerprints         -> pulling  a summary is sent
