@@ -421,7 +421,7 @@ async def _deploy(recorder: CallRecorder, home: Path) -> Any:
     )
     node = await find_definition(NODE).open(directory)
     running = asyncio.create_task(node.run())
-    program: Callable[..., int | None] = importlib.import_module(COMMAND).program("deploy")
+    program: Callable[..., int | None] = importlib.import_module(COMMAND).build_cli("deploy")
     line = ["deploy", str(site), "--replicas", "1", "--home", str(home / "home"), "--name"]
     failed: int | None = None
     try:
