@@ -432,7 +432,9 @@ class Core:
                 if isinstance(effect, SendToPeer) and effect.to == self.identity.node:
                     loops += 1
                     if loops > SELF_MESSAGES_MAX:
-                        raise InvariantViolationError("the rooms of one node talk to each other without end")
+                        raise InvariantViolationError(
+                            "the subsystems of this node signal each other in an endless loop"
+                        )
                     self._message(effect.to, effect.message, NO_PROOF, now)
                     continue
                 if isinstance(effect, SendToPeer):
@@ -452,7 +454,7 @@ class Core:
         next runs.
         """
         if kind not in self._handlers and issubclass(kind, SINGLE_HANDLER_TYPES):
-            raise InvariantViolationError(f"nobody hears {kind.__name__}: {arguments!r}")
+            raise InvariantViolationError(f"no handler for {kind.__name__}: {arguments!r}")
         for method in self._handlers.get(kind, ()):
             self._dispatch_internal(method(*arguments), arguments[-1])
 
@@ -509,7 +511,7 @@ class Core:
         """Queue the request until this node is allowed to write."""
         if len(self._waiting) >= self.config.requests_pending_max:
             refusal = RequestRefusal(
-                "busy", "Too many requests wait for this node to start.", "Try again soon."
+                "busy", "Too many requests are waiting for this node to start.", "Try again soon."
             )
             self.outbox.put(Respond(request_id, refusal))
             return
@@ -519,7 +521,7 @@ class Core:
     @handles(WriteWaitExpired)
     def _on_write_wait_expired(self, timer: WriteWaitExpired, late_s: float, now: Instant) -> None:
         if self._waiting.pop(timer.request, None) is not None:
-            why = "This computer has met nobody since it started."
+            why = "This node has not reached any other node since it started."
             self.outbox.put(
                 Respond(timer.request, RequestRefusal("not_ready", why, "Try again in a few seconds."))
             )

@@ -175,12 +175,15 @@ def check_contribution(contribution: Contribution) -> Contribution:
         msgspec.msgpack.decode(encoded, type=Contribution)
     except (msgspec.MsgspecError, OverflowError) as error:
         raise CollaError(
-            "bad_contribution", f"No computer can give that: {error}.", "Give what this computer has."
+            "bad_contribution",
+            f"The contribution is invalid: {error}.",
+            "Contribute only resources that this node has.",
         ) from None
     if len(encoded) > ENCODED_BYTES_MAX:
         raise CollaError(
             "bad_contribution",
-            f"What this computer gives takes {len(encoded)} bytes to tell; {ENCODED_BYTES_MAX} are possible.",
+            f"This node's contribution takes {len(encoded)} bytes when encoded; the limit is "
+            f"{ENCODED_BYTES_MAX}.",
             "Use fewer or shorter labels, members and environments.",
         )
     return contribution
@@ -207,27 +210,28 @@ def check_policy(
     own = specification.owner == owner
     names = (specification.owner.hex(), owner_name)
     if contribution.own_only and not own:
-        return PolicyRefusal("own_only", "the owner runs only own services")
+        return PolicyRefusal("own_only", "the owner runs only their own services")
     named = specification.owner.hex() in contribution.allowed_members
     if contribution.allowed_members and not named:
-        return PolicyRefusal("member_not_allowed", "the owner does not run this member's services")
+        return PolicyRefusal("member_not_allowed", "the owner does not allow this member's services")
     if specification.limits.processes > UNTRUSTED_PROCESSES_MAX and not (own or named):
         return PolicyRefusal(
-            "too_many_processes", f"others' services get {UNTRUSTED_PROCESSES_MAX} processes at most"
+            "too_many_processes",
+            f"other members' services are limited to {UNTRUSTED_PROCESSES_MAX} processes",
         )
     if any(name in contribution.denied_members for name in names):
-        return PolicyRefusal("member_denied", "the owner refuses this member's services")
+        return PolicyRefusal("member_denied", "the owner denies this member's services")
     if contribution.allowed_labels and not any(
         label in contribution.allowed_labels for label in specification.labels.items()
     ):
         wanted = " or ".join(map(format_label, contribution.allowed_labels))
-        return PolicyRefusal("label_not_allowed", f"the owner runs only services that ask for {wanted}")
+        return PolicyRefusal("label_not_allowed", f"the owner runs only services that request {wanted}")
     if specification.needs_egress and not contribution.allows_egress:
-        return PolicyRefusal("outgoing", "the owner lets no service reach the Internet from here")
+        return PolicyRefusal("outgoing", "the owner does not allow Internet access from this node")
     for label in specification.labels.items():
         if label in contribution.denied_labels:
             return PolicyRefusal(
-                "label_denied", f"the owner refuses services that ask for {format_label(label)}"
+                "label_denied", f"the owner denies services that request {format_label(label)}"
             )
     if (
         isolation is not None
@@ -237,7 +241,7 @@ def check_policy(
     ):
         return PolicyRefusal(
             "isolation",
-            f"the owner runs strangers' services in {contribution.min_isolation} or stronger isolation, "
+            f"the owner requires {contribution.min_isolation} or stronger isolation for untrusted services, "
             f"not {isolation}",
         )
     return None
@@ -258,7 +262,8 @@ def check_unbounded_policy(
     ):
         return None
     return PolicyRefusal(
-        "unbounded", "nothing there bounds what such a program takes, so it runs only those of its owner"
+        "unbounded",
+        "the environment cannot enforce resource limits, so the node runs only its owner's services",
     )
 
 

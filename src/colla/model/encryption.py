@@ -56,7 +56,7 @@ class ContentCipher:
     def __init__(self, key: bytes) -> None:
         """Create a cipher. Raises `ValueError` unless `key` is `CONTENT_KEY_BYTES` long."""
         if len(key) != CONTENT_KEY_BYTES:
-            raise ValueError(f"a content key has {CONTENT_KEY_BYTES} bytes")
+            raise ValueError(f"a content key must have {CONTENT_KEY_BYTES} bytes")
         self._cipher = AESGCMSIV(key)
 
     def encrypt(self, index: int, last: bool, data: bytes) -> bytes:
@@ -75,12 +75,12 @@ class ContentCipher:
         try:
             return self._cipher.decrypt(_nonce(index, last), ciphertext, None)
         except InvalidTag:
-            raise DecryptionError("a part of the content is not what was sealed") from None
+            raise DecryptionError("a segment of the content failed authentication") from None
 
 
 def _nonce(index: int, last: bool) -> bytes:
     if not 0 <= index < SEGMENTS_MAX:
-        raise ValueError("a content has too many segments")
+        raise ValueError("the content has too many segments")
     return index.to_bytes(11) + bytes([last])
 
 
@@ -115,7 +115,7 @@ class DecryptionKey:
         try:
             return _SUITE.decrypt(wrapped, self._key, info=info)
         except (InvalidTag, ValueError):
-            raise DecryptionError("it is not sealed for this key, or not whole") from None
+            raise DecryptionError("it is not encrypted for this key, or it is truncated") from None
 
     def __repr__(self) -> str:
         return f"DecryptionKey(public={short_id(self.public)})"
@@ -128,7 +128,7 @@ def encryption_key_of(signer: bytes) -> bytes:
     """
     y = int.from_bytes(signer, "little") & (2**255 - 1)
     if len(signer) != KEY_BYTES or y >= _PRIME:
-        raise ValueError("it is no Ed25519 public key")
+        raise ValueError("it is not an Ed25519 public key")
     u = (1 + y) * pow(1 - y, -1, _PRIME) % _PRIME
     return u.to_bytes(KEY_BYTES, "little")
 

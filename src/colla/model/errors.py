@@ -44,7 +44,7 @@ def install_hint(extra: str) -> str:
     They install from the source checkout, because the name `colla` on the package index belongs to another
     project.
     """
-    return f"In the checkout that colla was installed from: pip install '.[{extra}]'"
+    return f"Run this in the checkout that colla was installed from: pip install '.[{extra}]'"
 
 
 def disk_full_error(where: object = "") -> CollaError:
@@ -52,5 +52,5 @@ def disk_full_error(where: object = "") -> CollaError:
 
     `where` is a path on the full disk.
     """
-    place = f" (that of {where})" if where else ""
-    return CollaError("disk_full", f"This computer's disk is full{place}.", "Free some space, then repeat.")
+    place = f" (at {where})" if where else ""
+    return CollaError("disk_full", f"This node's disk is full{place}.", "Free some space and try again.")

@@ -65,9 +65,11 @@ def parse_hex(text: str, length: int, what: str) -> bytes:
     try:
         raw = bytes.fromhex(text.strip())
     except ValueError:
-        raise ValueError(f"{text!r} is no {what}: expected {2 * length} hexadecimal digits") from None
+        raise ValueError(
+            f"{text!r} is not a valid {what}: expected {2 * length} hexadecimal digits"
+        ) from None
     if len(raw) != length:
-        raise ValueError(f"{text!r} is no {what}: expected {2 * length} hexadecimal digits")
+        raise ValueError(f"{text!r} is not a valid {what}: expected {2 * length} hexadecimal digits")
     return raw
 
 
@@ -85,7 +87,7 @@ def check_name(what: str, name: str) -> str:
     if not is_valid_name(name):
         raise CollaError(
             "bad_name",
-            f"{name!r} cannot be the name of a {what}.",
+            f"{name!r} is not a valid {what} name.",
             "Use 1 to 63 lower-case letters, digits and single hyphens, as in 'book-club'.",
         )
     return name

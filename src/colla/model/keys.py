@@ -23,7 +23,7 @@ class SecretKey:
     def __init__(self, seed: bytes) -> None:
         """Derive the key from `seed`. Raises `ValueError` if the seed is not 32 bytes long."""
         if len(seed) != KEY_BYTES:
-            raise ValueError("an Ed25519 seed has 32 bytes")
+            raise ValueError("an Ed25519 seed must have 32 bytes")
         self.seed = seed
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         self.public: bytes = self._key.public_key().public_bytes_raw()

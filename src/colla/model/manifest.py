@@ -171,11 +171,11 @@ def decode_manifest(data: bytes) -> Manifest:
     Raises `BadManifestError` if it is invalid.
     """
     if len(data) > CHUNK_BYTES_MAX:
-        raise BadManifestError(f"A manifest has at most {CHUNK_BYTES_MAX} bytes, not {len(data)}.")
+        raise BadManifestError(f"A manifest can have at most {CHUNK_BYTES_MAX} bytes, not {len(data)}.")
     try:
         head = _head_decoder.decode(data)
         if head.version > MANIFEST_VERSION:
-            hint = "Update colla on this computer."
+            hint = "Update colla on this node."
             raise BadManifestError("The object was written by a newer colla.", "manifest_too_new", hint)
         manifest = _decoder.decode(data)
     except DECODE_ERRORS as error:
@@ -185,7 +185,7 @@ def decode_manifest(data: bytes) -> Manifest:
     if isinstance(manifest, DirectoryManifest):
         _check_received_entries(manifest.entries)
         if sum(entry.size for entry in manifest.entries) != sum(chunk.size for chunk in manifest.chunks):
-            raise BadManifestError("The files of the manifest are not as long as its chunks.")
+            raise BadManifestError("The file sizes in the manifest do not match its chunks.")
     return manifest
 
 
@@ -196,16 +196,16 @@ def decode_part(data: bytes, part: ManifestPart) -> DirectoryManifest:
     """
     manifest = decode_manifest(data)
     if not isinstance(manifest, DirectoryManifest):
-        raise BadManifestError("A part of a folder is not a folder.")
+        raise BadManifestError("A part of a directory manifest is not a directory.")
     if len(manifest.entries) != part.files or content_size(manifest) != part.size:
-        raise BadManifestError("A part of a folder is not what its whole says.")
+        raise BadManifestError("A part of a directory manifest does not match its parent.")
     return manifest
 
 
 def check_parts(parts: Sequence[DirectoryManifest]) -> None:
     """Validate the file count and the paths across all parts of one directory. Raises `BadManifestError`."""
     if sum(len(part.entries) for part in parts) > FILES_MAX:
-        raise BadManifestError(f"A folder has at most {FILES_MAX} files.")
+        raise BadManifestError(f"A directory can have at most {FILES_MAX} files.")
     _check_received_entries([entry for part in parts for entry in part.entries])
 
 
@@ -271,17 +271,17 @@ def check_path(path: str) -> None:
     if len(encoded) > PATH_BYTES_MAX:
         raise BadPathError(path[:64] + "…", f"is longer than {PATH_BYTES_MAX} bytes")
     if _FORBIDDEN.search(path):
-        raise BadPathError(path, "has a backslash or a control character")
+        raise BadPathError(path, "contains a backslash or a control character")
     if path[1:2] == ":":
-        raise BadPathError(path, "begins like a Windows drive")
+        raise BadPathError(path, "begins with a Windows drive letter")
     components = path.split("/")
     if len(components) > DEPTH_MAX:
-        raise BadPathError(path, f"lies more than {DEPTH_MAX} folders deep")
+        raise BadPathError(path, f"is more than {DEPTH_MAX} directories deep")
     for component in components:
         if component in ("", ".", ".."):
-            raise BadPathError(path, "is no plain relative path")
+            raise BadPathError(path, "is not a plain relative path")
         if len(component.encode()) > COMPONENT_BYTES_MAX:
-            raise BadPathError(path, f"has a part longer than {COMPONENT_BYTES_MAX} bytes")
+            raise BadPathError(path, f"has a component longer than {COMPONENT_BYTES_MAX} bytes")
 
 
 def check_entries(entries: Sequence[ManifestEntry]) -> None:
@@ -300,7 +300,7 @@ def check_entries(entries: Sequence[ManifestEntry]) -> None:
         check_path(entry.path)
         folded = _folded(entry.path)
         if folded in files:
-            raise BadPathError(entry.path, f"is the same as {files[folded]!r} on some computers")
+            raise BadPathError(entry.path, f"collides with {files[folded]!r} on some file systems")
         files[folded] = entry.path
         parent = folded.rpartition("/")[0]
         while parent and parent not in directories:
@@ -308,9 +308,9 @@ def check_entries(entries: Sequence[ManifestEntry]) -> None:
             parent = parent.rpartition("/")[0]
     for folded, path in files.items():
         if folded in directories:
-            raise BadPathError(path, f"is both a file and, for {directories[folded]!r}, a folder")
+            raise BadPathError(path, f"is both a file and a parent directory of {directories[folded]!r}")
     if any(first.path >= second.path for first, second in pairwise(entries)):
-        raise BadManifestError("The files of the manifest are not in order.")
+        raise BadManifestError("The files in the manifest are not sorted.")
 
 
 def _check_received_entries(entries: Sequence[ManifestEntry]) -> None:
@@ -438,7 +438,7 @@ class DirectoryBuilder:
             CollaError: The directory has no files, or too many.
         """
         if not self._all_entries:
-            raise CollaError("directory_empty", "The folder has no files.", "Put at least one file into it.")
+            raise CollaError("directory_empty", "The directory has no files.", "Add at least one file.")
         check_entries(self._all_entries)
         last = self._flush_buffer()
         self._close_part()
@@ -502,19 +502,25 @@ def build_directory(files: Mapping[str, tuple[bytes, bool]]) -> tuple[BuiltObjec
 def check_size(path: str, size: int) -> None:
     """Raise `CollaError` (`file_too_large`) if a file of `size` bytes is too large for an object."""
     if size > FILE_BYTES_MAX:
-        limit = f"A file may have {FILE_BYTES_MAX >> 30} GiB at most."
+        limit = f"The maximum file size is {FILE_BYTES_MAX >> 30} GiB."
         named = f"The file {path!r}" if path else "The file"
         raise CollaError("file_too_large", f"{named} is too large.", limit)
 
 
 def too_many_files_error() -> CollaError:
     """Return the `too_many_files` error for a directory with more files than an object can hold."""
-    return CollaError("too_many_files", f"The folder has more than {FILES_MAX} files.", "Divide it.")
+    return CollaError(
+        "too_many_files",
+        f"The directory has more than {FILES_MAX} files.",
+        "Split it into smaller directories.",
+    )
 
 
 def file_changed_error(path: str) -> CollaError:
     """Return the `changed_meanwhile` error for a file that changed while it was being read."""
-    return CollaError("changed_meanwhile", f"The file {path!r} changed while it was read.", "Try again.")
+    return CollaError(
+        "changed_meanwhile", f"The file {path!r} changed while it was being read.", "Try again."
+    )
 
 
 def _hash_chunk(data: bytes) -> ChunkData:

@@ -160,7 +160,7 @@ def _parse(payload: bytes, signature: bytes) -> Record:
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed record: {error}") from None
     if content.number < 1 or len(signature) != SIGNATURE_BYTES:
-        raise ValueError("malformed record: impossible number or signature length")
+        raise ValueError("malformed record: invalid sequence number or signature length")
     return Record(SignedRecord(payload, signature), content, digest(payload)[:16])
 
 
@@ -172,5 +172,5 @@ def verify_record(group: GroupId, signed: SignedRecord) -> Record:
     """
     record = parse_record(signed)
     if not verify(record.log.node, group + signed.payload, signed.signature):
-        raise ValueError("the signature of the record is not its author's")
+        raise ValueError("the record's signature does not match its author")
     return record

@@ -501,7 +501,7 @@ def unset_secrets_message(service: Service) -> str:
     """Return a message that names the service's unset secrets and the command that sets them."""
     one = len(service.unset_secrets) == 1
     names = ", ".join(service.unset_secrets)
-    return f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: `colla secret set`"
+    return f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: run `colla secret set`"
 
 
 def check_kind(kind: str) -> str:
@@ -513,7 +513,7 @@ def check_kind(kind: str) -> str:
     if KIND_PATTERN.fullmatch(kind) is None:
         raise CollaError(
             "bad_kind",
-            f"{kind!r} cannot name a kind of environments.",
+            f"{kind!r} is not a valid environment kind.",
             "Use 1 to 32 lower-case letters, digits and hyphens, as in 'static'.",
         )
     return kind
@@ -529,8 +529,8 @@ def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
         if ORIGIN_PATTERN.fullmatch(origin) is None:
             raise CollaError(
                 "bad_origin",
-                f"{origin!r} is no origin.",
-                "Name each site in small letters and without a path: https://example.org, or "
+                f"{origin!r} is not a valid origin.",
+                "Write each origin in lower case and without a path: https://example.org, or "
                 "http://NAME.localhost for a service.",
             )
     return origins
@@ -584,13 +584,13 @@ def check_secret_name(name: str) -> str:
     if SECRET_NAME_PATTERN.fullmatch(name) is None:
         raise CollaError(
             "bad_secret_name",
-            f"{name!r} cannot be the name of a secret.",
+            f"{name!r} is not a valid secret name.",
             "Use up to 48 letters, digits and underscores, as in DATABASE_URL.",
         )
     if not is_secret_name(name):
         raise CollaError(
             "bad_secret_name",
-            f"{name} is what a program is told by the computer that runs it.",
+            f"{name} is reserved: the node sets this variable for the program.",
             "Choose another name.",
         )
     return name
@@ -604,5 +604,5 @@ def check_secret_names(names: Iterable[str]) -> tuple[str, ...]:
     """
     found = tuple(sorted({check_secret_name(name) for name in names}))
     if len(found) > SECRETS_MAX:
-        raise CollaError("too_many_secrets", f"A service has {SECRETS_MAX} secrets at most.")
+        raise CollaError("too_many_secrets", f"A service can have at most {SECRETS_MAX} secrets.")
     return found

@@ -27,8 +27,8 @@ Consistency = Literal["consistent", "available"]
 def nearly_full_warning(share: float) -> str:
     """Return the warning for a volume that uses the fraction `share` of its size limit."""
     return (
-        f"it keeps {share * 100:.0f} % of what it may: delete something, or raise `bytes_max` in [keeps] "
-        "and deploy again"
+        f"the volume is {share * 100:.0f}% full: delete some data, or raise `size` under [volume] and "
+        "deploy again"
     )
 
 
@@ -108,7 +108,7 @@ class GateState(msgspec.Struct, frozen=True):
     confirmed: int = -1
     until_s: float = 0.0
     """When the primary lease expires, in seconds of the boot clock."""
-    closed: str = "this computer does not hold the pen"
+    closed: str = "this node is not the primary"
     lost: bool = False
     alone: bool = False
 
@@ -117,7 +117,7 @@ class GateState(msgspec.Struct, frozen=True):
         open.
         """
         if not self.closed and boot_s >= self.until_s:
-            return "the other computers that keep its data do not answer"
+            return "the other volume replicas are not responding"
         return self.closed
 
 

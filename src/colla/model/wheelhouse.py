@@ -95,8 +95,8 @@ def read_lock(text: str) -> list[LockedWheel]:
             continue
         found = _LINE.fullmatch(line)
         if found is None:
-            raise ValueError(f"the line {line[:100]!r} is none of a lock")
+            raise ValueError(f"the line {line[:100]!r} is not a valid lock file entry")
         wheels.append(LockedWheel(*found.groups()))
     if len(wheels) > WHEELS_MAX:
-        raise ValueError(f"it names {len(wheels)} packages; {WHEELS_MAX} are possible")
+        raise ValueError(f"it lists {len(wheels)} packages; the limit is {WHEELS_MAX}")
     return wheels

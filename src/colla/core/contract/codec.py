@@ -85,7 +85,7 @@ class MessageCodec:
 
     def _check_length(self, frame: bytes, message: PeerMessage) -> bytes:
         if len(frame) > self._frame_bytes_max:
-            raise ValueError(f"{type(message).__name__} of {len(frame)} bytes is longer than a frame may be")
+            raise ValueError(f"{type(message).__name__} of {len(frame)} bytes exceeds the maximum frame size")
         return frame
 
     def decode(self, frame: bytes) -> PeerMessage:
@@ -96,7 +96,7 @@ class MessageCodec:
             return self._decoder.decode(frame)
         except DECODE_ERRORS as error:
             if self._is_unknown(frame):
-                raise UnknownMessageError(f"a message of an unknown kind: {error}") from None
+                raise UnknownMessageError(f"unknown message type: {error}") from None
             raise ValueError(f"malformed frame: {error}") from None
 
     def _is_unknown(self, frame: bytes) -> bool:

@@ -42,9 +42,9 @@ class IterationConfig(msgspec.Struct, frozen=True):
         early, late = (self.presence_at_s, self.sessions_at_s), (self.orphans_at_s, self.access_at_s)
         moments = (*early, self.supervision_at_s, *late)
         if self.length_s < 0.0:
-            raise ValueError("an iteration cannot be shorter than nothing")
+            raise ValueError("the iteration length must not be negative")
         if self.aligned and not all(0.0 <= at_s < self.length_s for at_s in moments):
-            raise ValueError("every mechanism's moment must lie within the iteration")
+            raise ValueError("every mechanism's offset must lie within the iteration")
 
 
 class RecordConfig(msgspec.Struct, frozen=True):
@@ -842,16 +842,23 @@ class CoreConfig(msgspec.Struct, frozen=True):
         }
         for name, seconds in periods.items():
             if not seconds > 0.0:
-                raise ValueError(f"{name} must be more than nothing")
+                raise ValueError(f"{name} must be positive")
         if max(self.presence.refutation_s, self.presence.confirm_s) >= self.presence.lapse_s:
-            raise ValueError("no suspicion would become an absence: refutation_s, confirm_s, lapse_s")
+            raise ValueError(
+                "a suspected node would never be declared offline: check refutation_s, confirm_s, lapse_s"
+            )
         if self.volumes.lease_s > min(self.volumes.bound_s, self.volumes.start_bound_s):
-            raise ValueError("two could answer at once: lease_s, bound_s, start_bound_s")
+            raise ValueError("two primaries could respond at once: check lease_s, bound_s, start_bound_s")
         if self.presence.silence_s > self.presence.doubt_s:
-            raise ValueError("who is doubted would be let go before it is silent: silence_s, doubt_s")
+            raise ValueError(
+                "a doubted node would be dropped before it counts as silent: check silence_s, doubt_s"
+            )
         if self.election.echo_silence_s < self.presence.echo_s:
-            raise ValueError("a master would be silent while what it says counts: echo_silence_s, echo_s")
+            raise ValueError(
+                "a master would count as silent while its liveness proof is valid: check "
+                "echo_silence_s, echo_s"
+            )
         if self.election.claim_stale_s < self.election.mastership_interval_s:
             raise ValueError(
-                "a claim would be stale before it is repeated: claim_stale_s, mastership_interval_s"
+                "a claim would expire before it is renewed: check claim_stale_s, mastership_interval_s"
             )

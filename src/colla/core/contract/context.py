@@ -209,7 +209,9 @@ class Context:
         """
         owner = self.membership.owner_of(self.me)
         if owner is None:
-            raise CollaError("not_a_member", "This computer does not belong to the group.", "Join it first.")
+            raise CollaError(
+                "not_a_member", "This node is not a member of the group.", "Join the group with `colla join`."
+            )
         return owner
 
     def node_name(self, node: NodeId) -> str:

@@ -18,9 +18,9 @@ from colla.model.contribution import ALL_AGENTS, AgentKind, Contribution
 class Permission(enum.Enum):
     """An action that only some roles may perform."""
 
-    OFFER = "offer services and name objects"
-    INVITE = "invite others, and let them in through its own computers"
-    ADMINISTER = "decide who belongs, and change what others offer"
+    OFFER = "deploy services and store objects"
+    INVITE = "invite others, and admit them through its own nodes"
+    ADMINISTER = "manage members, and change other members' services"
 
 
 class Role(enum.StrEnum):

@@ -146,11 +146,11 @@ def _validate_record(record: Record) -> None:
     try:
         grant = _decode(record.body)
     except DECODE_ERRORS as error:
-        raise ValueError(f"malformed pass: {error}") from None
+        raise ValueError(f"malformed access token: {error}") from None
     if not grant.name.isprintable() or not verify(
         record.key.subject, issuer_statement(record.log.node), grant.proof
     ):
-        raise ValueError("the pass has an unreadable name, or is not its author's")
+        raise ValueError("the access token has an invalid name or does not belong to its author")
 
 
 class AccessTokens:
@@ -227,15 +227,19 @@ class AccessTokens:
         self._context.require_member()
         name = request.name.strip()
         if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
-            hint = f"Say whom it is for in 1 to {NAME_CHARS_MAX} characters."
-            raise CollaError("bad_token", "That is no name for a pass.", hint)
+            hint = f"Use 1 to {NAME_CHARS_MAX} characters that describe who it is for."
+            raise CollaError("bad_token", "The name of the access token is invalid.", hint)
         if not 1 <= request.lifetime_s <= LIFETIME_S_MAX:
             raise CollaError(
-                "bad_token", "A pass lasts from a second to a year.", "Choose a time within that."
+                "bad_token",
+                "An access token must be valid for between one second and one year.",
+                "Choose a lifetime in that range.",
             )
         if len(request.services) > SERVICES_MAX:
             raise CollaError(
-                "bad_token", f"A pass names {SERVICES_MAX} services at most.", "Give one for all."
+                "bad_token",
+                f"An access token can list at most {SERVICES_MAX} services.",
+                "Create a token for all services instead.",
             )
         proof = request.key.sign(issuer_statement(self._context.me))
         body = encode_body(
@@ -256,7 +260,9 @@ class AccessTokens:
         is_admin = role is not None and role.has_permission(Permission.ADMINISTER)
         if not any(is_admin or one.member == member for one in self._find_by_id(request.id, now)):
             raise CollaError(
-                "not_allowed", "That is no pass of yours.", "Ask who gave it, or an administrator."
+                "not_allowed",
+                "You have no such access token.",
+                "Ask the member who created it, or an administrator.",
             )
         self._writes.submit_for_request(
             request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_REVOKED, request.id), b"")], int, now

@@ -100,10 +100,10 @@ TRANSIENT_CODES: tuple[str, ...] = (
     "silent",
 )
 """Temporary failures: a later attempt to join may succeed."""
-NO_RESPONSE_TEXT = "None of the computers named in the ticket answered."
+NO_RESPONSE_TEXT = "None of the nodes listed in the invite responded."
 CLOCKS_DIFFER_TEXT = (
-    "A computer of the group says that the ticket has expired; by the clock of this one it has not. "
-    "Compare the clocks of both, or ask for a new ticket."
+    "A node of the group reports that the invite has expired, but by this node's clock it has not. Compare "
+    "both clocks, or ask for a new invite."
 )
 """The joining node checks expiry first, so a `ticket_expired` response means that the clocks differ.
 
@@ -319,7 +319,9 @@ class AdmissionController:
                 for other, link in self._links.items()
             )
             if not self._rate_limiter.try_acquire(addresses, pending, now):
-                return self._reject_link(peer, "busy", "Too many strangers are at the door; try again later.")
+                return self._reject_link(
+                    peer, "busy", "Too many unauthenticated connections are pending; try again later."
+                )
         self._serial += 1
         self._links[peer] = HandshakeState(self._serial, now.boot_s, now.boot_s)
         self._send_hello(peer, now, wants_reply=True)
@@ -416,7 +418,7 @@ class AdmissionController:
         waits_to_join = link.hello is not None and link.hello.joining
         timeout_s = self._config.join_timeout_s if waits_to_join else self._config.greeting_timeout_s
         if now.boot_s - link.opened_s >= timeout_s:
-            return self._reject_link(peer, "silent", "The handshake was not finished in time.")
+            return self._reject_link(peer, "silent", "The handshake timed out.")
         self._send_hello(peer, now, wants_reply=link.hello is None)
         if link.hello is not None and not waits_to_join:
             self._request_proof(peer, link)
@@ -448,7 +450,7 @@ class AdmissionController:
             return []
         link.message_count += 0 if link.accepted else 1
         if link.message_count > self._config.handshake_messages_max and not link.accepted:
-            return self._reject_link(peer, "busy", "The handshake takes too many messages.")
+            return self._reject_link(peer, "busy", "The handshake exceeded its message limit.")
         if not isinstance(message, HandshakeHello) and not self._knows_group(peer, link):
             return []
         match message:
@@ -490,7 +492,7 @@ class AdmissionController:
             return self._reject_link(peer, "other_group", "This node belongs to another group.")
         mine = PROTOCOL_VERSIONS
         if not hello.versions.overlaps(mine):
-            text = f"This node speaks versions {mine.oldest} to {mine.newest} of the protocol; update colla."
+            text = f"This node supports protocol versions {mine.oldest} to {mine.newest}; update colla."
             return self._reject_link(peer, "other_version", text)
         before, link.hello = link.hello, hello
         if hello.wants_reply and (before is not None or link.hello_sent_s < now.boot_s):
@@ -517,9 +519,7 @@ class AdmissionController:
             return []
         error_code = link.proof.add(records)
         if error_code:
-            return self._reject_link(
-                peer, error_code, "The proof of membership does not hold, or is too long."
-            )
+            return self._reject_link(peer, error_code, "The membership proof is invalid or too long.")
         if not last:
             return []
         proof_records, link.proof = link.proof.records, None
@@ -563,7 +563,7 @@ class AdmissionController:
         if not self._may_admit():
             # The contacts may have changed since the token was created. Only a valid token earns a referral.
             contacts = () if verdict.code else choose_contacts(self._admitting_contacts())
-            text = "This computer lets nobody in; ask another one."
+            text = "This node is not allowed to admit new nodes; try another one."
             return self._reject_join(peer, NOT_ADMITTING, text, contacts)
         if verdict.code:
             return self._reject_join(peer, verdict.code, verdict.text)
@@ -572,7 +572,7 @@ class AdmissionController:
             name_conflicts = self._membership.roster.name_conflicts(claim)
             admitted = AdmissionBody(claim, now.wall_s, self._membership.heads()[:HEADS_MAX], name_conflicts)
             if not self._write(admitted, now):
-                return self._reject_join(peer, NOT_READY, "This computer has just started; try again.")
+                return self._reject_join(peer, NOT_READY, "This node has just started; try again.")
             self._membership.refresh()
             events.append(MembershipChanged())
             self._outbox.notify("admitted", f"Node {short_id(peer)} joined the group.", node=peer)
@@ -608,7 +608,9 @@ class AdmissionController:
         appointment = self._admin.appoint_acting_admin()
         if appointment is not None and self._write(appointment, now):
             self._membership.refresh()
-            self._outbox.notify("inherited", "No administrator was left: this computer's member is one now.")
+            self._outbox.notify(
+                "inherited", "No administrator was left, so this node's member was promoted to administrator."
+            )
 
     # The joining node's side.
 
@@ -647,7 +649,10 @@ class AdmissionController:
                 return []
             if self._store_if_valid((self._identity.node, peer), attempt.received.records):
                 return self._complete_join(peer, link, now)
-        text = "The node that answered could not prove that it belongs to the group; it was not believed."
+        text = (
+            "The node that responded could not prove that it belongs to the group, so its response "
+            "was ignored."
+        )
         attempt.candidates.pop(peer, None)
         attempt.record_rejection(peer, UNPROVEN_GROUP, text)
         attempt.current_peer = None
@@ -667,7 +672,7 @@ class AdmissionController:
         self._attempt = None
         for peer in [peer for peer, link in self._links.items() if not link.accepted]:
             self._links.pop(peer)
-            self._outbox.put(CloseLink(peer, "the attempt to join is over"))
+            self._outbox.put(CloseLink(peer, "the join attempt has ended"))
         return [JoinRefused(code, text)]
 
     # Shared by both sides.
@@ -699,7 +704,7 @@ class AdmissionController:
                 self._outbox.send(peer, RemovalProof(page, last))
             return self._reject_link(peer, former.code, former.text)
         return self._reject_link(
-            peer, "stranger", "This group does not know the node; it needs a ticket to join."
+            peer, "stranger", "This group does not know the node; it needs an invite to join."
         )
 
     def _reject_link(self, peer: NodeId, code: str, text: str) -> list[InternalEvent]:
@@ -826,33 +831,39 @@ def validate_join(
     status = membership.join_token_status(claim.author, claim.join_token)
     if status is None:
         return JoinDecision(
-            JOIN_TOKEN_UNKNOWN, "This node has not heard of the ticket; ask the inviter's computer."
+            JOIN_TOKEN_UNKNOWN, "This node does not know the invite yet; try the inviter's node."
         )
     if claim.node != peer or not verify_claim(membership.group, claim):
-        return JoinDecision(BAD_SIGNATURE, "The signatures of the request do not hold; ask for a new ticket.")
+        return JoinDecision(
+            BAD_SIGNATURE, "The signatures of the join request are invalid; ask for a new invite."
+        )
     offers = [fact.body for fact in status.token_facts if isinstance(fact.body, JoinTokenBody)]
     offers = [offer for offer in offers if offer.own_node == claim.own_node]
     if not offers:
-        return JoinDecision(BAD_SIGNATURE, "The ticket is for another purpose than the request.")
+        return JoinDecision(BAD_SIGNATURE, "The invite was created for a different kind of join request.")
     if claim.node in status.admitted and membership.node(claim.node) is not None:
         return JoinDecision(already_admitted=True)
     if status.revoked or membership.node(claim.author) is None or not _may_invite(membership, offers[0]):
-        return JoinDecision(JOIN_TOKEN_REVOKED, "The ticket does not count any more; ask for a new one.")
+        return JoinDecision(JOIN_TOKEN_REVOKED, "The invite is no longer valid; ask for a new one.")
     token_contacts = claim.node in status.holders
     if not token_contacts and max(len(status.admitted), len(status.holders)) >= status.uses:
-        who = "Somebody has" if status.uses == 1 else "All that it was for have"
-        return JoinDecision(JOIN_TOKEN_USED, f"{who} joined with this ticket already; ask for a new one.")
+        who = "Someone has" if status.uses == 1 else "The maximum number of nodes have"
+        return JoinDecision(JOIN_TOKEN_USED, f"{who} already joined with this invite; ask for a new one.")
     former = membership.former_node(claim.node)
     if former is not None and not token_contacts:
-        return JoinDecision(NODE_REMOVED, f"This computer cannot come back as it was. {former.text}")
+        return JoinDecision(
+            NODE_REMOVED, f"This node cannot rejoin with its previous identity. {former.text}"
+        )
     if all(offer.expires_s < now.wall_s for offer in offers):
-        return JoinDecision(JOIN_TOKEN_EXPIRED, "The ticket has expired; ask for a new one.")
+        return JoinDecision(JOIN_TOKEN_EXPIRED, "The invite has expired; ask for a new one.")
     if len(membership.nodes()) >= config.members_max:
-        return JoinDecision(GROUP_FULL, f"The group has {config.members_max} computers and takes no more.")
+        return JoinDecision(GROUP_FULL, f"The group has reached its limit of {config.members_max} nodes.")
     owner = offers[0].member or offers[0].inviter
     nodes_max = config.nodes_per_member_max
     if claim.own_node and len(membership.nodes_of(owner)) >= nodes_max:
-        return JoinDecision(TOO_MANY_NODES, f"The member has had {nodes_max} computers and can have no more.")
+        return JoinDecision(
+            TOO_MANY_NODES, f"The member has reached the limit of {nodes_max} nodes, including removed ones."
+        )
     return JoinDecision()
 
 

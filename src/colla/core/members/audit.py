@@ -38,15 +38,15 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
     for (node, member), evidence in roster.roles.evidence_by_ownership.items():
         fact = evidence.facts[-1]
         if isinstance(fact.body, BootstrapBody):
-            yield fact, "founded", f"{name_of(member)} founded the group with {name_of(node)}"
+            yield fact, "founded", f"{name_of(member)} created the group on {name_of(node)}"
         elif isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
-            how = f"as {evidence.role.value} with" if evidence.role else "with the further computer"
-            invited = f"invited by {owner_name(claim.author)} (ticket {short_id(claim.join_token)})"
+            how = f"as {evidence.role.value} with" if evidence.role else "with the additional node"
+            invited = f"invited by {owner_name(claim.author)} (invite {short_id(claim.join_token)})"
             yield (
                 fact,
                 "joined",
-                f"{owner_name(fact.author)} let {name_of(member)} in {how} {name_of(node)}, {invited}",
+                f"{owner_name(fact.author)} admitted {name_of(member)} {how} {name_of(node)}, {invited}",
             )
     for index in iter_indexes(roster.roles.valid):
         fact = roster.facts[index]
@@ -63,9 +63,9 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
         elif isinstance(body, MemberRemovalBody):
             yield fact, "removed", f"{who} removed {name_of(body.member)}{why}"
         elif isinstance(body, NodeRemovalBody):
-            yield fact, "retired", f"{who} retired {name_of(body.node)}{why}"
+            yield fact, "retired", f"{who} removed the node {name_of(body.node)}{why}"
         elif isinstance(body, TokenRevocationBody):
-            yield fact, "revoked", f"{who} revoked the ticket {short_id(body.join_token)}"
+            yield fact, "revoked", f"{who} revoked the invite {short_id(body.join_token)}"
 
 
 def removed_nodes_with_secret(

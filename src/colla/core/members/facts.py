@@ -257,7 +257,7 @@ def validate_membership_record(record: Record) -> None:
     if record.log.topic != TOPIC_MEMBERSHIP:
         raise ValueError("not a membership record")
     if record.key.subject != digest(record.body)[:SUBJECT_BYTES]:
-        raise ValueError("the key of a membership record must name the digest of its body")
+        raise ValueError("the key of a membership record must contain the digest of its body")
 
 
 def group_id_of(bootstrap: bytes) -> GroupId:

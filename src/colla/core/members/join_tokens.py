@@ -133,17 +133,21 @@ def make_invitation(
     """
     inviter = membership.owner_of(identity.node)
     if inviter is None:
-        raise CollaError("not_a_member", "This computer is not in the group.", "Join the group first.")
+        raise CollaError("not_a_member", "This node is not in the group.", "Join the group first.")
     if not 0 < valid_s <= MembershipConfig().join_token_expiry_max_s:
-        raise CollaError("bad_expiry", "A ticket is valid for up to a year.", "Choose a shorter time.")
+        raise CollaError(
+            "bad_expiry", "An invite can be valid for at most one year.", "Choose a shorter time."
+        )
     if not 1 <= uses <= USES_MAX:
-        raise CollaError("bad_uses", f"A ticket is for 1 to {USES_MAX} uses.", "Choose such a number.")
+        raise CollaError(
+            "bad_uses", f"An invite must allow 1 to {USES_MAX} uses.", "Choose a number in that range."
+        )
     chosen = choose_contacts([contact for contact in contacts if contact.addresses])
     if not chosen:
         raise CollaError(
             "no_address",
-            "No computer of the group has an address that a joiner could use.",
-            "Connect this computer to a network first; `colla doctor` says more.",
+            "No node of the group has an address that a joining node could reach.",
+            "Connect this node to a network first. Run `colla doctor` for details.",
         )
     secret = SecretKey(rng.randbytes(32))
     expires_s = now.wall_s + valid_s
@@ -223,7 +227,7 @@ def encode_join_token(join_token: JoinTokenPayload) -> str:
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CollaError(
             "invite_too_long",
-            "The addresses of this computer are too long for a ticket.",
+            "The addresses of this node are too long for an invite.",
             "Configure fewer or shorter addresses.",
         )
     length = len(payload).to_bytes(2)
@@ -292,22 +296,22 @@ def _to_padded_base32(characters: str) -> str:
 def _corrupted_error() -> CollaError:
     return CollaError(
         "invite_malformed",
-        "This is not a ticket as it was sent: some of its characters are wrong.",
-        "Copy it again from the message, all of it, or ask for a new one with `colla invite`.",
+        "The invite is malformed: some of its characters are wrong.",
+        "Copy the whole invite again, or ask for a new one from `colla invite`.",
     )
 
 
 def _truncated_error() -> CollaError:
     return CollaError(
         "invite_truncated",
-        "The end of the ticket is missing.",
-        "Copy the whole ticket from the message; it begins with 'colla1' and may be several lines long.",
+        "The end of the invite is missing.",
+        "Copy the whole invite; it begins with 'colla1' and may be several lines long.",
     )
 
 
 def _version_error() -> CollaError:
     return CollaError(
         "invite_version",
-        "This ticket was made by another version of colla, which this one does not understand.",
-        "Update colla on this computer, or ask the inviter to update and to send a new ticket.",
+        "This invite was created by an incompatible version of colla.",
+        "Update colla on this node, or ask the inviter to update and send a new invite.",
     )

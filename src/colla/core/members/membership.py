@@ -483,11 +483,11 @@ class MembershipAdmin:
         """
         info = self._require_member(member)
         if self._own_member().id != member or role.rank > Role(info.role).rank:
-            self._require_admin("give roles")
+            self._require_admin("change roles")
         if info.role == role and member != self._membership.acting_admin:
-            raise CollaError("no_change", f"{info.name} is {role.value} already.")
+            raise CollaError("no_change", f"{info.name} already has the role {role.value}.")
         if role is not Role.ADMINISTRATOR:
-            self._check_not_last_admin(member, "Give the role to somebody else first")
+            self._check_not_last_admin(member, "Promote another member first")
         return self.build_role_change(member, role)
 
     def build_role_change(self, member: MemberId, role: Role) -> RoleChangeBody:
@@ -506,7 +506,7 @@ class MembershipAdmin:
         self._require_member(member)
         if self._own_member().id != member:
             self._require_admin("remove members")
-        self._check_not_last_admin(member, "Name another one first")
+        self._check_not_last_admin(member, "Appoint another administrator first")
         _check_reason(reason)
         nodes = self._membership.nodes_of(member)
         return MemberRemovalBody(
@@ -526,9 +526,9 @@ class MembershipAdmin:
         """
         info = self._require_node(node)
         if self._own_member().id != info.member:
-            self._require_admin("retire computers of others")
+            self._require_admin("remove other members' nodes")
         if not self._other_nodes_of_owner(info):
-            self._check_not_last_admin(info.member, "Name another one first")
+            self._check_not_last_admin(info.member, "Appoint another administrator first")
         _check_reason(reason)
         return NodeRemovalBody(
             node,
@@ -559,7 +559,7 @@ class MembershipAdmin:
                 self._causal_heads(),
             )
         if not force:
-            self._check_not_last_admin(info.member, "Name another one first")
+            self._check_not_last_admin(info.member, "Appoint another administrator first")
         return MemberRemovalBody(
             info.member,
             "",
@@ -577,11 +577,13 @@ class MembershipAdmin:
         """
         status = self._membership.join_token_status(author, join_token)
         if status is None:
-            raise CollaError("not_found", "There is no such ticket.", "`colla tickets` lists them.")
+            raise CollaError(
+                "not_found", "There is no such invite.", "Run `colla invite ls` to list the invites."
+            )
         if status.revoked:
-            raise CollaError("no_change", "The ticket is revoked already.")
+            raise CollaError("no_change", "The invite is already revoked.")
         if self._membership.owner_of(author) != self._own_member().id:
-            self._require_admin("revoke tickets of others")
+            self._require_admin("revoke other members' invites")
         return TokenRevocationBody(
             author, join_token, _admission_digests(status)[:PRESERVED_ADMISSIONS_MAX], self._causal_heads()
         )
@@ -594,7 +596,7 @@ class MembershipAdmin:
         """
         info = self._require_member(member)
         if self._own_member().id != member:
-            self._require_admin("rename others")
+            self._require_admin("rename other members")
         others = [one.name for one in self._membership.members()]
         return self._build_rename(member, True, info.name, check_name("member", name), others)
 
@@ -606,7 +608,7 @@ class MembershipAdmin:
         """
         info = self._require_node(node)
         if self._own_member().id != info.member:
-            self._require_admin("rename computers of others")
+            self._require_admin("rename other members' nodes")
         others = [one.name for one in self._membership.nodes()]
         return self._build_rename(node, False, info.name, check_name("computer", name), others)
 
@@ -628,14 +630,14 @@ class MembershipAdmin:
         me = self._own_member()
         if member and member != me.id:
             self._require_member(member)
-            self._require_admin("give a member another computer")
+            self._require_admin("invite a node for another member")
         elif not own_node and role is Role.ADMINISTRATOR:
             self._require_admin("invite administrators")
         elif not own_node and not me.has_permission(Permission.INVITE):
             raise CollaError(
                 "not_allowed",
                 "Guests cannot invite others.",
-                "Ask a member to do it, or an administrator for another role.",
+                "Ask a member to create the invite, or ask an administrator to change your role.",
             )
 
     # Helpers.
@@ -644,26 +646,30 @@ class MembershipAdmin:
         owner = self._membership.owner_of(self._node)
         info = self._membership.member(owner) if owner is not None else None
         if info is None:
-            raise CollaError("not_a_member", "This computer does not belong to the group.", "Join it first.")
+            raise CollaError(
+                "not_a_member", "This node is not a member of the group.", "Join the group with `colla join`."
+            )
         return info
 
     def _require_member(self, member: MemberId) -> MemberInfo:
         info = self._membership.member(member)
         if info is None:
-            raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
+            raise CollaError(
+                "not_found", "There is no such member.", "Run `colla member ls` to list the members."
+            )
         return info
 
     def _require_node(self, node: NodeId) -> NodeInfo:
         info = self._membership.node(node)
         if info is None:
-            raise CollaError("not_found", "There is no such computer.", "`colla nodes` lists them.")
+            raise CollaError("not_found", "There is no such node.", "Run `colla node ls` to list the nodes.")
         return info
 
     def _require_admin(self, action: str) -> None:
         if self._own_member().has_permission(Permission.ADMINISTER):
             return
         names = [info.name for info in self._administrators()]
-        hint = f"Ask one of them: {', '.join(names)}." if names else "`colla members` shows the roles."
+        hint = f"Ask one of them: {', '.join(names)}." if names else "Run `colla member ls` to see the roles."
         raise CollaError("not_allowed", f"Only administrators can {action}.", hint)
 
     def _administrators(self) -> list[MemberInfo]:
@@ -697,9 +703,11 @@ class MembershipAdmin:
         self, subject: bytes, is_member: bool, current_name: str, name: str, taken: list[str]
     ) -> RenameBody:
         if name == current_name:
-            raise CollaError("no_change", f"It is called {name!r} already.")
+            raise CollaError("no_change", f"The name is already {name!r}.")
         if name in taken:
-            raise CollaError("name_taken", f"Somebody else is called {name!r} here.", "Choose another name.")
+            raise CollaError(
+                "name_taken", f"The name {name!r} is already taken in this group.", "Choose another name."
+            )
         return RenameBody(
             subject, is_member, name, self._membership.name_revision(subject) + 1, self._causal_heads()
         )
@@ -726,4 +734,6 @@ def _admission_digests(status: JoinTokenStatus) -> tuple[bytes, ...]:
 
 def _check_reason(reason: str) -> None:
     if len(reason) > REASON_CHARS_MAX:
-        raise CollaError("too_long", f"A reason has {REASON_CHARS_MAX} characters at most.", "Shorten it.")
+        raise CollaError(
+            "too_long", f"The reason must not be longer than {REASON_CHARS_MAX} characters.", "Shorten it."
+        )

@@ -192,7 +192,7 @@ class MemberRequests:
         identity = self._context.identity
         join_token = decode_join_token(request.join_token)
         if join_token.group != identity.group:
-            raise CollaError("other_group", "The ticket is for another group.", "Ask for a new one.")
+            raise CollaError("other_group", "The invite is for another group.", "Ask for a new one.")
         member = SecretKey(request.member_seed)
         claim = join_token.make_claim(identity.node, request.node_name, member, request.member_name)
         self._join_request_id = request_id
@@ -266,7 +266,7 @@ class MemberRequests:
             case LeaveGroup(force=force):
                 return self._admin.leave(now, force=force)
             case _:
-                raise TypeError(f"not about who belongs: {request!r}")
+                raise TypeError(f"not a membership request: {request!r}")
 
     def _write(
         self, request_id: int, body: MembershipBody, result: Callable[[int], Any], now: Instant
@@ -281,4 +281,4 @@ def _parse_role(text: str) -> Role:
         return Role(text)
     except ValueError:
         roles = ", ".join(role.value for role in Role)
-        raise CollaError("bad_role", f"{text!r} is no role.", f"Roles are: {roles}.") from None
+        raise CollaError("bad_role", f"{text!r} is not a valid role.", f"The roles are: {roles}.") from None

@@ -69,7 +69,9 @@ from colla.model.ids import GroupId, MemberId, NodeId, short_id
 from colla.model.record import LogName, Record, SignedRecord, Stamp, verify_record
 
 SUFFIX_HEX = 4
-VOID_JOIN_TOKEN_TEXT = "Whoever invited or admitted it had no right to it (any more). Ask for a new ticket."
+VOID_JOIN_TOKEN_TEXT = (
+    "The member who invited or admitted it lacked the permission, or has lost it. Ask for a new invite."
+)
 
 NodeOwnership: TypeAlias = tuple[NodeId, MemberId]
 JoinTokenId: TypeAlias = tuple[NodeId, bytes]
@@ -400,7 +402,11 @@ def _collect_departures(roster: Roster, resolver: MembershipResolver) -> None:
                     continue
                 name = roster.unique_names[node]
                 left = fact.author == node
-                text = f"{name} left the group" if left else f"{_author_name(roster, fact)} retired {name}"
+                text = (
+                    f"{name} left the group"
+                    if left
+                    else f"{_author_name(roster, fact)} removed the node {name}"
+                )
                 former = Departure("left" if left else "retired", name, _with_reason(text, reason), at_s)
                 roster.former_nodes.setdefault(node, former)
             case _:
@@ -425,10 +431,10 @@ def _explain_invalid_admission(
         return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT) if known else None
     if status.holders and claim.node not in status.holders and len(status.holders) >= status.uses:
         others = ", ".join(short_id(holder) for holder in status.holders)
-        text = f"Its ticket was used too often, and the member who invited gave it to node {others}."
-        return Departure("ticket_raced", claim.node_name, f"{text} Ask for a new ticket.")
+        text = f"Its invite was used too many times, and the inviter assigned it to node {others}."
+        return Departure("ticket_raced", claim.node_name, f"{text} Ask for a new invite.")
     if status.revoked:
-        return Departure("ticket_revoked", claim.node_name, "Its ticket was revoked. Ask for a new ticket.")
+        return Departure("ticket_revoked", claim.node_name, "Its invite was revoked. Ask for a new invite.")
     return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT)
 
 
@@ -888,7 +894,7 @@ def _confirmed_node(fact: MembershipFact) -> NodeId:
         case AdmissionBody(claim=claim):
             return claim.node
         case _:
-            raise AssertionError(f"{fact.body!r} settles no ticket")
+            raise AssertionError(f"{fact.body!r} does not settle a join token")
 
 
 def _find_cycle(waits: Mapping[int, Iterable[int]]) -> list[int]:

@@ -369,10 +369,8 @@ class GroupEvents:
         """
         check_topic(request.topic, self._config.topic_chars_max)
         if len(request.data) > self._config.data_bytes_max:
-            limit = (
-                f"It may have {self._config.data_bytes_max // 1024} KiB; larger things are shared as objects."
-            )
-            raise CollaError("too_large", "The event's data is too long.", limit)
+            limit = f"The limit is {self._config.data_bytes_max // 1024} KiB; store larger data as an object."
+            raise CollaError("too_large", "The event's data is too large.", limit)
         event = random_id(self._context.rng)
         items = [
             (
@@ -445,7 +443,7 @@ class GroupEvents:
         context = self._context
         member = context.membership.owner_of(request.requester) or MemberId(b"")
         who = f"{_member_name(context, member)} on {context.node_name(request.requester)}"
-        where = f"beside {_service_name(context, request.service)} on {context.node_name(context.me)}"
+        where = f"in {_service_name(context, request.service)} on {context.node_name(context.me)}"
         brief, whole = (
             f"{who} ran {where}: {shlex.join(words)}" for words in (request.command[:1], request.command)
         )
@@ -542,7 +540,7 @@ def check_topic(topic: str, chars_max: int) -> str:
     if topic == GROUP_TOPIC or len(topic) > chars_max or TOPIC_PATTERN.fullmatch(topic) is None:
         raise CollaError(
             "bad_topic",
-            f"{topic!r} cannot name a topic of events.",
+            f"{topic!r} is not a valid event topic.",
             f"Use 1 to {chars_max} lower-case letters, digits, dots and hyphens, as in 'shop.orders', but "
             "not 'group'.",
         )
@@ -587,14 +585,14 @@ class SubscriberCursors:
         if not 1 <= len(name) <= SUBSCRIBER_CHARS_MAX or not name.isprintable():
             raise CollaError(
                 "bad_subscriber",
-                f"The name of a subscriber has 1 to {SUBSCRIBER_CHARS_MAX} printable characters.",
-                "Choose one that stays the same whenever your program runs.",
+                f"A subscriber name must have 1 to {SUBSCRIBER_CHARS_MAX} printable characters.",
+                "Choose a name that stays the same every time your program runs.",
             )
         if len(self._positions) >= self._subscribers_max:
             raise CollaError(
                 "busy",
-                "This computer has too many subscribers.",
-                "Forget those that no program uses any more.",
+                "This node has too many subscribers.",
+                "Delete the subscribers that are no longer used.",
             )
         self._put(name, first)
         return first
@@ -619,7 +617,7 @@ class SubscriberCursors:
 
     def _require(self, name: str) -> int:
         if name not in self._positions:
-            raise CollaError("not_found", f"There is no subscriber called {name!r} on this computer.")
+            raise CollaError("not_found", f"There is no subscriber named {name!r} on this node.")
         return self._positions[name]
 
     def _put(self, name: str, position: int) -> None:
@@ -643,7 +641,7 @@ class LocalAuditLog:
                 number = int(name.removeprefix(AUDIT_ENTRY_PREFIX), 16)
                 self._records[number] = msgspec.msgpack.decode(durable.local_entries[name], type=AuditRecord)
             except (ValueError, *DECODE_ERRORS):
-                outbox.notify("trace_damaged", "A line of this computer's audit cannot be read any more.")
+                outbox.notify("trace_damaged", "An entry of this node's audit log is corrupt.")
                 outbox.persist(DropLocalEntry(name))
 
     def all(self) -> list[AuditRecord]:
@@ -725,31 +723,39 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             )
         case SetActive(service=service, active=False) if request.trashed_ms:
             return GroupEvent(
-                "deactivated", f"{who} put {_service_name(context, service)} into the bin", service, member=me
+                "deactivated",
+                f"{who} moved {_service_name(context, service)} to the trash",
+                service,
+                member=me,
             )
         case SetActive(service=service, active=active):
             done = "activated" if active else "deactivated"
             return GroupEvent(done, f"{who} {done} {_service_name(context, service)}", service, member=me)
         case SetReplicas(service=service, replicas=replicas):
-            text = f"{who} asked for {replicas} replicas of {_service_name(context, service)}"
+            text = f"{who} scaled {_service_name(context, service)} to {replicas} replicas"
             return GroupEvent("scaled", text, service, member=me)
         case RemoveService(service=service):
             return GroupEvent(
-                "eliminated", f"{who} eliminated {_service_name(context, service)}", service, member=me
+                "eliminated",
+                f"{who} removed the service {_service_name(context, service)}",
+                service,
+                member=me,
             )
         case SetAllowedNodes(service=service, runs_on=runs_on):
-            whom = "any member" if runs_on.allows_any else "named computers only"
+            whom = "any member" if runs_on.allows_any else "only the listed nodes"
             return GroupEvent(
-                "entrusted", f"{who} lets {whom} run {_service_name(context, service)}", service, member=me
+                "entrusted",
+                f"{who} allowed {whom} to run {_service_name(context, service)}",
+                service,
+                member=me,
             )
         case ForceFailover(service=service, node=node):
             text = (
-                f"{who} let {context.node_name(node)} go on with the data of "
-                f"{_service_name(context, service)}"
+                f"{who} forced a failover of {_service_name(context, service)} to {context.node_name(node)}"
             )
             return GroupEvent("data_taken_over", text, service, node, me)
         case TransferService(service=service, owner=owner):
-            text = f"{_service_name(context, service)} belongs to {_member_name(context, owner)} now"
+            text = f"{_service_name(context, service)} now belongs to {_member_name(context, owner)}"
             return GroupEvent("adopted", text, service, member=owner)
         case _:
             return None
@@ -765,13 +771,13 @@ def _membership_change_event(context: Context, me: MemberId, request: Any) -> Gr
             why = f": {reason}" if reason else ""
             return GroupEvent("removed", f"{who} removed {_member_name(context, member)}{why}", member=member)
         case RemoveNode(node=node):
-            return GroupEvent("retired", f"{who} retired {context.node_name(node)}", node=node)
+            return GroupEvent("retired", f"{who} removed the node {context.node_name(node)}", node=node)
         case RenameMember(member=member, name=name):
             return GroupEvent(
-                "renamed", f"{_member_name(context, member)} is called {name} now", member=member
+                "renamed", f"{_member_name(context, member)} was renamed to {name}", member=member
             )
         case RenameNode(node=node, name=name):
-            return GroupEvent("renamed", f"{context.node_name(node)} is called {name} now", node=node)
+            return GroupEvent("renamed", f"{context.node_name(node)} was renamed to {name}", node=node)
         case LeaveGroup():
             node = context.me
             return GroupEvent("left", f"{who} left with {context.node_name(node)}", node=node, member=me)
@@ -791,19 +797,20 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
                 info for info in context.membership.nodes() if info.member == owner and info.id != about
             ]
             who = _member_name(context, owner) if owner is not None else "somebody"
-            text = f"{who} added the computer {node}" if others else f"{who} joined with {node}"
+            text = f"{who} added the node {node}" if others else f"{who} joined with {node}"
         case "role_changed":
             text = (
-                f"{_member_name(context, owner or MemberId(b''))} is administrator now, since none was left"
+                f"{_member_name(context, owner or MemberId(b''))} was promoted to administrator because "
+                "none was left"
             )
         case "runs":
-            text = f"{service} runs on {node}"
+            text = f"{service} is running on {node}"
         case "stopped":
             text = f"{node_event.text} (on {node})"
         case "refused":
             text = f"{node} refused {node_event.text}"
         case "took_over":
-            text = f"{node} looks after {service} now"
+            text = f"{node} is now the master of {service}"
         case _:
             text = f"{service}: {node_event.text}" if node_event.service else node_event.text
     relevant = owner if node_event.node or kind == "role_changed" else None
@@ -851,7 +858,7 @@ def check_application_event(record: Record) -> None:
         record.key.kind == KIND_PUBLISHED
         and _application_event_decoder.decode(record.body).topic == GROUP_TOPIC
     ):
-        raise ValueError("no application speaks for the group")
+        raise ValueError("applications must not publish to the group's own topic")
 
 
 def check_group_event(record: Record) -> None:

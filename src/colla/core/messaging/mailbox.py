@@ -290,18 +290,24 @@ class Mailbox:
 
     def _validate(self, to: tuple[MemberId, ...], text: str) -> None:
         if not text.strip():
-            raise CollaError("empty_message", "The message is empty.", "Write something into it.")
+            raise CollaError("empty_message", "The message is empty.", "Add some text.")
         if len(text.encode()) > self._config.text_bytes_max:
             limit = (
-                f"It may have {self._config.text_bytes_max // 1024} KiB; `colla put` shares files "
-                "of any size."
+                f"The limit is {self._config.text_bytes_max // 1024} KiB; use `colla object put` to share "
+                "larger files."
             )
             raise CollaError("too_large", "The message is too long.", limit)
         if len(to) > self._config.recipients_named_max:
-            raise CollaError("too_many_recipients", "The message names too many members.", "Send it to all.")
+            raise CollaError(
+                "too_many_recipients",
+                "The message has too many recipients.",
+                "Send it to the whole group instead.",
+            )
         for member in to:
             if self._membership.member(member) is None:
-                raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
+                raise CollaError(
+                    "not_found", "There is no such member.", "Run `colla member ls` to list the members."
+                )
 
     def _recipient_nodes(self, to: tuple[MemberId, ...], me: MemberId) -> list[NodeId]:
         """Return the nodes of the recipients and of the sender."""
@@ -310,8 +316,8 @@ class Mailbox:
         if len(nodes) > self._config.nodes_max:
             raise CollaError(
                 "too_many_recipients",
-                "The recipients have too many computers.",
-                "Send it to fewer at a time.",
+                "The recipients have too many nodes.",
+                "Send it to fewer members at a time.",
             )
         return nodes
 
@@ -380,7 +386,7 @@ class Mailbox:
 
     def _try_index(self, position: int, record: Record) -> _MailboxEntry | None:
         return self._record_set.quarantine.try_read(
-            "the letter", record.digest, lambda: self._index_envelope(position, record), None
+            "the message", record.digest, lambda: self._index_envelope(position, record), None
         )
 
     def _index_envelope(self, position: int, record: Record) -> _MailboxEntry | None:
@@ -555,7 +561,7 @@ class Mailbox:
         if not entry.has_key:
             return None
         return self._record_set.quarantine.try_read(
-            "the letter", entry.record.digest, lambda: self._decrypt(entry), None
+            "the message", entry.record.digest, lambda: self._decrypt(entry), None
         )
 
     def _decrypt(self, entry: _MailboxEntry) -> MessageContent | None:

@@ -35,7 +35,7 @@ PLACEMENTS_MAX = 256
 REASONS_MAX = 8
 REASON_CHARS_MAX = 200
 QUEUE_MAX = 1024
-DISK_FULL = "the disk that this computer's owner gives is full"
+DISK_FULL = "the disk space that this node contributes is full"
 
 ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 """Maps each object to the nodes that store it, including this node."""
@@ -270,7 +270,11 @@ class CopyPlacer:
             object_id, size_bytes, wanted, sources, list(candidates), list(holders), {}, [], on_done
         )
         if len(self._open) >= PLACEMENTS_MAX:
-            on_done(CopyPlacementResult(object_id, tuple(holders), wanted, ("too many placings are open",)))
+            on_done(
+                CopyPlacementResult(
+                    object_id, tuple(holders), wanted, ("too many object placements are in progress",)
+                )
+            )
             return
         placement.service = service
         self._open[nonce] = placement
@@ -332,7 +336,7 @@ class CopyPlacer:
         ]
         for node in timed_out:
             del placement.pending[node]
-            placement.reasons.append(f"{self._name(node)}: no answer in time")
+            placement.reasons.append(f"{self._name(node)}: the request timed out")
         asked_before_s = now.boot_s - self._config.retry_s
         for node, asked in placement.pending.items():
             if max(asked.last_contact_s, asked.requested_s) <= asked_before_s:

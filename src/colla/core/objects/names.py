@@ -332,13 +332,15 @@ class ObjectNames:
         path = normalize_path(path)
         if path.startswith(SERVICES_DIRECTORY) and service_of(path) is None:
             raise CollaError(
-                "bad_name", f"{SERVICES_DIRECTORY} is for what programs keep.", "Choose another name."
+                "bad_name",
+                f"{SERVICES_DIRECTORY} is reserved for data that services store.",
+                "Choose another name.",
             )
         if not self._may_write(author):
             raise CollaError(
                 "not_allowed",
-                "Guests may get named files but not name or remove any.",
-                "Ask an administrator to be a member.",
+                "Guests can download objects but cannot store or remove them.",
+                "Ask an administrator for the member role.",
             )
         entry = self.find(path)
         current = entry.current if entry is not None else None
@@ -346,15 +348,15 @@ class ObjectNames:
             if (current.object if current is not None else NO_OBJECT) != expected:
                 raise CollaError(
                     "changed_meanwhile",
-                    f"{path!r} leads elsewhere by now.",
-                    "Look at it again: `colla object show`.",
+                    f"{path!r} has changed in the meantime.",
+                    "Check it again with `colla object inspect`.",
                 )
         elif not replace and current is not None and current.binding is not None and current.member != author:
             owner = self._membership.member(current.member)
             raise CollaError(
                 "name_taken",
-                f"{path!r} is {owner.name if owner is not None else 'another member'}'s.",
-                "Choose another name, or say that it shall be replaced: --replace.",
+                f"{path!r} belongs to {owner.name if owner is not None else 'another member'}.",
+                "Choose another name, or overwrite it with --replace.",
             )
         return path
 
@@ -499,15 +501,17 @@ def normalize_path(path: str) -> str:
     except BadPathError as error:
         raise CollaError(
             "bad_name",
-            f"{path!r} cannot name an object: it {error.reason}.",
-            "Name it like 'photos/2026/lake.jpg'.",
+            f"{path!r} is not a valid object name: it {error.reason}.",
+            "Use a name such as 'photos/2026/lake.jpg'.",
         ) from None
     return cleaned
 
 
 def object_not_found_error(path: str) -> CollaError:
     """Return the `not_found` error for a path that names no object."""
-    return CollaError("not_found", f"There is no object called {path!r}.", "`colla ls` lists them.")
+    return CollaError(
+        "not_found", f"There is no object named {path!r}.", "Run `colla object ls` to list the objects."
+    )
 
 
 def key_wrap_context(group: bytes, object_id: ObjectId) -> bytes:
@@ -527,7 +531,7 @@ def register_names(
 def _check_service_record(record: Record) -> None:
     kind = record.key.kind
     if len(record.key.subject) != RANDOM_ID_BYTES + (0 if kind == KIND_ENDED else SUBJECT_BYTES):
-        raise ValueError("the subject is not of a service")
+        raise ValueError("the subject is not a service ID")
     if kind == KIND_NAME:
         _check_name(record)
     elif kind == KIND_KEY:
@@ -535,7 +539,7 @@ def _check_service_record(record: Record) -> None:
     elif kind == KIND_CLOSED:
         _decode_closed(record.body)
     elif kind == KIND_ENDED and record.body:
-        raise ValueError("a tombstone has no body")
+        raise ValueError("a tombstone must not have a body")
 
 
 def check_name_record(record: Record) -> None:
@@ -546,7 +550,7 @@ def check_name_record(record: Record) -> None:
     if record.key.kind != KIND_NAME:
         return
     if len(record.key.subject) != SUBJECT_BYTES:
-        raise ValueError("the subject of a name is the beginning of a hash")
+        raise ValueError("the subject of a name must be a hash prefix")
     _check_name(record)
 
 
@@ -559,8 +563,8 @@ def _check_name(record: Record) -> None:
             raise ValueError(error.message) from None
         # Normalization depends on the Unicode version, so only the writing node checks it.
         if record.key != name_key(body.path):
-            raise ValueError("the key of a name is not that of its path")
+            raise ValueError("the key of a name does not match its path")
         if (body.service_key is None) != (record.log.topic == TOPIC_OBJECTS) or (
             body.service_key and body.encryption
         ):
-            raise ValueError("what a program keeps, and nothing else, is sealed under a key of its service")
+            raise ValueError("a service key must encrypt the service's own objects and no others")

@@ -105,10 +105,10 @@ class RepositoryAgent:
             info.name for info in context.membership.nodes() if not context.presence.is_present(info.id)
         ]
         named = ", ".join(offline[:LISTED_NAMES_MAX])
-        first = f"Switch on computers that may have it ({named}), or bring" if offline else "Bring"
-        command = "colla deploy" if object_id in self._references.service_objects() else "colla put"
-        text = f"No computer that is here has a whole copy of {self.describe(object_id)}."
-        return CollaError("object_lost", text, f"{first} it again from the original: `{command}`.")
+        first = f"Start a node that may have it ({named}), or upload" if offline else "Upload"
+        command = "colla deploy" if object_id in self._references.service_objects() else "colla object put"
+        text = f"No online node has a complete copy of {self.describe(object_id)}."
+        return CollaError("object_lost", text, f"{first} it again from the original with `{command}`.")
 
     def describe(self, object_id: ObjectId) -> str:
         """Return a description of the object for messages: the services and paths that use it, or its short
@@ -139,9 +139,9 @@ class RepositoryAgent:
         self._garbage_collector.touch(request.object, now)
         carries = self._context.own.contribution.has_agent(AgentKind.REPOSITORY)
         if not (carries or self._local_objects.holds(request.object)):
-            reason = "this computer's owner keeps no objects for others"
+            reason = "this node's owner does not store objects for other members"
         elif not self._shares.grant(peer, request.object, request.size_bytes, request.service):
-            reason = "it is beyond one member's share of this computer's disk"
+            reason = "it exceeds one member's share of this node's disk"
         else:
             self.receiver.on_request(peer, request, now)
             self._shares.release_unused(self.receiver.pending_objects())
@@ -286,7 +286,7 @@ class ObjectReferences:
     def _describe_path(self, path: str) -> str:
         service = service_of(path) if is_snapshot_path(path) else None
         known = self._catalog.service(service) if service else None
-        return f"a part of the history of {known.name}" if known else repr(path)
+        return f"part of a snapshot of {known.name}" if known else repr(path)
 
     def _collect_service_objects(self) -> dict[ObjectId, int]:
         return {one.object: one.object_bytes for one in self._specifications()}

@@ -180,7 +180,9 @@ class ObjectRequests:
             self._service_objects.check_write(service, normalize_path(binding.path))
             if request.content_key is None:
                 raise CollaError(
-                    "not_encrypted", "What a service keeps is sealed.", "Put it anew: `colla put`."
+                    "not_encrypted",
+                    "A service's objects must be encrypted.",
+                    "Store it again with `colla object put`.",
                 )
             items, binding = self._service_objects.encrypt_content_key(
                 service, binding, bytes.fromhex(request.content_key.text)
@@ -211,7 +213,10 @@ class ObjectRequests:
             CollaError: `too_many` if the request lists too many objects.
         """
         if len(request.objects) > self._config.counted_per_request_max:
-            raise CollaError("too_many", f"At most {self._config.counted_per_request_max} at a time.")
+            raise CollaError(
+                "too_many",
+                f"At most {self._config.counted_per_request_max} objects can be counted per request.",
+            )
         self._counter.begin(
             request.objects, lambda holders, now: self._respond(request_id, CopyCountResult(holders)), now
         )

@@ -85,21 +85,23 @@ class ServiceObjects:
         context = self._context
         known = context.catalog.service(service)
         if known is None:
-            raise CollaError("not_found", f"{path!r} is of no service that exists.", "Choose another name.")
+            raise CollaError(
+                "not_found", f"{path!r} does not belong to an existing service.", "Choose another name."
+            )
         if not self._may_run(known, context.me):
-            text = f"Only computers that may run {known.name} write its names."
-            raise CollaError("not_allowed", text, "Do it on a computer of its owner.")
+            text = f"Only nodes that are allowed to run {known.name} can write its keys."
+            raise CollaError("not_allowed", text, "Use a node of the service's owner.")
         written = self._names.service_name_keys(service)
         if name_key(path) not in written and len(written) >= self._config.names:
-            text = (
-                f"{known.name} has {self._config.names} names, the removed ones included: as many as a "
-                "service may."
-            )
-            raise CollaError("quota_reached", text, "Use names again, or keep more under each.")
+            text = f"{known.name} has reached its limit of {self._config.names} keys, including removed ones."
+            raise CollaError("quota_reached", text, "Reuse existing keys, or store more data under each key.")
         versions = self._record_set.versions(TOPIC_PROGRAMS, name_key(path))
         if all(one.log.node != context.me for one in versions) and self._is_over_quota(known):
-            text = f"The services of who made {known.name} have written as many names from here as they may."
-            raise CollaError("quota_reached", text, "Eliminate one that is not needed: `colla eliminate`.")
+            text = (
+                f"The services of the member who created {known.name} have reached their key quota "
+                "on this node."
+            )
+            raise CollaError("quota_reached", text, "Remove a service that is not needed with `colla rm`.")
 
     def _is_over_quota(self, service: Service) -> bool:
         """Return whether the services of this service's creator have used up their quota on this member's
@@ -150,17 +152,19 @@ class ServiceObjects:
         service = service_of(binding.path)
         known = self._context.catalog.service(service) if service is not None else None
         if known is None or binding.service_key is None or not self._may_run(known, self._context.me):
-            text = f"{binding.path!r} is sealed for the computers that may run its service."
+            text = f"{binding.path!r} is encrypted for the nodes that are allowed to run its service."
             raise CollaError("not_recipient", text, "Ask the service's owner for it.")
         key = self._unwrap_key(known.id, RecordKey(KIND_KEY, known.id + binding.service_key.key_id))
         if key is None:
-            hint = f"Try again when a computer is here that could run {known.name} before."
-            raise CollaError("not_ready", f"The key of {binding.path!r} has not come yet.", hint)
+            hint = f"Try again when a node that was previously allowed to run {known.name} is online."
+            raise CollaError(
+                "not_ready", f"The encryption key of {binding.path!r} has not arrived yet.", hint
+            )
         try:
             return _cipher(key, binding.object).decrypt(0, True, binding.service_key.ciphertext)
         except DecryptionError:
             raise CollaError(
-                "not_recipient", f"{binding.path!r} was sealed wrongly.", "Write it anew."
+                "not_recipient", f"{binding.path!r} cannot be decrypted.", "Write it again."
             ) from None
 
     # Follow-up records.
@@ -206,7 +210,7 @@ class ServiceObjects:
         except CollaError as error:
             if service not in self._warned:
                 self._warned[service] = None
-                text = f"Records about what a program keeps cannot be written now. {error.message}"
+                text = f"The records of a service's objects cannot be written now. {error.message}"
                 self._context.outbox.notify("names_delayed", text, service=service)
 
     def _write_tombstone(self, service: ServiceId, now: Instant) -> None:

@@ -21,10 +21,12 @@ from colla.core.contract.views import MembershipView
 from colla.model.ids import NodeId, short_id
 
 DUPLICATE_KEY_HINT = (
-    "Stop one of them with `colla down` and let it join as a new computer (`colla invite --my-computer`)."
-    " If nobody copied its folder, the key was stolen: `colla node retire`."
+    "Stop one of them with `colla down` and join it as a new node (`colla invite --my-node`). If nobody "
+    "copied its data directory, the key was stolen: run `colla node rm`."
 )
-CLOCK_HINT = "Set the clock that is wrong, best from the network: tickets and the order of changes go by it."
+CLOCK_HINT = (
+    "Correct the wrong clock, preferably with NTP: invite expiry and the order of changes depend on it."
+)
 _Ms = Annotated[int, Meta(ge=-(2**62), le=2**62)]
 
 
@@ -67,10 +69,13 @@ class ClockSkewDetector:
         skewed = {node: ahead_s for node in self._samples if (ahead_s := self._ahead_s(node, now))}
         if len(skewed) > max(1, len(self._samples) / 2):
             ahead_s = sorted(skewed.values())[len(skewed) // 2]
-            return {self._context.me: f"This computer's clock is {_describe_skew(-ahead_s)} the others'."}
+            return {
+                self._context.me: f"This node's clock is {_describe_skew(-ahead_s)} the other nodes' clocks."
+            }
         return {
             node: (
-                f"The clock of {self._context.node_name(node)} is {_describe_skew(ahead_s)} this computer's."
+                f"The clock of {self._context.node_name(node)} is {_describe_skew(ahead_s)} this "
+                "node's clock."
             )
             for node, ahead_s in skewed.items()
         }
@@ -171,4 +176,4 @@ class DuplicateKeyDetector:
     def _text(self, node: NodeId) -> str:
         info = self._membership.node(node)
         name = info.name if info is not None else short_id(node)
-        return f"The key of {name} runs on two computers at once, or did in the last minutes."
+        return f"The key of {name} is in use on two nodes at once, or was in the last few minutes."

@@ -812,7 +812,7 @@ class PeerLinks:
         self._missing_s.clear()
         self._reopened = dict.fromkeys(self._links)
         for peer in self._links:
-            self._outbox.put(CloseLink(peer, "this computer slept"))
+            self._outbox.put(CloseLink(peer, "this node was suspended"))
 
     def is_accepted(self, peer: NodeId) -> bool:
         """Return whether there is a link to `peer` that passed the handshake."""
@@ -871,7 +871,7 @@ class PeerLinks:
             node = bytes.fromhex(name.removeprefix(ADDRESSES_ENTRY_PREFIX))
             addresses = msgspec.msgpack.decode(value, type=tuple[str, ...])
         except (ValueError, *DECODE_ERRORS):
-            self._outbox.notify("addresses_damaged", "The last addresses of a computer cannot be read.")
+            self._outbox.notify("addresses_damaged", "The cached addresses of a node are corrupt.")
             self._outbox.persist(DropLocalEntry(name))
             return
         if len(node) == KEY_BYTES:

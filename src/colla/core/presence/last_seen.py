@@ -32,9 +32,9 @@ LAST_SEEN_ENTRY = "presence/seen"
 UPTIME_ENTRY = "presence/hours"
 GAPS_MAX = 256
 PHASE_TEXTS = {
-    PresencePhase.SUSPECTED: "is suspected to be gone",
-    PresencePhase.ABSENT: "is absent",
-    PresencePhase.LEFT: "said goodbye",
+    PresencePhase.SUSPECTED: "is suspected to be offline",
+    PresencePhase.ABSENT: "is offline",
+    PresencePhase.LEFT: "shut down",
 }
 
 
@@ -103,7 +103,7 @@ class GroupAgent:
                 continue
             if change.phase is PresencePhase.PRESENT and not change.appeared:
                 continue  # The node only updated its announcement.
-            text = "is here" if change.phase is PresencePhase.PRESENT else PHASE_TEXTS[change.phase]
+            text = "is online" if change.phase is PresencePhase.PRESENT else PHASE_TEXTS[change.phase]
             name = self._context.node_name(change.node)
             self._context.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 

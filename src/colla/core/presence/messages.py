@@ -218,7 +218,7 @@ def _decode_cached(payload: bytes, addresses_max: int) -> NodeAnnouncement:
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed announcement: {error}") from None
     if len(limits.addresses) > addresses_max:
-        raise ValueError("an announcement with too many addresses")
+        raise ValueError("the announcement has too many addresses")
     return announcement
 
 

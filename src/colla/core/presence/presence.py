@@ -610,7 +610,7 @@ class Presence:
 
     def _own_row(self) -> PresenceRow:
         row = self._table.row(self._identity.node)
-        assert row is not None, "presence was not started"
+        assert row is not None, "the presence subsystem was not started"
         return row
 
     def _flush_changes(self, now: Instant) -> list[PresenceChanged]:

@@ -235,7 +235,7 @@ class AntiEntropySessions:
                 return self._end(session, equal=False, complete=False, reason="no longer allowed")
             return self._dispatch(session, message)
         except SessionProtocolError as fault:
-            text = f"A session with {short_id(peer)} was ended: {fault}."
+            text = f"An anti-entropy session with {short_id(peer)} was aborted: {fault}."
             self._outbox.notify("peer_misbehaved", text, node=peer)
             return self._end(session, equal=False, complete=False, reason="misbehaviour")
 
@@ -296,7 +296,7 @@ class AntiEntropySessions:
                 return self._on_summary(session, message)
             case SegmentsRequest(segments=wanted):
                 if len(wanted) > self._config.segments_asked_max:
-                    raise SessionProtocolError("it asks for too many segments")
+                    raise SessionProtocolError("it requested too many segments")
                 config = self._config
                 found = self._record_set.read_segments(
                     wanted, session.topics, config.delta_bytes_max, config.delta_records_max
@@ -304,7 +304,7 @@ class AntiEntropySessions:
                 self._outbox.send(session.peer, RecordsDelta(session.number, found.segments, found.records))
             case InventoryRequest(log=log, after=after):
                 if not 0 <= after <= NUMBER_MAX:
-                    raise SessionProtocolError("it asks for an impossible number")
+                    raise SessionProtocolError("it requested an impossible sequence number")
                 page = self._record_set.inventory_page(log, after, session.topics)
                 response = InventoryResponse(
                     session.number, log, after, page.through, page.entries, page.more
@@ -312,24 +312,24 @@ class AntiEntropySessions:
                 self._outbox.send(session.peer, response)
             case RecordsRequest(log=log, digests=digests):
                 if not 1 <= len(digests) <= self._config.delta_records_max:
-                    raise SessionProtocolError("it asks for too many records")
+                    raise SessionProtocolError("it requested too many records")
                 served, records = self._record_set.read_by_digests(
                     log, digests, session.topics, self._config.delta_bytes_max
                 )
                 self._outbox.send(session.peer, RecordsDelta(session.number, (), records, served))
             case RecordsDelta():
                 if session.pull is None:
-                    raise SessionProtocolError("it sent records that nobody asked for")
+                    raise SessionProtocolError("it sent unrequested records")
                 received = session.pull.on_delta(message)
                 return self._report_merge(session, received) + self._continue_pull(session)
             case InventoryResponse():
                 if session.pull is None:
-                    raise SessionProtocolError("it sent an inventory that nobody asked for")
+                    raise SessionProtocolError("it sent an unrequested inventory")
                 session.pull.on_inventory(message)
                 return self._continue_pull(session)
             case PullFinished(round=number, fingerprint=fingerprint):
                 if number != session.round or len(fingerprint) > 2 * DIGEST_BYTES:
-                    raise SessionProtocolError("it finished another round")
+                    raise SessionProtocolError("it finished the wrong round")
                 session.peer_fingerprint = fingerprint
                 return self._finish_round(session)
             case SessionClose(fingerprint=fingerprint):
@@ -360,7 +360,7 @@ class AntiEntropySessions:
     def _check_summary(self, session: _Session, message: SessionSummary) -> None:
         narrowed = session.initiated and message.round == 1
         if not message.topics or any(topic not in session.topics for topic in message.topics):
-            raise SessionProtocolError("its summary is about other topics")
+            raise SessionProtocolError("its summary covers other topics")
         if not narrowed and message.topics != session.topics:
             raise SessionProtocolError("it changed the topics")
         if len(message.frontiers) > self._config.summary_logs_max:
@@ -505,13 +505,13 @@ class RecordPull:
                 self._close_gaps(message.segments)
             case RecordsRequest(digests=requested_digests):
                 if message.segments or not 1 <= message.served <= len(requested_digests):
-                    raise SessionProtocolError("it served what was not asked for")
+                    raise SessionProtocolError("it sent an unrequested response")
                 received = self._merge(message, ())
                 del self._missing_digests[: message.served]
                 if received.rejected:
                     self._page = None
             case _:
-                raise SessionProtocolError("it sent records that nobody asked for")
+                raise SessionProtocolError("it sent unrequested records")
         self._request = None
         return received
 
@@ -526,9 +526,9 @@ class RecordPull:
             requested.log,
             requested.after,
         ):
-            raise SessionProtocolError("it sent an inventory that nobody asked for")
+            raise SessionProtocolError("it sent an unrequested inventory")
         if message.through < message.after or (message.more and message.through == message.after):
-            raise SessionProtocolError("its inventory does not go on")
+            raise SessionProtocolError("its inventory does not advance")
         if len(message.entries) > ENTRY_BYTES * self._config.inventory_entries_max:
             raise SessionProtocolError("its inventory is too long")
         digests = [
@@ -566,12 +566,12 @@ class RecordPull:
         self, received_segments: Sequence[LogSegment], requested: Sequence[LogSegment]
     ) -> None:
         if len(received_segments) > len(requested):
-            raise SessionProtocolError("it sent more segments than were asked for")
+            raise SessionProtocolError("it sent more segments than were requested")
         for segment, want in zip(received_segments, requested, strict=False):
             if (segment.log, segment.after) != (want.log, want.after):
-                raise SessionProtocolError("it sent other segments than were asked for")
+                raise SessionProtocolError("it sent segments that were not requested")
             if not want.after <= segment.through <= want.through:
-                raise SessionProtocolError("a segment has another end than was asked for")
+                raise SessionProtocolError("a segment does not end where requested")
 
     def _close_gaps(self, received_segments: Sequence[LogSegment]) -> None:
         """Remove the served ranges. Only the last may be partial; an empty response skips the first gap."""

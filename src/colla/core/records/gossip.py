@@ -77,7 +77,7 @@ class Multicast:
         try:
             inner = self._codec.decode(envelope.payload)
         except ValueError as error:
-            return self._reject(peer, f"it carries a message that cannot be read ({error})")
+            return self._reject(peer, f"it contains an unreadable message ({error})")
         if any(len(node) != KEY_BYTES for node in (envelope.origin, *envelope.recipients)):
             return self._reject(peer, "its recipients are malformed")
         others = [node for node in dict.fromkeys(envelope.recipients) if node not in (self._node, peer)]
@@ -225,7 +225,7 @@ class RecordWriter:
             CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
         if len(self._pending) >= self._config.writes_pending_max:
-            raise CollaError("busy", "Too many changes are on their way.", "Try again in a few seconds.")
+            raise CollaError("busy", "Too many changes are pending.", "Try again in a few seconds.")
         if not items:
             if on_done is not None:
                 on_done(1)
@@ -261,7 +261,7 @@ class RecordWriter:
     def on_records_push(self, peer: NodeId, push: RecordsPush, now: Instant) -> None:
         """Merge pushed records, and acknowledge them if requested. `peer` is only the claimed origin."""
         if len(push.records) > self._config.multicast_batch_records_max:
-            text = "News with too many records was dropped."
+            text = "A gossip message with too many records was dropped."
             self._outbox.notify("peer_misbehaved", text, node=peer)
             return
         self._record_set.receive(push.records)

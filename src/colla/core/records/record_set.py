@@ -166,7 +166,7 @@ class RecordSet:
             self._own.start_new_log(topic)
             drops.append(self._own.to_write(topic))
         self._outbox.persist(*drops)
-        text = f"Damaged records of {topic} on this disk were dropped; other nodes may have them."
+        text = f"Corrupt records of {topic} on this disk were dropped; other nodes may still have them."
         self._outbox.notify("records_damaged", text, node=self.identity.node)
 
     def _restore_frontiers(self, topic: TopicRecords) -> None:
@@ -304,13 +304,13 @@ class RecordSet:
         if not self.is_writable(topic):
             raise CollaError(
                 "not_ready",
-                "This node has just started and has met nobody yet.",
+                "This node has just started and has not reached any other node yet.",
                 "Try again in a few seconds.",
             )
         bytes_max = min(self._config.body_bytes_max, self._topic(topic).quota.body_bytes_max)
         for key, body in items:
             if len(body) > bytes_max:
-                limit = f"It may have {bytes_max} bytes at most."
+                limit = f"The limit is {bytes_max} bytes."
                 raise CollaError("too_large", f"The record {key.kind!r} is too large.", limit)
         self._check_quota(topic, items)
         merge = _PendingChanges()
@@ -388,8 +388,8 @@ class RecordSet:
         if not fits:
             raise CollaError(
                 "quota_reached",
-                f"This computer has written as much about {topic} as one computer may.",
-                "Another computer of yours can go on. Many files fit under one name, as a folder.",
+                f"This node has reached its record quota for {topic}.",
+                "Use another of your nodes, or store many files under one name as a directory.",
             )
 
     def record_ack(self, log: LogId, number: int) -> None:
@@ -549,7 +549,7 @@ class RecordSet:
         self.rejections["over_quota"] = self.rejections.get("over_quota", 0) + 1
         if author not in self._reported_over_quota:
             self._reported_over_quota[author] = None
-            text = f"What {short_id(author)} wrote beyond its quota was dropped."
+            text = f"Records that {short_id(author)} wrote beyond its quota were dropped."
             self._outbox.notify("quota_exceeded", text, node=author)
 
     def _drop(self, topic: TopicRecords, record: Record, merge: _PendingChanges) -> None:
@@ -616,7 +616,10 @@ class RecordSet:
             log = self._own.log(topic)
             number = self._own.next_number(topic)
             self._sign(RecordPayload(log, number, record.key, record.stamp, record.seen, record.body), merge)
-        text = f"An old disk came back: {topic} has two branches, {len(branch)} records were kept beside."
+        text = (
+            f"An old disk was restored: the log of {topic} has forked, and {len(branch)} records "
+            "were set aside."
+        )
         self._outbox.notify("log_forked", text, node=self.identity.node)
 
     # Queries for anti-entropy.
@@ -983,8 +986,8 @@ class RecordQuarantine:
             return
         self._reported[description, subject] = None
         reason = f"{type(fault).__name__}: {fault}"[:200]
-        records = f"Records about {description} {short_id(subject)} are passed over"
-        outbox.notify("record_quarantined", f"{records}, since colla fails to read them ({reason}).")
+        records = f"Records about {description} {short_id(subject)} are ignored"
+        outbox.notify("record_quarantined", f"{records}, because colla cannot read them ({reason}).")
 
 
 NO_QUARANTINE = RecordQuarantine()

@@ -639,15 +639,15 @@ def parse_and_check_bounds(signed: SignedRecord, config: RecordConfig) -> Record
     if len(content.body) > config.body_bytes_max:
         raise ValueError("the body is too long")
     if len(content.log.node) != KEY_BYTES or len(content.log.id) != RANDOM_ID_BYTES:
-        raise ValueError("the log has a malformed node or id")
+        raise ValueError("the log has a malformed node or ID")
     if not 1 <= len(content.log.topic) <= TOPIC_CHARS_MAX or not 1 <= len(content.key.kind) <= KIND_CHARS_MAX:
         raise ValueError("the topic or the kind is empty or too long")
     if len(content.key.subject) > SUBJECT_BYTES_MAX:
         raise ValueError("the subject is too long")
     if not 1 <= content.number <= NUMBER_MAX:
-        raise ValueError("the number is out of bounds")
+        raise ValueError("the sequence number is out of range")
     if not (0 <= content.stamp.wall_ms <= WALL_MS_MAX and 0 <= content.stamp.counter <= COUNTER_MAX):
-        raise ValueError("the stamp is out of bounds")
+        raise ValueError("the timestamp is out of range")
     _check_seen(record, config.seen_entries_max)
     return record
 
@@ -658,9 +658,9 @@ def _check_seen(record: Record, entries_max: int) -> None:
     before = b""
     for entry in record.seen:
         if len(entry.log) != RANDOM_ID_BYTES or entry.log <= before:
-            raise ValueError("`seen` is not in the order of its logs")
+            raise ValueError("`seen` is not sorted by log")
         if not 1 <= entry.number <= NUMBER_MAX:
-            raise ValueError("a number in `seen` is out of bounds")
+            raise ValueError("a sequence number in `seen` is out of range")
         if entry.log == record.log.id and entry.number >= record.number:
             raise ValueError("the record claims to have seen itself")
         before = entry.log

@@ -51,7 +51,7 @@ class BallotFloors:
                 try:
                     ballot = _decoder.decode(durable.local_entries[name])
                 except msgspec.DecodeError as error:
-                    raise ValueError(f"the cell {name} is corrupt: {error}") from None
+                    raise ValueError(f"the local entry {name} is corrupt: {error}") from None
                 self._pledged[service] = self._obeyed[service] = ballot
 
     def promised(self, service: ServiceId) -> Ballot:
@@ -165,17 +165,18 @@ class ServiceReactivator:
         self._tried_s = {one: at_s for one, at_s in self._tried_s.items() if at_s > since_s}
         self._tried_s[service.id] = now.boot_s
         text = (
-            f"{self._describe_node(ballot.node)} claimed term {ballot.term}, says {self._describe_node(peer)}"
+            f"{self._describe_node(ballot.node)} claimed term {ballot.term}, according to "
+            f"{self._describe_node(peer)}"
         )
         try:
             self._writes.submit(
                 TOPIC_CATALOG, self._catalog.activate(service.id, context.require_member()), now
             )
         except CollaError as error:
-            text += f"; it could not be activated anew yet: {error}"
+            text += f"; the service could not be reactivated yet: {error}"
             context.outbox.notify("peer_misbehaved", text, service=service.id, node=ballot.node)
         else:
-            text += "; it is activated anew. `colla runs-on` keeps a changed node out"
+            text += "; the service was reactivated. Use `colla service allow` to exclude a misbehaving node"
             context.outbox.notify("reactivated", text, service=service.id, node=ballot.node)
 
     def _is_credible(self, peer: NodeId, service: Service, ballot: Ballot) -> bool:

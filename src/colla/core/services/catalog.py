@@ -201,14 +201,14 @@ def check_record(record: Record) -> None:
     if kind not in KINDS:
         return
     if len(subject) != RANDOM_ID_BYTES:
-        raise ValueError("the subject is no service's id")
+        raise ValueError("the subject is not a valid service ID")
     if kind in (KIND_SPEC, KIND_BEFORE):
         _check_spec(decode_spec(body), ServiceId(subject))
     elif kind == KIND_WANTED:
         decode_activation(body)
     elif kind == KIND_REPLICAS:
         if not 1 <= decode_replicas(body).count <= REPLICAS_MAX:
-            raise ValueError("the number of replicas is out of bounds")
+            raise ValueError("the number of replicas is out of range")
     elif kind == KIND_ADOPTED:
         decode_transfer(body)
     elif kind == KIND_DELEGATES:
@@ -218,7 +218,7 @@ def check_record(record: Record) -> None:
     elif kind == KIND_ORIGIN:
         decode_origin(body)
     elif body:
-        raise ValueError("a tombstone has no body")
+        raise ValueError("a tombstone must not have a body")
 
 
 def check_specification(specification: SignedSpecification) -> None:
@@ -229,10 +229,10 @@ def check_specification(specification: SignedSpecification) -> None:
     """
     check_name("service", specification.name)
     faults = {
-        "its owner is no member's key": len(specification.owner) != KEY_BYTES,
-        "its object's id is malformed": len(specification.object) != KEY_BYTES,
-        "it names no environment": not specification.environment,
-        "its version is out of bounds": not 1 <= specification.version <= VERSION_MAX,
+        "its owner is not a member key": len(specification.owner) != KEY_BYTES,
+        "its object ID is malformed": len(specification.object) != KEY_BYTES,
+        "it specifies no environment": not specification.environment,
+        "its version is out of range": not 1 <= specification.version <= VERSION_MAX,
         "its health check has no interval": specification.healthcheck.interval_s == 0,
         "its secrets are malformed": not all(map(is_secret_name, specification.secrets)),
     }
@@ -247,12 +247,14 @@ def check_specification(specification: SignedSpecification) -> None:
 
 
 def _bad_specification(fault: str) -> CollaError:
-    return CollaError("bad_specification", f"The specification cannot be: {fault}.", "Correct it.")
+    return CollaError(
+        "bad_specification", f"The specification is invalid: {fault}.", "Correct it and deploy again."
+    )
 
 
 def _check_spec(body: SpecificationBody, service: ServiceId) -> None:
     if len(body.nonce) != RANDOM_ID_BYTES or service_id(body.specification.owner, body.nonce) != service:
-        raise ValueError("the service's id is not its owner's")
+        raise ValueError("the service ID does not match its owner")
     try:
         check_specification(body.specification)
     except CollaError as error:
@@ -264,9 +266,9 @@ def check_secret(record: Record) -> None:
     parse_secret_key(record.key)
     body = decode_secret(record.body)
     if not body.ciphertext and body.keys:
-        raise ValueError("there are keys and nothing that they open")
+        raise ValueError("the secret has keys but no ciphertext")
     if 0 < len(body.ciphertext) < TAG_BYTES:
-        raise ValueError("what is sealed is too short")
+        raise ValueError("the ciphertext is too short")
 
 
 # Authorization.
@@ -494,8 +496,8 @@ class ServiceCatalog:
         """
         entry = self._require_changeable_entry(service, author)
         if author != entry.service.owner:
-            message = f"Only its owner says whose computers may run {entry.service.name}."
-            raise CollaError("not_owner", message, "Ask the owner: `colla show` says who it is.")
+            message = f"Only the owner of {entry.service.name} can choose which nodes may run it."
+            raise CollaError("not_owner", message, "Ask the owner, whom `colla inspect` shows.")
         items = [
             (
                 RecordKey(KIND_RUNS_ON, service),
@@ -546,12 +548,12 @@ class ServiceCatalog:
         info = self._membership.member(owner)
         if entry is None or info is None:
             what = "service" if entry is None else "member"
-            raise CollaError("not_found", f"There is no such {what}.", f"`colla {what}s` lists them.")
+            raise CollaError("not_found", f"There is no such {what}.", f"Run `colla {what} ls` to list them.")
         if not may_change(self._membership, author, entry.service.owner):
-            message = "Only its owner or an administrator can give a service to somebody."
-            raise CollaError("not_owner", message, "`colla members` shows who is administrator.")
+            message = "Only the service's owner or an administrator can transfer it."
+            raise CollaError("not_owner", message, "Run `colla member ls` to see the administrators.")
         if not info.has_permission(Permission.OFFER):
-            raise CollaError("guest", f"{info.name} is a guest, who cannot own services.")
+            raise CollaError("guest", f"{info.name} is a guest, and guests cannot own services.")
         allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
         return [(RecordKey(KIND_ADOPTED, service), encode_body(TransferBody(owner, allowed_nodes)))]
 
@@ -563,9 +565,11 @@ class ServiceCatalog:
         """
         self._require_changeable_entry(service, author)
         if len(delegates) > DELEGATES_MAX:
-            raise CollaError("too_many_delegates", f"A service has {DELEGATES_MAX} delegates at most.")
+            raise CollaError("too_many_delegates", f"A service can have at most {DELEGATES_MAX} delegates.")
         if any(self._membership.member(one) is None for one in delegates):
-            raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
+            raise CollaError(
+                "not_found", "There is no such member.", "Run `colla member ls` to list the members."
+            )
         return [
             (RecordKey(KIND_DELEGATES, service), encode_body(DelegatesBody(tuple(sorted(set(delegates))))))
         ]
@@ -772,7 +776,7 @@ class ServiceCatalog:
     def _require_changeable_entry(self, service: ServiceId, author: MemberId) -> _Entry:
         entry = self._entries.get(service)
         if entry is None:
-            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+            raise CollaError("not_found", "There is no such service.", "Run `colla ls` to list the services.")
         _refuse_guests(self._membership, author)
         owner = entry.service.owner
         if not may_change(self._membership, author, owner, *entry.service.delegates):
@@ -792,7 +796,7 @@ class ServiceCatalog:
     ) -> None:
         _refuse_guests(self._membership, author)
         if service is None and not may_change(self._membership, author, specification.owner):
-            raise CollaError("not_owner", "A service can be created for oneself only.")
+            raise CollaError("not_owner", "You cannot create a service for another member.")
         check_specification(specification)
         if specification.name not in self._by_name:
             return
@@ -846,17 +850,21 @@ def _refuse_guests(membership: MembershipView, author: MemberId) -> None:
     if info is not None and not info.has_permission(Permission.OFFER):
         raise CollaError(
             "guest",
-            "Guests use services; they cannot offer or change any.",
+            "Guests can use services but cannot deploy or change them.",
             "Ask an administrator for another role: `colla member role NAME member`.",
         )
 
 
 def _check_replicas(replicas: int) -> None:
     if replicas < 1:
-        raise CollaError("bad_replicas", "A service has at least one replica.", "Deactivate it to stop it.")
+        raise CollaError(
+            "bad_replicas",
+            "A service needs at least one replica.",
+            "To stop the service, run `colla deactivate`.",
+        )
     if replicas > REPLICAS_MAX:
-        message = f"{replicas} replicas are too many."
-        raise CollaError("too_many_replicas", message, f"Ask for {REPLICAS_MAX} at most.")
+        message = f"{replicas} replicas exceed the limit."
+        raise CollaError("too_many_replicas", message, f"Request at most {REPLICAS_MAX}.")
 
 
 def _in_conflict(records: Sequence[Record]) -> bool:

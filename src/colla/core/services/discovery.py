@@ -147,7 +147,7 @@ class LocationServer:
         for node in sorted(mastership.replicas):
             lines.append(self._running_line(mastership, node, by_node.get(node), now))
         for node in mastership.offers:
-            lines.append(PlacementReason(node, "chosen", "a replica is offered, its answer is awaited"))
+            lines.append(PlacementReason(node, "chosen", "a replica was offered, waiting for the response"))
         for verdict in verdicts:
             if verdict.node in mastership.replicas or verdict.node in mastership.offers:
                 continue
@@ -166,10 +166,10 @@ class LocationServer:
         reported = mastership.replicas[node]
         score = verdict.score if verdict is not None else 0.0
         if self._supervisor.last_contact.is_suspect(node, now):
-            return PlacementReason(node, "late", "runs, but its node has not been heard lately", score)
+            return PlacementReason(node, "late", "running, but its node has not responded recently", score)
         parts = [reported.replica.phase.value, f"version {reported.replica.version}", reported.replica.detail]
         if reported.stop_ordered_s is not None:
-            parts.append(f"told to stop: {reported.why}")
+            parts.append(f"stopping: {reported.why}")
         verb = "spare" if reported.spare else "runs"
         return PlacementReason(node, verb, ", ".join(part for part in parts if part), score)
 
@@ -385,7 +385,7 @@ class UserAgent:
     def _check(self, service: ServiceId) -> None:
         self._context.require_member()
         if self._context.catalog.service(service) is None:
-            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+            raise CollaError("not_found", "There is no such service.", "Run `colla ls` to list the services.")
 
     # Locations.
 
@@ -517,8 +517,8 @@ class UserAgent:
             return
         del self._lookups[timer.request]
         if lookup.explain:
-            hint = "An inactive service has no master; otherwise try again in a few seconds."
-            refusal = RequestRefusal("no_master", "No dispatcher masters this service right now.", hint)
+            hint = "An inactive service has no master. If it is active, try again in a few seconds."
+            refusal = RequestRefusal("no_master", "This service has no master right now.", hint)
             self._respond(timer.request, refusal)
         else:
             self._respond(timer.request, ServiceLocated(lookup.service, fresh=False))

@@ -174,7 +174,7 @@ class Dispatcher:
     def on_resumed(self, gap_s: float, now: Instant) -> None:
         """Give up all masterships, because other nodes may have taken over while this node slept."""
         if self._enabled:
-            self._forget_all("this computer slept", now)
+            self._forget_all("this node was suspended", now)
 
     @handles(ContributionChanged)
     def on_contribution_changed(self, now: Instant) -> None:
@@ -187,7 +187,7 @@ class Dispatcher:
             self._begin(now)
             return
         self._protocol.resign(now)
-        self._forget_all("the owner gives no dispatcher any more", now)
+        self._forget_all("the owner no longer contributes a dispatcher", now)
         for mastership in self._masterships.all():
             self._masterships.end(mastership.service)
         # A disabled dispatcher ignores timers, so an uncleared deadline could never be set again.

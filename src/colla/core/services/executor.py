@@ -218,7 +218,10 @@ class OrderHandler:
             return
         if code:
             self._refuse(
-                peer, offer, AdmissionRefusal(code, "its ballot does not count here", SHORT_RETRY_S), now
+                peer,
+                offer,
+                AdmissionRefusal(code, "the master's ballot is not valid on this node", SHORT_RETRY_S),
+                now,
             )
             return
         service = self._context.catalog.service(offer.service)
@@ -248,7 +251,7 @@ class OrderHandler:
         self.floors.mark_persisted(offer.service, offer.ballot)
         if local is None:
             gone = AdmissionRefusal(
-                "stopped", "the owner or the catalogue decided otherwise meanwhile", SHORT_RETRY_S
+                "stopped", "the node's contribution or the service changed in the meantime", SHORT_RETRY_S
             )
             self._refuse(peer, offer, gone, now)
         else:
@@ -269,7 +272,7 @@ class OrderHandler:
         """Refuse a held offer, because the local catalog did not learn its version in time."""
         if timer.service in self._held_offers and self._held_offers[timer.service][1].offer == timer.offer:
             peer, offer = self._held_offers.pop(timer.service)
-            text = "this computer has not heard of that version of the service yet"
+            text = "this node has not received that version of the service yet"
             self._refuse(peer, offer, AdmissionRefusal("unknown_service", text, SHORT_RETRY_S), now)
 
     def on_catalog_changed(self, services: list[ServiceId], now: Instant) -> None:
@@ -365,11 +368,11 @@ class OrderHandler:
         specification = service.specification
         if not service.active:
             return AdmissionRefusal(
-                "inactive", "this computer's catalogue shows the service inactive", SHORT_RETRY_S
+                "inactive", "the service is inactive in this node's catalog", SHORT_RETRY_S
             )
         if specification.version > offer.version:
             return AdmissionRefusal(
-                "old_version", f"version {specification.version} is known here", SHORT_RETRY_S
+                "old_version", f"this node already knows version {specification.version}", SHORT_RETRY_S
             )
         if service.unset_secrets:
             return AdmissionRefusal("secret_missing", unset_secrets_message(service), SHORT_RETRY_S)
@@ -657,7 +660,7 @@ class SecretKeyFetcher:
         pause_s = self._config.retry_s if waited_s < self._config.wait_s else SLOW_RETRY_S
         self._context.outbox.wake_in(pause_s, KeysDue(local.id, local.key_requests), now)
         if local.stage is ReplicaStage.AWAITING_KEYS and not local.detail:
-            local.detail = "waits for the keys of its secrets"
+            local.detail = "waiting for the keys of its secrets"
 
     def _failure_reason(self, missing: tuple[EncryptedSecret, ...]) -> str:
         """Return a message that names the missing secrets and the nodes that could provide their keys."""
@@ -665,10 +668,10 @@ class SecretKeyFetcher:
         holders = list(dict.fromkeys(key.node for secret in missing for key in secret.keys))
         here = [node for node in holders if self._context.presence.is_present(node)]
         if here:
-            return f"its secrets {named} did not come from {self._names(here)}"
+            return f"its secrets {named} were not received from {self._names(here)}"
         return (
-            f"nobody who is here can read its secrets {named}: one of {self._names(holders)} must come,"
-            " or they are set anew"
+            f"no online node can decrypt its secrets {named}: start one of {self._names(holders)}, or "
+            "set them again"
         )
 
     def _names(self, nodes: list[NodeId]) -> str:
@@ -860,7 +863,7 @@ class Executor:
                     self._orders.report_orphans(now)
                     self._schedule_orphan_check(self._context.config.supervision.orphans_interval_s, now)
             case _:
-                raise TypeError(f"not for an executor: {timer!r}")
+                raise TypeError(f"not an executor timer: {timer!r}")
         self._flush(now)
 
     @handles(ReplicaReady)
@@ -883,8 +886,8 @@ class Executor:
                 ("", directory) if directory.startswith("~") else ("write to $COLLA_DATA and ", "/data")
             )
             text = (
-                f"what it writes to {directory} is lost at each deploy or move. "
-                f'To keep it, {first}add data = "{volume_path}" below [keeps] in colla.toml.'
+                f"files written to {directory} are lost on every deploy or move. To persist them, "
+                f'{first}add paths = ["{volume_path}"] under [volume] in colla.toml.'
             )
             self._context.outbox.notify("unkept", text, service=local.service)
 

@@ -187,7 +187,7 @@ class MasterProtocol:
         if ballot.node in mine.denied or not self._context.may_master(service, ballot.node):
             self.on_higher_ballots([(service, ballot)], now)
             return False
-        self._yield_to(mine, ballot.node, "an executor obeys another master", now)
+        self._yield_to(mine, ballot.node, "an executor follows another master", now)
         self._masterships.record_unconfirmed(service, ballot, now)
         self._request_confirmation(service, ballot.node)
         return True
@@ -209,7 +209,7 @@ class MasterProtocol:
             return
         self._masterships.record_claim(message.service, message.ballot, now)
         self._send(peer, ClaimResponse(message.service, message.ballot, False, True))
-        self._yield_to(mine, peer, f"{self._context.node_name(peer)} masters it", now)
+        self._yield_to(mine, peer, f"{self._context.node_name(peer)} is the master", now)
 
     def _should_outbid(
         self, mine: Mastership, ballot: Ballot, now: Instant, *, has_resigned: bool = False

@@ -394,7 +394,7 @@ class MastershipTable:
             known, self._partners = None, None
         del self.mine[service]
         self._all[service] = Mastership(service, now.boot_s, ballot=mastership.ballot, known_master=known)
-        text = f"masters the service no more: {why}"
+        text = f"stepped down as master: {why}"
         self._context.outbox.notify("stepped_down", text, service=service, node=self._context.me)
 
     def forget_masters(self, why: str, now: Instant, listen_s: float) -> None:

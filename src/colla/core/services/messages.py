@@ -20,7 +20,7 @@ from colla.model.service import SECRETS_MAX
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
 FAILURES_MAX = 8
-NODE_NOT_ALLOWED = "the service's owner lets other computers run it"
+NODE_NOT_ALLOWED = "the service's owner does not allow this node to run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
 

@@ -282,25 +282,25 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
     if contribution.draining:
         return "it is draining"
     if specification.environment not in contribution.environments:
-        return f"its owner does not give the environment {specification.environment}"
+        return f"its owner does not contribute the environment {specification.environment}"
     if specification.environment not in candidate.environments:
-        return f"the environment {specification.environment} is not attached there"
+        return f"the environment {specification.environment} is not available there"
     if labels:
         return f"it lacks the label {labels[0]}"
     refused = check_policy(contribution, candidate.member, specification, owner_name, None)
     if refused is not None:
         return refused.reason
     if contribution.cpus <= 0:
-        return "it gives no CPU"
+        return "it contributes no CPU"
     if capacity is None:
         return ""
     if capacity.replicas >= capacity.replicas_max:
-        return f"it runs {capacity.replicas} replicas and its owner allows no more"
+        return f"it runs {capacity.replicas} replicas, which is its owner's limit"
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = (capacity.memory_bytes - capacity.memory_reserved_bytes) // 2**20
-        return f"too little memory is free ({free_mib} MiB)"
+        return f"not enough free memory ({free_mib} MiB)"
     if not candidate.has_object and specification.object_bytes > capacity.disk_free_bytes:
-        return "too little disk is free"
+        return "not enough free disk space"
     return ""
 
 
@@ -335,10 +335,12 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
     score = HOLDS_OBJECT * candidate.has_object + FREE * (1.0 - load) + PRESENCE * uptime_score
     score -= SPREAD_MEMBER * same_member + SPREAD_SITE * same_site
     parts = [
-        f"{same_member} more of this member" if same_member else "no other of this member",
+        f"{same_member} more on this member's nodes"
+        if same_member
+        else "no other replica on this member's nodes",
         f"{same_site} more at this site" if same_site else "",
-        "holds the object" if candidate.has_object else "has to fetch the object",
-        f"{100 * load:.0f} % taken",
+        "has the object" if candidate.has_object else "must fetch the object",
+        f"{100 * load:.0f}% load",
     ]
     reason = ", ".join(part for part in parts if part)
     return PlacementVerdict(candidate.node, True, round(score, 3), reason, (same_member, same_site))

@@ -168,12 +168,12 @@ RUNNING_STAGES = (ReplicaStage.STARTING, ReplicaStage.READY, ReplicaStage.UNHEAL
 class ProgramPhase(enum.Enum):
     """The phase of a local replica with a volume, as far as primary election is concerned."""
 
-    NONE = "there is none"
-    UNKNOWN = "one of an earlier start may run"
-    PREPARING = "its files or secrets are not here yet"
-    WAITING = "it lacks only the pen"
-    RUNNING = "it was launched"
-    STOPPING = "it was told to stop"
+    NONE = "no replica exists"
+    UNKNOWN = "a replica from an earlier start may be running"
+    PREPARING = "waiting for its files or secrets"
+    WAITING = "waiting for the primary lease"
+    RUNNING = "the replica was launched"
+    STOPPING = "the replica is stopping"
 
 
 class LocalVolumes(Protocol):
@@ -240,7 +240,7 @@ class ReplicaTable:
                 try:
                     self.remembered[replica] = _decoder.decode(durable.local_entries[name])
                 except msgspec.DecodeError as error:
-                    raise ValueError(f"the cell {name} is corrupt: {error}") from None
+                    raise ValueError(f"the local entry {name} is corrupt: {error}") from None
 
     def add(
         self, replica: ReplicaId, service: ServiceId, specification: SignedSpecification, stage: ReplicaStage
@@ -400,15 +400,15 @@ class ReplicaLifecycle:
         if not self._context.is_allowed_node(service, self._context.me):
             return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)
         if not self.surveyed:
-            return AdmissionRefusal("not_ready", "this computer still looks what runs on it", SHORT_RETRY_S)
+            return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
         missing = self.table.unconfirmed_environment(service)
         if missing in self._owner().contribution.environments:
-            text = f"one may run here already: the environment {missing} has not told yet"
+            text = f"a replica may already be running here: the environment {missing} has not reported yet"
             return AdmissionRefusal("not_ready", text, SHORT_RETRY_S)
         pause_s = self.backoff.remaining_s(service, specification.version, now)
         if pause_s > 0:
             return AdmissionRefusal(
-                "backing_off", f"it failed here lately; next try in {pause_s:.0f} s", pause_s
+                "backing_off", f"it failed here recently; retrying in {pause_s:.0f} s", pause_s
             )
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
             return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)
@@ -420,7 +420,9 @@ class ReplicaLifecycle:
         running = [local.specification for local in self.table.all()]
         if len(running) in self._over_share([*running, wanted]):
             what = (
-                "memory or replicas" if wanted.limits.memory_bytes else "memory, for which it names no limit"
+                "memory or replicas"
+                if wanted.limits.memory_bytes
+                else "memory, because it sets no memory limit"
             )
         elif not (
             self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, wanted.owner)
@@ -430,7 +432,7 @@ class ReplicaLifecycle:
             return None
         percent = self._owner().contribution.share_percent
         return AdmissionRefusal(
-            "share_taken", f"it is beyond one member's share ({percent} %) of this computer's {what}"
+            "share_taken", f"it exceeds one member's share ({percent}%) of this node's {what}"
         )
 
     def _over_share(self, running: Sequence[SignedSpecification]) -> list[int]:
@@ -587,7 +589,7 @@ class ReplicaLifecycle:
             if self.holds(wanted.object) or local.stage in UNLAUNCHED or local.specification.volume is None:
                 self.stop(local, 0.0, "replaced", now)
             elif wanted.object_bytes > self.capacity().disk_free_bytes:
-                self.stop(local, 0.0, "its new version has no room here", now)
+                self.stop(local, 0.0, "this node has no capacity for its new version", now)
             elif now.boot_s >= local.renew_s and wanted.object not in self._prefetches:
                 local.renew_s = now.boot_s + SHORT_RETRY_S
                 self._fetch_ahead(wanted.object, ())
@@ -607,7 +609,7 @@ class ReplicaLifecycle:
             service = self._context.catalog.service(local.service)
             refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
             if service is None:
-                self.stop(local, 0.0, "the service was eliminated", now)
+                self.stop(local, 0.0, "the service was removed", now)
             elif not service.active:
                 self.stop(local, 0.0, "the service is not active", now)
             elif not self._context.is_allowed_node(local.service, self._context.me):
@@ -616,10 +618,10 @@ class ReplicaLifecycle:
                 self.stop(local, 0.0, refusal.reason, now)
         kept = [local for local in self.table.all() if not local.is_stopping]
         for place in self._over_share([local.specification for local in kept]):
-            self.stop(kept[place], 0.0, "the owner gives each member a smaller share now", now)
+            self.stop(kept[place], 0.0, "the owner reduced each member's share", now)
         kept = [local for local in self.table.all() if not local.is_stopping]
         for place in over_limit(owner, [local.specification for local in kept]):
-            self.stop(kept[place], 0.0, "the owner gives less now", now)
+            self.stop(kept[place], 0.0, "the owner reduced the node's contribution", now)
         self._enforcing = False
         self._fill_slots(now)
 
@@ -718,7 +720,7 @@ class ReplicaLifecycle:
         if local.stage is ReplicaStage.LEAVING:
             self._remove(local, now)
             return
-        self._notify("replica_exited", f"a replica ended: {why}", local)
+        self._notify("replica_exited", f"a replica exited: {why}", local)
         self._fail(local, why, now)
 
     def _on_stopped(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
@@ -855,7 +857,7 @@ class ReplicaLifecycle:
             if local is None or replica in listed or local.stage not in RUNNING_STAGES:
                 continue
             if local.specification.environment in attached:
-                self.on_exited(replica, "its environment does not run it any more", now)
+                self.on_exited(replica, "its environment no longer runs it", now)
         for local in self.table.all():
             environment = local.specification.environment
             silent = environment not in attached and environment in owner.contribution.environments
@@ -881,7 +883,7 @@ class ReplicaLifecycle:
                 continue
             holders = self._holders(local.specification.object, local.holders)
             if not holders:
-                self._fail(local, "nobody who is here holds its object", now)
+                self._fail(local, "no online node has its object", now)
                 continue
             local.stage = ReplicaStage.FETCHING
             request = self._new_effect_id(local, self._on_fetched)
@@ -927,7 +929,7 @@ class ReplicaLifecycle:
     def _fail(self, local: LocalReplica, why: str, now: Instant) -> None:
         ran_s = now.boot_s - local.ready_since_s if local.ready_since_s is not None else 0.0
         pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now)
-        local.detail = f"{why} (next try here in {pause_s:.0f} s)"
+        local.detail = f"{why} (retrying on this node in {pause_s:.0f} s)"
         report = self.table.to_report(local, self._context.me, draining=False)
         self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED))
         self._remove(local, now)
@@ -1028,12 +1030,13 @@ def check_owner_policy(
     """
     contribution = owner.contribution
     if contribution.paused:
-        return AdmissionRefusal("paused", "the owner paused this computer")
+        return AdmissionRefusal("paused", "the owner paused this node")
     if not contribution.has_agent(AgentKind.EXECUTOR):
-        return AdmissionRefusal("no_executor", "the owner runs no replicas on this computer")
+        return AdmissionRefusal("no_executor", "the owner allows no replicas on this node")
     if specification.environment not in contribution.environments:
         return AdmissionRefusal(
-            "environment_not_given", f"the owner does not give the environment {specification.environment}"
+            "environment_not_given",
+            f"the owner does not contribute the environment {specification.environment}",
         )
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
@@ -1062,27 +1065,25 @@ def check_capacity(
         return policy_refusal
     limits = specification.limits
     if owner.contribution.draining:
-        return AdmissionRefusal("draining", "this computer is draining")
+        return AdmissionRefusal("draining", "this node is draining")
     if specification.environment not in owner.environments:
         return AdmissionRefusal(
-            "environment_missing", f"the environment {specification.environment} is not attached"
+            "environment_missing", f"the environment {specification.environment} is not available"
         )
     if capacity.replicas >= capacity.replicas_max:
         return AdmissionRefusal(
-            "replicas_max", f"the owner allows {capacity.replicas_max} replicas, all are taken"
+            "replicas_max", f"the owner's limit of {capacity.replicas_max} replicas is reached"
         )
     if capacity.cpus <= 0:
-        return AdmissionRefusal("no_cpu", "the owner gives no CPU")
+        return AdmissionRefusal("no_cpu", "the owner contributes no CPU")
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = max(0, capacity.memory_bytes - capacity.memory_reserved_bytes) // MIB
         wanted_mib = limits.memory_bytes // MIB
         return AdmissionRefusal(
-            "no_memory", f"{wanted_mib} MiB of memory are wanted, {free_mib} MiB are free"
+            "no_memory", f"{wanted_mib} MiB of memory are needed, but only {free_mib} MiB are free"
         )
     if not holds and specification.object_bytes > capacity.disk_free_bytes:
-        return AdmissionRefusal(
-            "no_disk", "too little of the disk that the owner gives is free for the object"
-        )
+        return AdmissionRefusal("no_disk", "not enough contributed disk space is free for the object")
     return None
 
 

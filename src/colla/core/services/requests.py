@@ -239,10 +239,16 @@ class ServiceRequests:
 
     def _force_failover(self, service: Service, node: NodeId, now: Instant) -> RecordItems:
         if not service.volume_replicas:
-            raise CollaError("not_found", f"{service.name} keeps no data.", "There is nothing to take over.")
+            raise CollaError(
+                "not_found", f"{service.name} has no volume.", "Only a service with a volume can fail over."
+            )
         if not quorum.is_eligible_voter(self._context, service.id, node):
-            message = f"{self._context.node_name(node)} may not run {service.name}."
-            raise CollaError("not_found", message, f"`colla data {service.name}` shows who has its data.")
+            message = f"{self._context.node_name(node)} is not allowed to run {service.name}."
+            raise CollaError(
+                "not_found",
+                message,
+                f"Run `colla volume inspect {service.name}` to see which nodes have its volume.",
+            )
         # Derive the epoch from the clock, so that the later of two concurrent forced failovers wins.
         epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
         return _origin_items(service.id, self._origin(epoch, node))

@@ -304,7 +304,7 @@ class SecretWriter:
         items = []
         for name in dict.fromkeys(names):
             if name not in have:
-                hint = "`colla secret list` shows those that are set."
+                hint = "Run `colla secret ls` to list the secrets that are set."
                 raise CollaError("not_found", f"{existing.name} has no secret {name}.", hint)
             revision = self._catalog.next_secret_revision(service, name)
             items.append((secret_key(service, name), encode_body(SecretBody(revision))))
@@ -316,18 +316,20 @@ class SecretWriter:
             check_secret_name(name)
             size = len(value.text.encode())
             if not value.text or "\0" in value.text:
-                raise CollaError("bad_secret", f"The value of {name} is empty or has a NUL character.")
+                raise CollaError("bad_secret", f"The value of {name} is empty or contains a NUL character.")
             if size > self._config.value_bytes_max:
                 text = f"The value of {name} is longer than {self._config.value_bytes_max} bytes."
-                raise CollaError("secrets_too_large", text, "Let the program fetch large data elsewhere.")
+                raise CollaError(
+                    "secrets_too_large", text, "Have the program load large data from somewhere else."
+                )
             sizes[name] = size
         if len(sizes) > SECRETS_MAX:
-            raise CollaError("too_many_secrets", f"A service has {SECRETS_MAX} secrets at most.")
+            raise CollaError("too_many_secrets", f"A service can have at most {SECRETS_MAX} secrets.")
         if sum(sizes.values()) > self._config.service_bytes_max:
             text = (
                 f"All secrets of {service.name} together would exceed {self._config.service_bytes_max} bytes."
             )
-            raise CollaError("secrets_too_large", text, "Remove those that it does not need any more.")
+            raise CollaError("secrets_too_large", text, "Remove the secrets that it no longer needs.")
 
     def _readers(self, *members: MemberId) -> list[NodeId]:
         """Return this node, followed by the nodes of the given members, up to `KEYS_MAX`."""
@@ -402,7 +404,8 @@ class KeyDistributor:
         self._audited.update(((one.id, order.node), None) for one in new)
         names = ", ".join(one.name for one in new)
         text = (
-            f"{name(self._context.me)} gave {name(order.node)}, chosen by {name(master)}, the keys of {names}"
+            f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which "
+            f"{name(master)} selected"
         )
         self._context.outbox.notify("keys_given", text, service=service.id, node=order.node)
 

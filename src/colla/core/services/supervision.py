@@ -455,8 +455,8 @@ class ReplicaSupervisor:
             return False
         mastership.phase, mastership.survey = MastershipPhase.ACTING, None
         running = mastership.ready_count()
-        self._add_history(mastership, f"took over with {running} running")
-        text = f"masters the service by term {mastership.ballot.term}, {running} replicas run"
+        self._add_history(mastership, f"became master with {running} running")
+        text = f"elected master in term {mastership.ballot.term}, with {running} replicas running"
         self._context.outbox.notify("took_over", text, service=mastership.service, node=self._context.me)
         return True
 
@@ -540,8 +540,8 @@ class ReplicaSupervisor:
         self._send_offer(mastership, node, now)
         if spare:
             text = (
-                f"a replica was not heard for {self._config.spare_after_s:.0f} s: "
-                f"one more is offered to {self._context.node_name(node)}"
+                f"a replica has not responded for {self._config.spare_after_s:.0f} s: offering a spare "
+                f"replica to {self._context.node_name(node)}"
             )
             self._context.outbox.notify("spare_started", text, service=mastership.service, node=node)
         return True
@@ -570,9 +570,9 @@ class ReplicaSupervisor:
         for node in decision.stops:
             self._stop(mastership, node, "replaced", now)
         for node in decision.trims:
-            self._stop(mastership, node, "one more than wanted", now)
+            self._stop(mastership, node, "more replicas are running than desired", now)
             text = (
-                f"a replica more than the {mastership.wanted} wanted stops on {self._context.node_name(node)}"
+                f"stopping a surplus replica on {self._context.node_name(node)} ({mastership.wanted} desired)"
             )
             self._context.outbox.notify("trimmed", text, service=mastership.service, node=node)
 
@@ -580,7 +580,7 @@ class ReplicaSupervisor:
         """Order the replica on `node` to drain and stop."""
         reported = mastership.replicas[node]
         reported.stop_ordered_s, reported.why = now.boot_s, why
-        self._add_history(mastership, f"stops on {self._context.node_name(node)}: {why}")
+        self._add_history(mastership, f"stopping on {self._context.node_name(node)}: {why}")
         self._send_stop(mastership, node, now)
 
     def _expire(self, mastership: Mastership, now: Instant) -> None:
@@ -589,7 +589,7 @@ class ReplicaSupervisor:
             if now.boot_s >= pending.due_s:
                 del mastership.offers[node]
                 retry_s = now.boot_s + self._config.no_answer_retry_s
-                mastership.refusals[node] = OfferRefusal("no_answer", "did not answer", retry_s)
+                mastership.refusals[node] = OfferRefusal("no_answer", "did not respond", retry_s)
         for node, reported in mastership.replicas.items():
             if reported.stop_ordered_s is not None and now.boot_s >= reported.resend_s:
                 self._send_stop(mastership, node, now)
@@ -604,7 +604,7 @@ class ReplicaSupervisor:
             if short_s is not None:
                 mastership.short_since_s = None
                 wanted = mastership.wanted
-                text = f"{wanted} of {wanted} replicas run, after {now.boot_s - short_s:.1f} s"
+                text = f"{wanted} of {wanted} replicas are running after {now.boot_s - short_s:.1f} s"
                 self._add_history(mastership, text)
                 outbox.notify("repaired", text, service=mastership.service)
             for reported in mastership.replicas.values():
@@ -617,7 +617,7 @@ class ReplicaSupervisor:
             self._refresh_capacities(mastership, now)
         if missing > 0 and not mastership.offers and mastership.reported_missing != missing:
             mastership.reported_missing = missing
-            text = f"{missing} of {mastership.wanted} replicas are missing: no willing executor is free"
+            text = f"{missing} of {mastership.wanted} replicas are missing: no eligible node has capacity"
             self._add_history(mastership, text)
             outbox.notify("missing_replicas", text, service=mastership.service)
 
@@ -755,7 +755,7 @@ class ReplicaSupervisor:
                 del mastership.replicas[peer]
                 touched = True
                 if reported.stop_ordered_s is None:
-                    self._add_history(mastership, f"gone from {self._context.node_name(peer)}")
+                    self._add_history(mastership, f"replica lost on {self._context.node_name(peer)}")
         return touched
 
     def _record_failure(self, mastership: Mastership, peer: NodeId, replica: Replica, now: Instant) -> None:
@@ -977,7 +977,7 @@ class ReplicaSupervisor:
         entry = self._context.presence.entry(node)
         if entry is None:
             raise AssertionError(
-                "presence lists only nodes with an entry, and replicas of absent nodes are forgotten"
+                "presence lists only nodes with an entry, and replicas of offline nodes are dropped"
             )
         owner = self._context.membership.owner_of(node)
         return PlacementCandidate(

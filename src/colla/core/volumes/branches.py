@@ -112,14 +112,20 @@ def describe_loss(lineage: Lineage, winner: Lineage) -> BranchReason | None:
         return None
     answers, consistent = sum(one.answers for one in lost), all(one.consistent for one in lost)
     if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
-        return BranchReason("a person let another computer take over", answers, True)
+        return BranchReason("a failover to another node was forced", answers, True)
     if _predates_lineage(lineage, winner):
-        return BranchReason("it is too old to tell whether the others have all of it", 0, not consistent)
+        return BranchReason(
+            "it is too old to check whether the other nodes have all its writes", 0, not consistent
+        )
     related = any(one.ballot == other.ballot for one in lineage for other in winner)
     if consistent and related and not answers and all(one.consistent for one in winner):
         # A client can have seen these writes only if a restored old disk voted, which cannot be detected
         # here.
-        return BranchReason("its last writes were not confirmed when another computer went on", 0, False)
+        return BranchReason(
+            "its last writes were not yet replicated when another node became primary", 0, False
+        )
     return BranchReason(
-        "it was written apart from the computers that went on", answers, bool(answers) or not related
+        "it was written while partitioned from the nodes that continued",
+        answers,
+        bool(answers) or not related,
     )

@@ -69,10 +69,10 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, GateState, VolumeContents, VolumePosition
 
-LEAVING_REASON = "this computer is about to stop"
-SUPERSEDED_REASON = "another computer has taken the pen"
+LEAVING_REASON = "this node is shutting down"
+SUPERSEDED_REASON = "another node became primary"
 NOT_PRIMARY = RequestRefusal(
-    "no_primary", "This computer does not hold the pen of that service.", "Try again in a few seconds."
+    "no_primary", "This node is not the primary of that service.", "Try again in a few seconds."
 )
 FETCHES_MAX = 3
 """After this many failed state transfers, a candidate lets another node try."""
@@ -274,7 +274,7 @@ class VolumeController:
                 and primary_state.is_accepted
             ):
                 self._programs.stop_program(
-                    self.service, f"it moves to {self._context.node_name(primary_state.successor)}", now
+                    self.service, f"it is moving to {self._context.node_name(primary_state.successor)}", now
                 )
             return
         self._idle_since_s = min(self._idle_since_s, now.boot_s)
@@ -289,7 +289,7 @@ class VolumeController:
         if (handed and primary_state.confirmed == primary_state.last_segment) or overdue:
             self._drained_since_s = min(self._drained_since_s, now.boot_s)
         if now.boot_s + TIMER_SLACK_S >= self._drained_since_s + config.linger_s:
-            self._step_down("it has moved to another computer", now, lost=True)
+            self._step_down("it has moved to another node", now, lost=True)
         else:
             self.timer.set(self._drained_since_s + config.linger_s, now)
 
@@ -352,7 +352,7 @@ class VolumeController:
                 self._step_down(ELECTING_REASON, now, lost=False)
             else:
                 self.relinquish(
-                    f"a person let {self._context.node_name(service.origin.bootstrap_node)} take over", now
+                    f"a failover to {self._context.node_name(service.origin.bootstrap_node)} was forced", now
                 )
         if self._context.own.leaving or voter.recent_failure(now):
             self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
@@ -439,7 +439,7 @@ class VolumeController:
             why = (
                 election.wait_reason
                 if election.failures
-                else "the computers that keep its data did not grant it the pen"
+                else "the volume's voters did not elect this node as primary"
             )
             self.relinquish(why, now)
             self._programs.stop_program(self.service, why, now)
@@ -496,13 +496,13 @@ class VolumeController:
             )
         if program is ProgramPhase.WAITING:
             if now.boot_s < self.suspended_until_s:
-                closed = "its data are being replaced"
+                closed = "its volume is being replaced"
             elif (
                 not primary_state.last_segment
                 and not primary_state.settled
                 and now.boot_s - primary_state.began_s < config.lease_s
             ):
-                closed = "its seats are being chosen"
+                closed = "its volume replicas are being placed"
             self._programs.update_primary_wait(self.service, closed, now)
         self._advance_handover(primary_state, now)
 
@@ -513,7 +513,9 @@ class VolumeController:
         """
         context, voter = self._context, self.voter
         why = (
-            "this computer's disk is full" if context.own.disk_full else "its data are not kept here any more"
+            "this node's disk is full"
+            if context.own.disk_full
+            else "this node no longer has a volume replica"
         )
         self.election = None
         self.relinquish(why, now)
@@ -651,11 +653,11 @@ class VolumeSubsystem:
             return LEAVING_REASON
         me = placement.describe_candidate(context, service, context.me)
         if me is None or not me.willing:
-            return "its owner gives no room for this service now"
+            return "its owner currently contributes no capacity for this service"
         taken = {one: controller.voter.contents.disk_bytes for one, controller in self.controllers.items()}
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
-            return "too little of the disk that its owner gives is free"
+            return "not enough contributed disk space is free"
         share, quota_member = contribution.share, context.quota_member(service.specification.owner)
         if share is not None and quota_member is not None:
             known = filter(None, map(context.catalog.service, taken))
@@ -667,10 +669,7 @@ class VolumeSubsystem:
                 )
                 > share.disk_bytes
             ):
-                return (
-                    f"it is beyond one member's share ({contribution.share_percent} %) of this "
-                    "computer's disk"
-                )
+                return f"it exceeds one member's share ({contribution.share_percent}%) of this node's disk"
         return ""
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str:
@@ -819,7 +818,7 @@ class VolumeSubsystem:
         controller.suspended_until_s = now.boot_s + request.seconds
         if request.seconds > 0 and self.programs.program_phase(request.service) in LAUNCHED:
             controller.suspend_requests.append(request_id)
-            self.programs.stop_program(request.service, "its data are being replaced", now)
+            self.programs.stop_program(request.service, "its volume is being replaced", now)
         else:
             self._context.outbox.put(Respond(request_id, None))
         controller.advance(now)

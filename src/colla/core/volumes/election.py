@@ -36,7 +36,7 @@ from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
 
 NONCE_BITS = 32
-ELECTING_REASON = "asks the computers that keep its data for the pen"
+ELECTING_REASON = "requesting votes to become primary"
 
 
 class ElectionResult(msgspec.Struct, frozen=True):
@@ -247,7 +247,7 @@ class PrimaryElection:
         context = self._context
         for node, one in statuses.items() if self.ballot is None else ():
             if node != context.me and one.bound_to == node:
-                return f"waits for the pen, which {context.node_name(node)} holds"
+                return f"waiting for the primary lease, which {context.node_name(node)} holds"
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
             unheard = self.ballot is None and quorum.unconfirmed_before_bootstrap(context, service, statuses)
             return election_blocker(context, service, statuses) if unheard else ""
@@ -318,7 +318,7 @@ class PrimaryElection:
         def on_fetched(why: str, now: Instant) -> None:
             if why:
                 self.wait_reason = (
-                    f"its data did not come from {self._context.node_name(result.source)}: {why}"
+                    f"its volume could not be fetched from {self._context.node_name(result.source)}: {why}"
                 )
                 self.failures += 1
                 self._restart(now)
@@ -349,7 +349,7 @@ class PrimaryElection:
                 partial(BecomePrimary, ballot=configuration.ballot, ancestors=ancestors), on_became_primary
             )
         elif voter.prepare_overwrite(result.status.lineage, now):
-            self.wait_reason = f"fetches its data from {self._context.node_name(result.source)}"
+            self.wait_reason = f"fetching its volume from {self._context.node_name(result.source)}"
             voter.expect_lineage(result.status.lineage)
             voter.store(voter.state, now)
             voter.run_operation(partial(FetchVolumeState, source=result.source, position=wanted), on_fetched)

@@ -495,9 +495,9 @@ class PrimaryState:
             ]
             closed = no_quorum_message(self._context, service, silent)
         elif self.confirmed < 0:
-            closed = "its data are being brought to enough computers"
+            closed = "its volume is being replicated to a quorum"
         elif self._is_unverified_after_sleep(now):
-            closed = "this computer has slept, and asks whether others went on meanwhile"
+            closed = "this node was suspended and is checking whether it is still primary"
         alone = not caught_up and not self.configuration.consistent
         return GateState(self.ballot, self.confirmed, until_s, closed, alone=alone)
 

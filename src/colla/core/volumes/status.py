@@ -61,7 +61,7 @@ def _names(context: Context, nodes: Iterable[NodeId]) -> str:
 
 
 def _manual_failover_hint(service: Service) -> str:
-    return f"it waits for a person: `colla data take-over {service.name}`"
+    return f"run `colla volume failover {service.name} --force`"
 
 
 def no_quorum_message(context: Context, service: Service, missing: Iterable[NodeId]) -> str:
@@ -70,8 +70,8 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
     A crashed node cannot be told from a network partition, so the message covers both cases.
     """
     return (
-        f"too few of the computers that keep its data are here (missing: {_names(context, missing)}). "
-        "If this side is cut off, the others go on; if they are gone for good, "
+        f"no quorum of its volume replicas is online (missing: {_names(context, missing)}). The missing "
+        "nodes may still be running the service. If they are permanently lost, "
         f"{_manual_failover_hint(service)}"
     )[:REASON_CHARS_MAX]
 
@@ -106,16 +106,16 @@ def election_blocker(
             return no_quorum_message(context, service, missing)
         if missing and wait_for_newer and not any(one.is_current for one in volume_replicas):
             wait_s = context.config.volumes.newer_data_wait_s
-            return f"it waits up to {wait_s:.0f} s for {_names(context, missing)}, where newer data may be"
+            return f"waiting up to {wait_s:.0f} s for {_names(context, missing)}, which may have newer data"
         return ""
     if quorum.can_recover_corrupt_primary(configuration, statuses):
         return ""
     obstacles = {
-        "the disk is full on {}. Until there is room": [node for node in online if context.disk_full(node)],
-        "the disk of {} has lost data. Unless others come": [
+        "the disk is full on {}. Free some space, or": [node for node in online if context.disk_full(node)],
+        "the disk of {} has lost data. Start the other nodes, or": [
             node for node in statuses if node not in trusted
         ],
-        "its data are on {}, where it may not run any more. Unless that is allowed again": [
+        "its volume is on {}, where it is no longer allowed to run. Allow it again, or": [
             node for node in missing if context.presence.is_present(node)
         ],
     }
@@ -216,7 +216,7 @@ class VolumeStatusCollector:
         self._context.require_member()
         catalog = self._context.catalog
         if catalog.service(request.service) is None and not catalog.is_removed(request.service):
-            raise CollaError("not_found", "There is no such service.", "`colla services` lists them.")
+            raise CollaError("not_found", "There is no such service.", "Run `colla ls` to list the services.")
         self._ask(request.service, request_id, self._config.describe_timeout_s, now)
 
     def _ask(self, service: ServiceId, request: int | None, wait_s: float, now: Instant) -> None:
@@ -311,24 +311,22 @@ class VolumeStatusCollector:
         found, voting = [], configuration.voter_set.voting
         disks = [node for node in configuration.data_nodes if node in nodes_with_data]
         if len(disks) == 1:
-            found.append(
-                f"what is written now is on one disk only, that of {self._context.node_name(disks[0])}"
-            )
+            found.append(f"new writes are stored on only one disk, on {self._context.node_name(disks[0])}")
         if configuration.voter_set.consistency != service.consistency:
             found.append(
-                f"writes become {service.consistency} when most of the computers that keep its data are here"
+                f"the consistency mode changes to {service.consistency} once a quorum of its volume "
+                "replicas is online"
             )
         elif not configuration.consistent and len(voting) >= placement.CONSISTENT_VOTERS_MIN:
             found.append(
-                f'{len(voting)} computers vote now: with writes = "consistent" under [keeps] '
-                "nothing that was confirmed is lost when one dies"
+                f'the volume now has {len(voting)} voters: with consistency = "consistent" under [volume], '
+                "no acknowledged write is lost when one fails"
             )
         if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             found.append(
-                f"if {self._context.node_name(voting[0])} dies without a word, {service.name} waits for a "
-                "person: with three "
-                'computers that are mostly on, or writes = "available" under [keeps], it would go '
-                "on by itself"
+                f"if {self._context.node_name(voting[0])} fails unexpectedly, {service.name} needs a forced "
+                "failover; it would fail over automatically with three nodes that are usually online, or "
+                'with consistency = "available" under [volume]'
             )
         return found
 

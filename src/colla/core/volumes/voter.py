@@ -127,7 +127,10 @@ class VolumeVoter:
             self._pending_operation = None
             if isinstance(outcome, VolumeOperationSucceeded):
                 self.contents, self.surveyed = outcome.contents, True
-            then((outcome.why or "it failed") if isinstance(outcome, VolumeOperationFailed) else "", now)
+            then(
+                (outcome.why or "the operation failed") if isinstance(outcome, VolumeOperationFailed) else "",
+                now,
+            )
             self._on_changed(now)
 
         self._pending_operation = self._context.outbox.new_id(ended)
@@ -477,9 +480,8 @@ class VolumeVoter:
             service, me = self._context.catalog.service(self.service), self._context.me
             if loss.needs_attention and service is not None:
                 text = (
-                    f"{service.name}: what {self._context.node_name(me)} had is kept as a branch, since "
-                    f"{loss.why}. "
-                    f"`colla data {service.name}` shows it"
+                    f"{service.name}: the data on {self._context.node_name(me)} was saved as a branch, "
+                    f"because {loss.why}. Run `colla volume inspect {service.name}` to see it"
                 )
                 self._context.outbox.notify("branched", text, service=self.service, node=me)
 
