@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOL = ROOT / "tools" / "reference.py"
-EXAMPLE = ROOT / "docs" / "how-to" / "use-it-from-python.md"
+EXAMPLE = ROOT / "docs" / "how-to" / "use-the-python-client.md"
 
 
 @pytest.fixture
