@@ -680,7 +680,7 @@ class SimHost:
             case LaunchReplica() if effect.specification.volume is not None and not self.volumes.materialize(
                 effect
             ):
-                process.post(LaunchFailed(effect.id, effect.replica, "this computer does not hold the pen"))
+                process.post(LaunchFailed(effect.id, effect.replica, "this node is not the primary"))
             case LaunchReplica():
                 has_object = self.objects.read(effect.specification.object)
                 self.environment.launch(effect, has_object, process.post)

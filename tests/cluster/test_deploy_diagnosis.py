@@ -354,7 +354,7 @@ def test_failed_stateful_update_restarts_previous_version(attic: RealNode, tmp_p
 def test_suggested_volume_flags_work(attic: RealNode, tmp_path: Path, cache: pytest.Cache) -> None:
     files = {"app.py": "import os; open(os.path.expanduser('~/a'), 'w').write('a')\n" + GOOD}
     result = deploy(attic, tmp_path / "at-home", files, "--volume", "~")
-    assert result.exit_code == 0 and "is lost" not in result.stderr
+    assert result.exit_code == 0 and "are lost" not in result.stderr
     assert (
         colla(attic, "deploy", quickstart("django", cache), "--name", "admin", "--volume", ".").exit_code == 0
     )

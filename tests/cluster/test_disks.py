@@ -16,7 +16,7 @@ from colla.core.contract.config import CoreConfig
 from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
-FULL = "This computer's disk is full"
+FULL = "This node's disk is full"
 
 
 @pytest.fixture

@@ -77,7 +77,7 @@ async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: Real
     third.prepare_to_join(join_token, NO_CONTRIBUTION, member="cleo")
     try:
         await second.up()
-        with pytest.raises(AssertionError, match="joined with this ticket already"):
+        with pytest.raises(AssertionError, match="already joined with this invite"):
             await third.up()
     finally:
         second.cut_power()
@@ -164,7 +164,7 @@ async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, foun
             return await second.ask(lambda client: client.get_node())
 
         async def reports_no_response() -> bool:
-            return "answered" in (await report()).join_error
+            return "responded" in (await report()).join_error
 
         async def joined() -> bool:
             return (await report()).joined

@@ -138,7 +138,7 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster
     shown = await cluster.colla("volume inspect wiki") + await cluster.colla("snapshot ls wiki")
     assert all(
         text in shown
-        for text in (branch, "voter\tprimary", "before an update", "on one disk only", "change capture")
+        for text in (branch, "voter\tprimary", "before an update", "on only one disk", "change capture")
     )
     await cluster.colla(f"snapshot restore wiki@{branch} --yes")
     await cluster.colla(f"volume export wiki {cluster.base}/now.tar")
@@ -257,14 +257,16 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
             "volume failover wiki --force --yes",
         ):
             await cluster.colla(line, at, code=1)
-    assert "nothing to take over" in await cluster.colla("volume failover wiki --force", code=1)
+    assert "Only a service with a volume can fail over" in await cluster.colla(
+        "volume failover wiki --force", code=1
+    )
     await cluster.until(lambda now: sorted(one.role for one in now.replicas) == ["voter", "voter", "witness"])
     loft = await cluster.join("loft", "anna")
     await cluster.colla("volume scale wiki 3")
     await cluster.wait_for_voters(3)
     await cluster.until(lambda now: len(now.replicas) == 3 and not now.error)
     await asyncio.gather(*(asyncio.to_thread(cluster.nodes[one].cut_power) for one in ("attic", "cellar")))
-    await cluster.until(lambda now: "take-over" in now.error)
+    await cluster.until(lambda now: "colla volume failover" in now.error)
     output = await cluster.colla("volume failover wiki --force --yes")
     assert "loft has the writes up to" in output and "attic" in output and "will be missing" in output
     assert await cluster.read() == ["my-diary"]
@@ -277,7 +279,9 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
     assert read_export(cluster.base / "last.tar")[0] == ["my-diary"]
     service = (await shed.ask(lambda client: client.get_service("wiki"))).id
     name = f".services/{service}/.history/{writer[:16]}/0"
-    assert "is sealed for" in await cluster.colla(f"object get {name} {cluster.base}/stolen", "shed", code=1)
+    assert "is encrypted for" in await cluster.colla(
+        f"object get {name} {cluster.base}/stolen", "shed", code=1
+    )
 
 
 @pytest.mark.nightly

@@ -163,7 +163,7 @@ async def test_partitioned_primary_rejects_requests(tmp_path: Path) -> None:
     async with wiki(tmp_path, "consistent") as (cluster, writer):
         cluster.network.partition([writer.name])
         await asyncio.gather(
-            wait_for_503(cluster, writer, "cut off, the others go on"),
+            wait_for_503(cluster, writer, "may still be running the service"),
             cluster.write_until_confirmed(cluster.running_except(writer)[0]),
         )
         assert (await cluster.ask(writer, "GET", "/")).status == 503
@@ -202,7 +202,7 @@ async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, writes: Consi
         )
         await fail_power(first, destroyed=first)
         if writes == "consistent":
-            await wait_for_503(cluster, other, "waits for a person")
+            await wait_for_503(cluster, other, "colla volume failover")
             await other.ask(lambda client: client.force_failover("wiki", other.name))
 
 
@@ -213,7 +213,7 @@ async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path
         await cluster.wait_for_volume(first, lambda data: any(one.role == "witness" for one in data.replicas))
         async with writes_during(cluster, witness, "the first one dies"):
             await fail_power(first, destroyed=first)
-        await cluster.wait_for_volume(witness, lambda data: "on one disk only" in "".join(data.advice))
+        await cluster.wait_for_volume(witness, lambda data: "on only one disk" in "".join(data.advice))
 
 
 @both_modes
@@ -225,7 +225,7 @@ async def test_stale_node_returning_first_waits_for_newer_data(tmp_path: Path, w
         await fail_power(writer, other)
         await behind.up()
         await wait_for_503(
-            cluster, behind, "cut off" if writes == "consistent" else "where newer data may be"
+            cluster, behind, "cut off" if writes == "consistent" else "which may have newer data"
         )
         await other.up()
         began_s = time.monotonic()

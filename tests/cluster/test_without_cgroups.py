@@ -90,7 +90,7 @@ async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Pat
 
     async def refused() -> bool:
         assert not (await attic.ask(lambda client: client.get_node())).replicas
-        return "nothing there bounds" in str(
+        return "cannot enforce resource limits" in str(
             await other.ask(lambda client: client.explain_placement("forks"))
         )
 

@@ -54,7 +54,7 @@ def test_join_token_used_on_both_sides_of_partition_admits_one(new_scenario):
         assert one.node in names, "the inviter's log names the holder"
         assert other.node not in names
     assert len({node.core.membership.fingerprint() for node in members}) == 1
-    assert "ticket was used too often" in other.core.admission.exclusion_reason()
+    assert "invite was used too many times" in other.core.admission.exclusion_reason()
     other.power_off()
     scenario.settle(90.0)
 

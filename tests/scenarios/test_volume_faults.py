@@ -71,7 +71,7 @@ def test_partitioned_primary_reports_it_and_majority_continues() -> None:
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     assert wiki.longest_pause_s(12.0) <= SUCCESSOR_S
     assert primary not in wiki.confirming_nodes(2.0)
-    assert "cut off" in wiki.status(primary).trouble
+    assert "may still be running the service" in wiki.status(primary).trouble
     wiki.recover_without_loss()
 
 
@@ -290,7 +290,7 @@ def test_forced_failover_keeps_old_primarys_writes_as_a_branch() -> None:
     wiki.group.call(first, SetMemberRole(wiki.group.get_owner(other).id, Role.ADMINISTRATOR))
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     assert wiki.confirming_nodes(VOTED_OUT_S) == [first]
-    assert "take-over" in wiki.status(other).trouble
+    assert "colla volume failover" in wiki.status(other).trouble
     other.submit(ForceFailover(wiki.service, other.node))
     assert other in wiki.confirming_nodes(SUCCESSOR_S)
     taken = other.volumes.get_state(wiki.service).notes

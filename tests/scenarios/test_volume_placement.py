@@ -94,7 +94,7 @@ def test_consistency_mode_is_chosen_once_and_a_change_is_suggested() -> None:
     wiki.modify()
     group.run(4.0)
     assert wiki.status().consistency == "available"
-    assert 'writes = "consistent"' in wiki.status().advice[0]
+    assert 'consistency = "consistent"' in wiki.status().advice[0]
     other = group.deploy("other", volume=VolumeSpec())
     assert group.call(group[0], DescribeVolume(other)).consistency == "consistent"
 
@@ -128,7 +128,7 @@ def test_adding_a_volume_reduces_service_to_one_replica() -> None:
 def test_volume_near_size_limit_is_reported() -> None:
     wiki = StatefulService(group_of(2), bytes_max=25_000)
     wiki.group.run(2.0)
-    assert "% of what it may" in wiki.status().advice[-1]
+    assert "% full" in wiki.status().advice[-1]
 
 
 def test_deploying_node_without_contribution_becomes_witness() -> None:
@@ -140,7 +140,7 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     assert wiki.describe_disks() == {group[1], group[2]}
     wiki.author_of().wipe()
     wiki.author_of(12.0)
-    assert "on one disk only" in wiki.status().advice[0]
+    assert "on only one disk" in wiki.status().advice[0]
 
 
 def test_volume_is_bootstrapped_before_any_node_can_store_it() -> None:

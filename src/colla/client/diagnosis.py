@@ -455,7 +455,7 @@ def no_capacity_error(specification: Specification, reasons: Sequence[tuple[str,
             "--label KEY=VALUE"
         ),
         "Internet": "Allow Internet access on one of the nodes: colla node contribute --egress",
-        "other computers": "Allow other nodes with --allow.",
+        "does not allow this node": "Allow other nodes with --allow.",
     }
     messages = " ".join(reason for _, reason in reasons)
     hint = next(

@@ -263,7 +263,7 @@ def check_unbounded_policy(
         return None
     return PolicyRefusal(
         "unbounded",
-        "the environment cannot enforce resource limits, so the node runs only its owner's services",
+        "the node cannot enforce resource limits for it, so it runs only its owner's services",
     )
 
 

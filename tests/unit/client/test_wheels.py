@@ -117,7 +117,7 @@ def test_missing_uv_error_has_a_hint(service: Path, monkeypatch: pytest.MonkeyPa
     "line", ["--index-url http://x", "a @ file:///etc", "a==1", f"a==1 --hash=sha256:{'0' * 64} # ../a.whl"]
 )
 def test_a_lock_names_wheels_and_nothing_else(line: str) -> None:
-    with pytest.raises(ValueError, match="none of a lock"):
+    with pytest.raises(ValueError, match="not a valid lock file entry"):
         read_lock(line + "\n")
 
 

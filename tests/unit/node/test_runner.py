@@ -76,7 +76,7 @@ class FakeExecutor:
         self._changed.set()
         assert isinstance(effect, SendToPeer) and isinstance(effect.message, TextMessage)
         if effect.message.text == "unspeakable":
-            raise ValueError("longer than a frame may be")
+            raise ValueError("exceeds the maximum frame size")
         self.sent.append(effect.message.text)
 
     async def persist(self, effect: Persist) -> Persisted | PersistFailed:

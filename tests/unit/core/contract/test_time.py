@@ -57,7 +57,7 @@ def test_timer_that_fires_on_time_waits_for_next_iteration() -> None:
 def test_offsets_outside_iteration_are_rejected() -> None:
     with pytest.raises(ValueError, match="within the iteration"):
         IterationConfig(length_s=10.0, aligned=True)
-    with pytest.raises(ValueError, match="shorter than nothing"):
+    with pytest.raises(ValueError, match="must not be negative"):
         IterationConfig(length_s=-1.0)
 
 

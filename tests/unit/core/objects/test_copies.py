@@ -104,7 +104,7 @@ def test_refusing_silent_or_offline_candidate_is_replaced() -> None:
     placing.answer(node(5), True)
     (placed,) = placing.placed
     assert placed.holders == (node(0), node(5))
-    silent = "no answer in time"
+    silent = "the request timed out"
     assert placed.reasons == tuple(
         f"{short_id(node(number))}: {why}" for number, why in ((1, "full"), (3, silent), (4, silent))
     ), "nobody can speak in another's name"

@@ -98,7 +98,7 @@ def test_message_is_not_forwarded_to_sender_or_self(lab: ModuleType) -> None:
 
 def test_payload_larger_than_frame_is_rejected(lab: ModuleType) -> None:
     group = lab.Lab(2)
-    with pytest.raises(ValueError, match="longer than a frame"):
+    with pytest.raises(ValueError, match="exceeds the maximum frame size"):
         group.boxes[0].multicast.send(RecordsAck(b"x" * (lab.FRAME_BYTES_MAX + 1), ()), [group.boxes[1].id])
 
 

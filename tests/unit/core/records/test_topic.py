@@ -144,7 +144,7 @@ def test_earliest_logs_are_not_displaced_by_later_ones(lab: ModuleType) -> None:
     assert book.rejections["over_quota"] == 1
     for _ in range(3):
         book.write(lab.TOPIC, [(lab.key("mine"), b"")], lab.instant())
-    with pytest.raises(CollaError, match="as one computer may"):
+    with pytest.raises(CollaError, match="reached its record quota"):
         book.write(lab.TOPIC, [(lab.key("mine"), b"")], lab.instant())
 
 
