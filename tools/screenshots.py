@@ -3,7 +3,7 @@
 The animation shows Chromium in real time. The strip below it is drawn from the writes that were sent to the
 wiki meanwhile and their acknowledgments. If a write is lost or resumes too late, no animation is saved.
 
-The invite on `people.webp` is useless once its group is gone, but it contains this machine's addresses.
+The invite on `members.webp` is useless once its group is gone, but it contains this machine's addresses.
 Record in a network namespace to avoid publishing them.
 """
 
@@ -47,28 +47,42 @@ PAINTED = (
 )
 
 
+async def save_screenshot(club: DashboardGroup, name: str) -> None:
+    """Save the current view as `NAME.webp`, with its light, dark and narrow layouts side by side."""
+    await club.set_screen(*SCREENS[0], 400)
+    height = await club.tab.evaluate("document.documentElement.scrollHeight")
+    shots = []
+    for theme, width in SCREENS:
+        await club.set_screen(theme, width, height)
+        await club.tab.evaluate(PAINTED)
+        shots.append(Image.open(io.BytesIO(await club.tab.screenshot(animations="disabled"))))
+    sheet = Image.new("RGBA", (sum(one.width + MARGIN for one in shots) - MARGIN, shots[-1].height))
+    for number, one in enumerate(shots):
+        sheet.paste(one, (number * (shots[0].width + MARGIN), 0))
+    sheet.thumbnail((1600, 1600))
+    await asyncio.to_thread(sheet.save, DIRECTORY / f"{name}.webp", quality=60)
+
+
 async def take_screenshots(club: DashboardGroup, victim: str) -> None:
-    """Save one image per dashboard page, with its light, dark and phone views side by side."""
+    """Save one image of each view that needs no volume."""
     for name, place in PAGES.items():
         await club.visit(place)
-        if name == "home":
+        if name == "overview":
             await club.tab.get_by_role("button", name=f"{victim}: What if").click()
             await club.tab.locator(".forecast").wait_for()
-        elif name == "people":
-            await club.tab.get_by_role("button", name="Make an invitation").click()
-            await club.tab.get_by_text("Open invitations").wait_for()
-        await club.set_screen(*SCREENS[0], 400)
-        height = await club.tab.evaluate("document.documentElement.scrollHeight")
-        shots = []
-        for theme, width in SCREENS:
-            await club.set_screen(theme, width, height)
-            await club.tab.evaluate(PAINTED)
-            shots.append(Image.open(io.BytesIO(await club.tab.screenshot(animations="disabled"))))
-        sheet = Image.new("RGBA", (sum(one.width + MARGIN for one in shots) - MARGIN, shots[-1].height))
-        for number, one in enumerate(shots):
-            sheet.paste(one, (number * (shots[0].width + MARGIN), 0))
-        sheet.thumbnail((1600, 1600))
-        await asyncio.to_thread(sheet.save, DIRECTORY / f"{name}.webp", quality=60)
+        elif name == "members":
+            await club.tab.get_by_role("button", name="Create invite").click()
+            await club.tab.get_by_text("Open invites").wait_for()
+        await save_screenshot(club, name)
+
+
+async def take_volume_screenshot(club: DashboardGroup) -> None:
+    """Save the view of the wiki, once it has a snapshot and both standbys are up to date."""
+    await club.nodes["attic"].ask(lambda client: client.create_snapshot("wiki"))
+    await club.visit("service/wiki")
+    await club.tab.get_by_text("manual").wait_for()
+    await club.tab.get_by_text("standby, up to date").nth(1).wait_for()
+    await save_screenshot(club, "volume")
 
 
 async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
@@ -153,12 +167,12 @@ def frame(at_s: float, shown: bytes, acknowledged_s: list[float], victim: str) -
     count = sum(one <= at_s for one in acknowledged_s)
     draw.text(
         (MARGIN, HEIGHT + 16),
-        f"Anna writes in the wiki: confirmed {count}, lost 0",
+        f"Writes to the wiki: {count} acknowledged, 0 lost",
         LIGHT,
         font.font_variant(size=24),
     )
     if at_s >= CRASH_AT_S:
-        text = f"{victim} ran it; killed {at_s - CRASH_AT_S:.0f} s ago"
+        text = f"Primary {victim} killed {at_s - CRASH_AT_S:.0f} s ago"
         draw.text((WIDTH - MARGIN, HEIGHT + 20), text, AMBER, font, anchor="ra")
     left = float(MARGIN)
     for (sent_s, sentence), confirmed_s in zip(SENTENCES, acknowledged_s, strict=True):
@@ -175,6 +189,7 @@ async def main(base: Path) -> None:
         victim = max(await club.wait_for_placement(SITE, 2))
         await take_screenshots(club, victim)
         victim = await deploy_wiki(club, base)
+        await take_volume_screenshot(club)
         shown, acknowledged_s = await record(club, victim)
     moments = [number * FRAME_S for number in range(FRAMES)]
     frames = [

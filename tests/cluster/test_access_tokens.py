@@ -112,14 +112,14 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
     await eventually(lambda: get_replica_locations(anna, "board"), "the board runs")
     async with async_playwright() as playwright:
         desk = await browser(playwright, ben.prefix, tmp_path / "desk")
-        await desk.goto("http://localhost:8642/#/people")
-        await desk.fill("#pass [name=holder]", "Ben's")
-        await desk.select_option("#pass [name=service]", "board")
+        await desk.goto("http://localhost:8642/#/members")
+        await desk.fill("#new-token [name=device]", "Ben's")
+        await desk.select_option("#new-token [name=service]", "board")
         async with desk.expect_request("**/qr") as drawn:
-            await desk.click("#pass button")
+            await desk.click("#new-token button")
         link = (await drawn.value).post_data_json["text"]
         assert [one.services for one in await ben.ask(lambda client: client.list_tokens())] == [("board",)]
-        assert "board, until" in await desk.inner_text("#passes")
+        assert "board, expires" in await desk.inner_text("#tokens")
         assert link.startswith(f"http://{network.addresses['hall']}:8642/")
 
         phone = await browser(playwright, network.prefixes["phone"], tmp_path / "phone")
@@ -138,7 +138,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         await eventually(lambda: python(*asking), "colla.local is answered")
 
         await phone.evaluate("fetch('/endless').then(got => { window.rest = got.text().catch(() => 'cut') })")
-        await desk.click("#passes button")
+        await desk.click("#tokens button")
         assert await phone.evaluate("rest") == "cut"
         assert (await phone.goto(link.partition(".colla")[0])).status == 403
         await phone.goto(link, wait_until="commit")

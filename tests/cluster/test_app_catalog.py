@@ -94,12 +94,12 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
         return await run(sys.executable, "-m", "colla", *words, "--home", attic.home)
 
     async with RawTestServer(catalog) as server:
-        await club.visit("add")
-        await tab.get_by_label("The catalogue’s address").fill(str(server.make_url("/apps.json")))
-        await tab.get_by_role("button", name="Put it on the shelf").click()
+        await club.visit("deploy")
+        await tab.get_by_label("Catalog URL").fill(str(server.make_url("/apps.json")))
+        await tab.get_by_role("button", name="Add catalog").click()
         await tab.get_by_text("Write together.").wait_for()
     await club.visit("")
-    await tab.get_by_role("link", name="Add", exact=True).click()
+    await tab.get_by_role("link", name="Deploy", exact=True).click()
     await tab.get_by_text("Write together.").click()
     await tab.get_by_role("button", name="Install").click()
     await wait_for_app_link(club)
@@ -121,17 +121,17 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
         "services": {"a": {"image": "localhost/taken", "mem_limit": "64m", "environment": ["SAYS=${WORD:?}"]}}
     }
     (tmp_path / "note.yaml").write_text(json.dumps(dropped))
-    await club.visit("add")
+    await club.visit("deploy")
     await tab.locator("input[multiple]").set_input_files(tmp_path / "note.yaml")
-    await tab.locator("form button.first").click()
+    await tab.locator("form button.primary").click()
     await tab.get_by_label("WORD").fill("tulip")
-    await tab.locator("form button.first").click()
+    await tab.locator("form button.primary").click()
     await wait_for_app_link(club)
     assert await fetch_front_page(attic, "note") == "tulip\n"
 
     dropped["services"]["a"] |= {"environment": [], "command": "sh -c 'exit 7'"}
     (tmp_path / "broken.yaml").write_text(json.dumps(dropped))
-    await club.visit("add")
+    await club.visit("deploy")
     await tab.locator("input[multiple]").set_input_files(tmp_path / "broken.yaml")
-    await tab.locator("form button.first").click()
+    await tab.locator("form button.primary").click()
     assert "code 7" in await tab.get_by_role("alert").inner_text()

@@ -87,7 +87,7 @@ async def wait_for_text(tab: Page, text: str) -> None:
 async def confirm(tab: Page, name: str) -> None:
     """Press a button and confirm by keyboard. The confirmation initially focuses "No"."""
     await tab.get_by_role("button", name=name, exact=True, disabled=False).press("Enter")
-    await tab.locator("button:focus", has_text="No").wait_for()
+    await tab.locator("button:focus", has_text="Cancel").wait_for()
     await tab.keyboard.press("Shift+Tab")
     await tab.keyboard.press("Enter")
 
@@ -111,14 +111,14 @@ async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None
     found = []
     for name, place in PAGES.items():
         await club.visit(place)
-        if name == "home":
+        if name == "overview":
             await button(
-                tab, f"{min(await get_replica_locations(club.nodes['attic'], 'books'))}: What if it died now?"
+                tab, f"{min(await get_replica_locations(club.nodes['attic'], 'books'))}: What if it fails?"
             ).click()
             await tab.locator(".forecast").wait_for()
-        elif name == "people":
-            await button(tab, "Make an invitation").click()
-            await wait_for_text(tab, "Open invitations")
+        elif name == "members":
+            await button(tab, "Create invite").click()
+            await wait_for_text(tab, "Open invites")
         await tab.emulate_media(reduced_motion="reduce")
         await tab.evaluate(AXE.read_text("utf-8") + ";0")
         for theme, width in SCREENS[1:]:
@@ -132,22 +132,22 @@ async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None
 @pytest.mark.nightly
 async def test_invites_are_created_copied_and_revoked(club: DashboardGroup, tab: Page) -> None:
     await club.visit("")
-    await tab.get_by_role("link", name="Invite somebody").click()
-    await wait_for_text(tab, "Three people, three computers.")
-    await tab.get_by_label("Another computer of mine").check()
-    await button(tab, "Make an invitation").click()
-    await tab.get_by_role("img", name="The invitation as a picture").wait_for()
+    await tab.get_by_role("link", name="Invite someone").click()
+    await wait_for_text(tab, "3 members, 3 nodes")
+    await tab.get_by_label("Another node of my own").check()
+    await button(tab, "Create invite").click()
+    await tab.get_by_role("img", name="QR code of the join token").wait_for()
     await button(tab, "Copy").click()
     await wait_for_text(tab, "Copied")
     assert (
         await tab.evaluate("navigator.clipboard.readText()")
-        == await tab.locator(".invitation code").first.inner_text()
+        == await tab.locator(".credential code").first.inner_text()
     )
-    await tab.get_by_label("Paste it here").fill("no such line")
+    await tab.get_by_label("Code from the invited node").fill("not a code")
     await button(tab, "Connect").click()
     await tab.get_by_role("alert").wait_for()
-    line = tab.get_by_role("listitem").filter(has_text="For a computer of anna")
-    await line.get_by_role("button", name="Take back").click()
+    line = tab.get_by_role("listitem").filter(has_text="For a node of anna")
+    await line.get_by_role("button", name="Revoke").click()
     await line.wait_for(state="detached")
     join_tokens = await club.nodes["attic"].ask(lambda client: client.list_invites())
     assert [one.status for one in join_tokens if one.member == "anna"] == ["revoked"]
@@ -158,37 +158,37 @@ async def test_dropped_site_is_deployed_updated_and_removed(
     club: DashboardGroup, tab: Page, tmp_path: Path
 ) -> None:
     await club.visit("")
-    await tab.get_by_role("link", name="Add something").click()
-    box = await tab.locator(".drop").bounding_box()
+    await tab.get_by_role("link", name="Deploy a service").click()
+    box = await tab.locator(".drop-zone").bounding_box()
     hand = await tab.context.new_cdp_session(tab)
     held = {"items": [], "files": [str(make_site(tmp_path, "Notes"))], "dragOperationsMask": 1}
     for step in ("dragEnter", "dragOver", "drop"):
         await hand.send(
             "Input.dispatchDragEvent", {"type": step, "x": box["x"] + 50, "y": box["y"] + 50, "data": held}
         )
-    await button(tab, "Bring it").click()
+    await button(tab, "Deploy").click()
     await wait_for_response(club, "notes", "Notes")
 
-    await button(tab, "Add something else").click()
+    await button(tab, "Deploy another service").click()
     (tmp_path / "notes.html").write_text("one file")
-    for label, path in (("Choose a folder", "Notes"), ("Choose files", "notes.html")):
+    for label, path in (("Choose a directory", "Notes"), ("Choose files", "notes.html")):
         async with tab.expect_file_chooser() as choosing:
             await button(tab, label).click()
         await (await choosing.value).set_files(tmp_path / path)
-        await button(tab, "Something else" if path == "Notes" else "Bring it").click()
-    await button(tab, "Put it in the place of notes").click()
-    await tab.get_by_role("link", name="Look at it").click()
+        await button(tab, "Cancel" if path == "Notes" else "Deploy").click()
+    await button(tab, "Replace notes").click()
+    await tab.get_by_role("link", name="View service").click()
     await wait_for_response(club, "notes", "one file")
     assert (
-        urlsplit(await tab.get_by_role("link", name="Open it").get_attribute("href")).hostname
+        urlsplit(await tab.get_by_role("link", name="Open").get_attribute("href")).hostname
         == "notes.localhost"
     )
 
-    await confirm(tab, "Stop it")
-    await button(tab, "Start it").click()
-    await wait_for_text(tab, "It answers, from")
-    await confirm(tab, "Remove it")
-    await wait_for_text(tab, "There is nothing called notes")
+    await confirm(tab, "Stop")
+    await button(tab, "Start").click()
+    await wait_for_text(tab, "Running on")
+    await confirm(tab, "Remove")
+    await wait_for_text(tab, "There is no service named notes")
 
 
 @pytest.mark.nightly
@@ -196,18 +196,18 @@ async def test_missing_replicas_and_secrets_can_be_fixed(
     club: DashboardGroup, tab: Page, tmp_path: Path
 ) -> None:
     attic = club.nodes["attic"]
-    await club.visit("mine")
+    await club.visit("settings")
     await button(tab, "Pause").click()
-    await wait_for_text(tab, "attic rests.")
+    await wait_for_text(tab, "attic is paused.")
     await club.visit("service/books")
-    await wait_for_text(tab, "it is paused")
-    await button(tab, "One computer more").click()
-    await button(tab, "Two computers are enough").click()
-    await wait_for_text(tab, "It should run on two computers.")
-    await button(tab, "One computer more").click()
-    await button(tab, "Let this computer work again").click()
+    await wait_for_text(tab, "not eligible")
+    await button(tab, "Add a replica").click()
+    await button(tab, "Scale down to 2 replicas").click()
+    await wait_for_text(tab, "Desired replicas: 2")
+    await button(tab, "Add a replica").click()
+    await button(tab, "Resume this node").click()
     await club.wait_for_placement("books", 3)
-    await button(tab, "One computer fewer").click()
+    await button(tab, "Remove a replica").click()
     await club.wait_for_placement("books", 2)
 
     await deploy(
@@ -222,33 +222,33 @@ async def test_missing_replicas_and_secrets_can_be_fixed(
     await club.visit("service/bot")
     await tab.get_by_label("TOKEN").fill("sesame")
     await button(tab, "Save").click()
-    await wait_for_text(tab, "its owner lets no programs of this kind run there")
+    await wait_for_text(tab, "environment process")
     assert not (await attic.ask(lambda client: client.get_service("bot"))).secrets_missing
-    await confirm(tab, "Remove it")
-    await wait_for_text(tab, "There is nothing called bot")
+    await confirm(tab, "Remove")
+    await wait_for_text(tab, "There is no service named bot")
 
 
 @pytest.mark.nightly
 async def test_contribution_is_editable_by_keyboard(club: DashboardGroup, tab: Page) -> None:
     attic = club.nodes["attic"]
-    await club.visit("mine")
+    await club.visit("settings")
     await tab.get_by_role("slider", name="Memory").focus()
     for quarters in (3, 2):
         await tab.keyboard.press("ArrowLeft")
         await wait_for_contribution(club, lambda now, quarters=quarters: now.memory_bytes == quarters * 2**28)
-    await tab.get_by_role("slider", name="Processor").press("Home")
+    await tab.get_by_role("slider", name="CPU").press("Home")
     await tab.get_by_role("slider", name="Disk").press("ArrowRight")
-    await tab.get_by_label("Only what is mine").press("Space")
-    await tab.get_by_label("Web sites").press("Space")
+    await tab.get_by_label("Run only my own services").press("Space")
+    await tab.get_by_label("Static sites").press("Space")
     await wait_for_contribution(
         club, lambda now: (now.cpus, now.disk_bytes, now.own_only, now.environments) == (0.5, 2**31, True, ())
     )
     await button(tab, "Pause").press("Enter")
-    await wait_for_text(tab, "attic rests.")
+    await wait_for_text(tab, "attic is paused.")
     await tab.keyboard.press("Enter")
     await wait_for_contribution(club, lambda now: not now.paused)
     await attic.ask(lambda client: client.contribute(replace(everything(), cpus=0.0)))
-    await button(tab, "Give something").click()
+    await button(tab, "Start contributing").click()
     await wait_for_contribution(club, lambda now: now.cpus)
     await attic.ask(lambda client: client.contribute(everything()))
 
@@ -263,13 +263,13 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     await attic.ask(lambda client: client.contribute(replace(everything(), paused=True)))
     await eventually(lambda: everywhere("cellar", victim))
     await club.visit("")
-    await button(tab, f"{victim}: What if it died now?").press("Enter")
-    await wait_for_text(tab, "books goes on answering from cellar. No other computer can take it.")
+    await button(tab, f"{victim}: What if it fails?").press("Enter")
+    await wait_for_text(tab, "books keeps running on cellar. No other node can run it.")
     await attic.ask(lambda client: client.contribute(everything()))
     for name in SITES:
-        await wait_for_text(tab, f"{name} goes on answering from cellar. A new copy starts on attic.")
+        await wait_for_text(tab, f"{name} keeps running on cellar. A new replica starts on attic.")
     here = tab.get_by_role("article", name="attic")
-    assert await here.locator(".coming").all_inner_texts() == [f"{name} takes over" for name in SITES]
+    assert await here.locator(".incoming").all_inner_texts() == [f"{name} takes over" for name in SITES]
 
     at_s = club.nodes[victim].cut_power()
 
@@ -279,7 +279,7 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
 
     await eventually(came_true)
     print(f"it came true after {time.monotonic() - at_s:.1f} s")
-    await wait_for_text(tab, f"{victim} went dark.")
+    await wait_for_text(tab, f"{victim} went offline.")
     for name in SITES:
         await here.get_by_role("link", name=name).wait_for()
     await tab.locator(".forecast").wait_for(state="detached")
@@ -290,11 +290,11 @@ async def test_admin_takes_over_orphaned_service_and_leaves(club: DashboardGroup
     attic = club.nodes["attic"]
     await attic.ask(lambda client: client.remove_member(MEMBERS["kitchen-pi"]))
     await club.visit("service/recipes")
-    await button(tab, "Take it over").click()
+    await button(tab, "Take ownership").click()
     await tab.get_by_role("definition").filter(has_text="anna").wait_for()
-    await club.visit("mine")
+    await club.visit("settings")
     # Without pausing, leaving would wait for a third node to take over the replicas.
     await button(tab, "Pause").click()
-    await confirm(tab, "Leave the group")
-    await confirm(tab, "Leave all the same")
-    await wait_for_text(tab, "This computer has left the group.")
+    await confirm(tab, "Leave group")
+    await confirm(tab, "Leave anyway")
+    await wait_for_text(tab, "This node has left the group.")

@@ -304,44 +304,45 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         club = DashboardGroup(cluster.nodes, tab)
 
         async def press(name: str, then: str, *, sure: bool = False) -> None:
-            await tab.get_by_role("button", name=name).first.click()
+            await tab.get_by_role("button", name=name, exact=True).first.click()
             if sure:
                 await tab.locator(".danger").click()
             await tab.get_by_text(then).first.wait_for()
 
         await club.visit("service/wiki", "laptop")
-        await press("Go back", "It is as it was", sure=True)
+        await press("Restore", "The volume was restored", sure=True)
         assert await cluster.read() == ["one"]
-        await tab.get_by_role("list", name="Put aside").wait_for()
-        await tab.get_by_text("It answers, from").wait_for()
-        await tab.get_by_text("has everything").nth(1).wait_for()
-        await tab.screenshot(path=cluster.base / "data.png", full_page=True)
+        await tab.get_by_role("list", name="Branches").wait_for()
+        await tab.get_by_text("Running on").wait_for()
+        await tab.get_by_text("standby, up to date").nth(1).wait_for()
+        await tab.screenshot(path=cluster.base / "volume.png", full_page=True)
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
             assert not await tab.evaluate(
                 "async () => (await axe.run({preload: false})).violations.filter(one => ['serious', "
                 "'critical'].includes(one.impact)).map(one => one.id)"
             )
-        await press("Undo", "That is undone.")
+        await press("Undo", "The restore was undone.")
         assert await cluster.read() == ["one", "two"]
         await club.set_screen("dark", 375)
-        await press("Look into it", "It runs beside")
+        await press("Clone", "The clone runs")
         assert await tab.evaluate("document.documentElement.scrollWidth") <= 375
         await tab.screenshot(path=cluster.base / "phone.png", full_page=True)
         assert await cluster.read("wiki-old") == ["one"]
         await club.set_screen("light", 1040)
         await club.visit("service/wiki-old", "laptop")
-        await press("Remove it", "There is nothing called", sure=True)
+        await press("Remove", "There is no service named", sure=True)
 
         holder = (await cluster.wait_for_voters(3)).primary
         await club.visit("", "laptop")
-        await tab.get_by_text("Any one of these computers may go.").wait_for()
-        await press(f"{holder}: What if", "Nothing that was saved is lost.")
+        await tab.get_by_text("They can survive a node failure.").wait_for()
+        await press(f"{holder}: What if it fails?", "No acknowledged writes are lost.")
         forecast = await tab.locator(".forecast li").inner_text()
-        await tab.screenshot(path=cluster.base / "home.png", full_page=True, animations="disabled")
+        await tab.screenshot(path=cluster.base / "overview.png", full_page=True, animations="disabled")
         cluster.nodes[holder].cut_power()
         assert await cluster.read() == ["one", "two"]
         assert (await cluster.until(lambda now: now.primary)).primary in forecast
-        await press("Bring it back", "started wiki-old")
+        await tab.get_by_role("button", name="Restore").click()
+        await tab.get_by_role("link", name="wiki-old", exact=True).first.wait_for()
         await browser.close()
     assert not errors

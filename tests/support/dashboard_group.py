@@ -19,7 +19,13 @@ from colla.api import types
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 MEMBERS = {"attic": "anna", "cellar": "ben", "kitchen-pi": "cleo"}
 SITES = ("books", "photos", "recipes")
-PAGES = {"home": "", "service": "service/books", "people": "people", "mine": "mine", "add": "add"}
+PAGES = {
+    "overview": "",
+    "service": "service/books",
+    "members": "members",
+    "settings": "settings",
+    "deploy": "deploy",
+}
 SCREENS = (("light", 1040), ("dark", 1040), ("light", 375))
 
 

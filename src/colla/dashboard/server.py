@@ -27,7 +27,6 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
-import colla
 from colla.api import types
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
@@ -36,7 +35,7 @@ from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_er
 if TYPE_CHECKING:
     from colla.dashboard.uploads import UploadManager
 
-STATIC_DIRECTORY: Final = Path(colla.__file__).parent / "page"
+STATIC_DIRECTORY: Final = Path(__file__).parent / "static"
 API_PREFIX: Final = "/api/"
 UPLOADS_PATH: Final = "uploads"
 """`PUT /api/uploads/ID/PATH` uploads one file, and `POST /api/uploads/ID` deploys the upload."""

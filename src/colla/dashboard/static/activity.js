@@ -1,0 +1,72 @@
+// The activity feed. It merges group events with this node's observations of other nodes.
+
+import { request } from './api.js'
+import { texts, toSentence } from './texts.js'
+
+const EVENTS_MAX = 200
+const MERGE_WINDOW_S = 20
+const PRESENCE_KINDS = ['node_online', 'node_offline', 'node_left']
+// Events of these kinds are shown with the text that the API provides.
+const VERBATIM_KINDS = [
+  'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
+  'service_transferred', 'forced_failover', 'unpersisted_write',
+  'joined', 'left', 'role_changed', 'member_removed', 'node_removed',
+]
+
+export class ActivityFeed {
+  constructor() {
+    this.groupCursor = 0
+    this.lastNodeEventS = 0
+    this.events = []
+  }
+
+  /** Fetch new events and return the feed's entries, newest first, as `{at_s, text}`. */
+  async poll() {
+    for (let atEnd = false; !atEnd;) {
+      const page = await request('GET', `events?topics=group&after=${this.groupCursor}`)
+      this.events.push(...page.events)
+      this.groupCursor = page.cursor
+      atEnd = page.at_end || !page.events.length
+    }
+    for (const event of await request('GET', `node/events?follow=false&after_s=${this.lastNodeEventS}`)) {
+      this.lastNodeEventS = Math.max(this.lastNodeEventS, event.at_s)
+      if (PRESENCE_KINDS.includes(event.kind)) this.events.push(event)
+    }
+    this.events.sort((a, b) => a.at_s - b.at_s)
+    this.events.splice(0, this.events.length - EVENTS_MAX)
+    return summarize(this.events)
+  }
+}
+
+/** Turn events (oldest first) into feed entries (newest first), merging or dropping the repetitive ones. */
+function summarize(events) {
+  const labels = texts.activity
+  const entries = [], isDown = {}, createdAtS = {}
+  for (const event of events) {
+    const { at_s, kind, service } = event
+    const node = event.about_node || event.node
+    const previous = entries.at(-1)
+    const add = text => entries.push({ at_s, text })
+    if (kind === 'replica_ready') {
+      if (previous?.service === service && at_s - previous.at_s < MERGE_WINDOW_S) {
+        if (!previous.nodes.includes(node)) previous.nodes.push(node)
+      } else entries.push({ at_s, service, nodes: [node] })
+    } else if (kind === 'node_offline' || kind === 'node_left') {
+      isDown[node] = true
+      add(kind === 'node_offline' ? labels.offline(node) : labels.shutDown(node))
+    } else if (kind === 'node_online') {
+      if (isDown[node]) add(labels.backOnline(node))
+      isDown[node] = false
+    } else if (kind === 'repaired') {
+      // A new service also reports `repaired` when it first reaches its replica count.
+      if (at_s - (createdAtS[service] || 0) > MERGE_WINDOW_S) add(labels.repaired(service))
+    } else if (kind === 'service_degraded') {
+      add(labels.degraded(service))
+    } else if (VERBATIM_KINDS.includes(kind)) {
+      if (kind === 'created') createdAtS[service] = at_s
+      add(toSentence(event.text))
+    }
+  }
+  for (const entry of entries) if (entry.nodes) entry.text = labels.running(entry.service, entry.nodes)
+  return entries.reverse()
+}

@@ -1,0 +1,163 @@
+// The app catalog: browsing app templates and installing one. The Deploy view shares its form fields.
+
+import { encode, request, servicePath } from './api.js'
+import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction } from './components.js'
+import { formatSize, texts } from './texts.js'
+import { html, useEffect, useState } from './vendor/preact-htm.js'
+
+const labels = texts.appCatalog
+const APPS_SHOWN = 24
+// This prefix separates an app's variables from the other fields of the form.
+const VARIABLE_PREFIX = '='
+
+/** Turn text into a valid service name (a DNS label). */
+export const slugify = text =>
+  text.toLowerCase().replace(/[^a-z0-9]+/g, '-').replace(/^-|-$/g, '').slice(0, 63)
+
+/** Load the app templates once. Returns `[apps, error, reload]`. */
+function useApps() {
+  const [reload, , error, apps] = useAction(() => request('GET', 'app-catalog/apps'))
+  useEffect(() => { reload() }, [])
+  return [apps, error, reload]
+}
+
+export function AppCatalog() {
+  const [apps, loadError, reload] = useApps()
+  const [search, setSearch] = useState('')
+  const [showAll, setShowAll] = useState(false)
+  const [addSource, busy, error] = useAction(async form => {
+    await request('POST', 'app-catalog/sources', form.elements.source.value.trim())
+    await reload()
+  })
+  if (!apps) return html`<${ErrorNotice} error=${loadError} />`
+  const query = search.trim().toLowerCase()
+  // Unsupported apps appear only in search results. Matches in the name come first.
+  const matches = apps
+    .filter(app => query
+      ? [app.name, app.slogan, ...app.tags].join(' ').toLowerCase().includes(query) : !app.unsupported.length)
+    .sort((a, b) => b.name.includes(query) - a.name.includes(query))
+  const shown = showAll ? matches : matches.slice(0, APPS_SHOWN)
+  return html`<section class="app-catalog">
+    <h2>${labels.title}</h2>
+    ${apps.length > 0 && html`<input aria-label=${labels.search} placeholder=${labels.search} value=${search}
+      onInput=${event => setSearch(event.target.value)} />`}
+    <ul>${shown.map(app => html`<li key=${app.name}><a class="card" href=${`#/app/${encode(app.name)}`}>
+      <b>${app.name}</b><span>${app.slogan}</span>
+      <small>${app.unsupported.length ? labels.unsupported : labels.summary(app)}</small>
+    </a></li>`)}</ul>
+    ${!matches.length && html`<p class="muted">${apps.length ? labels.notFound : labels.empty}</p>`}
+    ${shown.length < matches.length && html`<p>
+      <button type="button" onClick=${() => setShowAll(true)}>${labels.showAll(matches.length)}</button>
+    </p>`}
+    <details open=${!apps.length}>
+      <summary>${labels.addSource}</summary>
+      <${ErrorNotice} error=${error} />
+      <form onSubmit=${handleSubmit(addSource)}>
+        <label>
+          ${labels.sourceUrl}
+          <input name="source" inputmode="url" placeholder="https://…/service-templates.json" required />
+        </label>
+        <button disabled=${busy}>${busy ? texts.loading : labels.submitSource}</button>
+      </form>
+    </details>
+  </section>`
+}
+
+export const NameField = ({ name, setName, busy }) => html`<label>
+  ${texts.deploy.name}
+  <input name="service" value=${name} required maxlength="63" disabled=${busy}
+    onInput=${event => setName(event.target.value)} />
+</label>`
+
+export const VariableFields = ({ variables }) => variables.map(variable => html`<label key=${variable.name}>
+  ${variable.name}
+  ${variable.description && html`<small>${variable.description}</small>`}
+  <input name=${VARIABLE_PREFIX + variable.name} type=${variable.secret ? 'password' : undefined}
+    autocomplete="off" placeholder=${variable.default} required=${variable.required} />
+</label>`)
+
+export const InstallOptions = () => html`
+  <label>${labels.memoryLimit}<input name="memory" inputmode="decimal" pattern="[0-9]+([.][0-9]+)?" /></label>
+  <label class="choice"><input type="checkbox" name="internet" />${labels.internet}</label>`
+
+/** The submit button. If the name is taken, a second button calls `submit(form, true)` to replace it. */
+export const SubmitButtons = ({ label, name, error, submit, children }) => html`<div class="buttons">
+  <button class="primary">${label}</button>
+  ${error?.code === 'name_taken' && html`<button type="button"
+    onClick=${event => submit(event.target.form, true)}>${texts.deploy.replace(slugify(name))}</button>`}
+  ${children}
+</div>`
+
+/** Convert the inputs of `VariableFields` and `InstallOptions` to the fields of a deploy request. */
+export function readInstallForm(form) {
+  const fields = new FormData(form)
+  const values = [...fields]
+    .filter(([key, value]) => key.startsWith(VARIABLE_PREFIX) && value)
+    .map(([key, value]) => [key.slice(VARIABLE_PREFIX.length), value])
+  return {
+    values: Object.fromEntries(values),
+    internet: fields.has('internet'),
+    memory_bytes: Math.round(Number(fields.get('memory')) * 2 ** 30),
+  }
+}
+
+/** Show the startup of a newly installed app, and the secrets that were generated for it. */
+export function InstallResult({ result, status }) {
+  const service = status.services.find(({ name }) => name === result.name)
+  const isRunning = service?.locations.length > 0
+  const [why, setWhy] = useState(null)
+  const [loadWhy] = useAction(async () => setWhy(await request('GET', `${servicePath(result.name)}/why`)))
+  useEffect(() => { if (!isRunning && service?.master) loadWhy() }, [status])
+  const failure = !isRunning && why?.failures.findLast(({ version }) => version === service?.version)
+  const headline = isRunning ? labels.ready : failure ? labels.failed : labels.starting
+  const secrets = Object.entries(result.generated)
+  return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
+    <${ErrorNotice}
+      error=${failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
+    <p class="buttons">
+      ${isRunning && service.specification.base_url && html`<a class="button primary" href=${service.url}
+        target="_blank" rel="noopener">${texts.service.open}</a>`}
+      <a class="button" href=${serviceHref(result.name)}>${texts.deploy.viewService}</a>
+    </p>
+    ${secrets.length > 0 && html`<details class="card deploy-form">
+      <summary>${labels.generatedSecrets}</summary>
+      <p class="muted">${labels.generatedSecretsHint(result.name)}</p>
+      <dl>${secrets.map(([key, value]) => html`<dt>${key}</dt><dd><code>${value}</code></dd>`)}</dl>
+    </details>`}
+    <ul class="muted">${result.notes.map(note => html`<li>${note}</li>`)}</ul>`
+}
+
+/** The view of one app template. `progress` maps service names to their current installation step. */
+export function AppView({ name: appName, status, progress, refresh }) {
+  const [apps, loadError] = useApps()
+  const [name, setName] = useState(appName)
+  const [install, busy, error, result] = useAction((form, replace = false) => request(
+    'POST', `app-catalog/apps/${encode(appName)}`, { name, replace, ...readInstallForm(form) }), refresh)
+  const app = apps?.find(candidate => candidate.name === appName)
+  if (result) return html`<${InstallResult} ...${{ result, status }} />`
+  if (!app) return apps ? html`<h1>${labels.notFound}</h1>` : html`<${ErrorNotice} error=${loadError} />`
+  const isSupported = !app.unsupported.length
+  const rows = [
+    [labels.requires, labels.requirements(formatSize(app.memory_bytes))],
+    [labels.images, app.images.join(', ')],
+    [labels.volumes, app.volumes.join(', ') || labels.noVolumes],
+  ]
+  return html`<h1>${app.name}</h1>
+    <p class="subtitle">${app.slogan} ${app.documentation && html`
+      <a href=${app.documentation} target="_blank" rel="noopener noreferrer">${labels.documentation}</a>`}</p>
+    <${ErrorNotice}
+      error=${isSupported ? error : { message: labels.unsupported, hint: app.unsupported.join('\n') }} />
+    ${isSupported && html`<form class="card deploy-form" onSubmit=${handleSubmit(install)}>
+      <${Properties} rows=${rows} />
+      <${NameField} ...${{ name, setName, busy }} />
+      <${VariableFields} variables=${app.variables.filter(variable => variable.required)} />
+      <details>
+        <summary>${labels.advanced}</summary>
+        <${InstallOptions} />
+        <${VariableFields} variables=${app.variables.filter(variable => !variable.required)} />
+      </details>
+      ${busy ? html`
+        <p role="status">${progress?.[slugify(name)] || texts.deploy.replicating}</p><progress></progress>`
+        : html`<${SubmitButtons} label=${labels.install} submit=${install} ...${{ name, error }} />`}
+    </form>`}`
+}

@@ -1,0 +1,145 @@
+// Entry point of the dashboard: routing, the loop that polls the local node, and the shared layout.
+
+import { ActivityFeed } from './activity.js'
+import { request, servicePath } from './api.js'
+import { AppView } from './app-catalog.js'
+import { ErrorNotice } from './components.js'
+import { DeployView } from './deploy.js'
+import { MembersView } from './members.js'
+import { Overview } from './overview.js'
+import { ServiceView } from './service.js'
+import { SettingsView } from './settings.js'
+import { texts } from './texts.js'
+import { html, render, useEffect, useRef, useState } from './vendor/preact-htm.js'
+
+const POLL_INTERVAL_MS = 1000
+const FAILED_POLLS_MAX = 2 // The node is reported as unreachable after this many failures in a row.
+
+/**
+ * The views, by the first segment of the URL fragment. `queries` maps prop names to the API paths that are
+ * polled in addition to `status`. If such a request fails, the prop is the `ApiError`.
+ */
+const VIEWS = {
+  overview: { component: Overview, queries: () => ({ trash: 'trash' }) },
+  service: {
+    component: ServiceView,
+    queries: (name, { services }) => services.some(service => service.name === name && service.master)
+      ? { why: `${servicePath(name)}/why`, logs: `${servicePath(name)}/logs?tail=200` } : {},
+  },
+  members: {
+    component: MembersView,
+    queries: () => ({ members: 'members', invites: 'invites', tokens: 'tokens' }),
+  },
+  settings: { component: SettingsView, queries: () => ({ environments: 'environments' }) },
+  deploy: { component: DeployView, queries: () => ({}) },
+  app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
+}
+
+/** Parse the URL fragment, `#/VIEW` or `#/VIEW/NAME`. */
+function parseRoute() {
+  const [view, name = ''] = location.hash.replace(/^#\/?/, '').split('/')
+  return { view: view || 'overview', name: decodeURIComponent(name) }
+}
+
+/** Poll the data of a route while the tab is visible. Returns `[state, refresh]`; `refresh` polls at once. */
+function usePolling(route) {
+  const [state, setState] = useState({})
+  const feed = useRef(null)
+  const refresh = useRef(() => {})
+  useEffect(() => {
+    let stopped = false, timer = 0, failures = 0, inFlight = false, refreshRequested = false
+    feed.current = feed.current || new ActivityFeed()
+    const poll = async () => {
+      if (inFlight) { refreshRequested = true; return }
+      inFlight = true
+      clearTimeout(timer)
+      try {
+        const status = await request('GET', 'status')
+        const queries = Object.entries((VIEWS[route.view] || VIEWS.overview).queries(route.name, status))
+        const [activity, ...responses] = await Promise.all([
+          feed.current.poll(),
+          ...queries.map(([, path]) => request('GET', path).catch(error => {
+            if (error.code === 'unreachable') throw error
+            return error
+          })),
+        ])
+        failures = 0
+        const results = Object.fromEntries(queries.map(([prop], index) => [prop, responses[index]]))
+        if (!stopped) setState({ route, status, activity, ...results })
+      } catch (error) {
+        failures += 1
+        const shouldReport = error.code !== 'unreachable' || failures >= FAILED_POLLS_MAX
+        if (!stopped && shouldReport) setState(previous => ({ ...previous, pollError: error }))
+      }
+      inFlight = false
+      if (!stopped && !document.hidden) timer = setTimeout(poll, refreshRequested ? 0 : POLL_INTERVAL_MS)
+      refreshRequested = false
+    }
+    const onVisibilityChange = () => document.hidden || poll()
+    document.addEventListener('visibilitychange', onVisibilityChange)
+    refresh.current = poll
+    poll()
+    return () => {
+      stopped = true
+      clearTimeout(timer)
+      document.removeEventListener('visibilitychange', onVisibilityChange)
+    }
+  }, [route.view, route.name])
+  return [state, () => refresh.current()]
+}
+
+const Logo = () => html`<svg class="logo" viewBox="0 0 26 26" aria-hidden="true">
+  <path d="M7 7 19 9 17 20 6 17Z" />
+  <circle cx="7" cy="7" r="3.4" /><circle cx="19" cy="9" r="3.4" />
+  <circle cx="17" cy="20" r="3.4" /><circle cx="6" cy="17" r="3.4" />
+</svg>`
+
+const NAVIGATION_ICONS = {
+  overview: 'M4 11 12 4l8 7v9h-5v-6H9v6H4Z',
+  members: 'M9 11a3.5 3.5 0 1 0 0-7 3.5 3.5 0 0 0 0 7Zm-6 9c0-4 2.5-6 6-6s6 2 6 6Z'
+    + 'M16 11a3 3 0 1 0-1-5.8M17 14c2.6.5 4 2.5 4 6h-3',
+  settings: 'M4 5h16v11H4ZM9 20h6M12 16v4',
+  deploy: 'M12 5v14M5 12h14',
+}
+
+function App() {
+  const [route, setRoute] = useState(parseRoute)
+  const main = useRef(null)
+  const [state, refresh] = usePolling(route)
+  useEffect(() => {
+    const onHashChange = () => { setRoute(parseRoute()); main.current?.focus(); scrollTo(0, 0) }
+    addEventListener('hashchange', onHashChange)
+    return () => removeEventListener('hashchange', onHashChange)
+  }, [])
+  const { status, pollError } = state
+  const group = status?.node.group_name || 'colla'
+  const { component } = VIEWS[route.view] || {}
+  const title = route.name || texts.views[route.view] || ''
+  useEffect(() => {
+    document.title = route.view === 'overview' ? group : `${title} · ${group}`
+  }, [group, title])
+  // Right after navigation, `state` still holds the data of the previous route.
+  const isLoaded = status && state.route.view === route.view && state.route.name === route.name
+  const skipToContent = event => { event.preventDefault(); main.current?.focus() }
+  return html`
+    <a class="skip" href="#main" onClick=${skipToContent}>${texts.skip}</a>
+    <header>
+      <a class="group" href="#/"><${Logo} /><b>${group}</b></a>
+      <nav aria-label=${texts.navigation}>
+        ${Object.entries(texts.views).map(([view, label]) => html`
+          <a key=${view} href=${view === 'overview' ? '#/' : `#/${view}`}
+            aria-current=${route.view === view ? 'page' : undefined}>
+            <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${NAVIGATION_ICONS[view]} /></svg>${label}
+          </a>`)}
+      </nav>
+    </header>
+    <main id="main" tabindex="-1" ref=${main}>
+      <${ErrorNotice} error=${pollError?.code === 'unreachable' ? texts.nodeStopped : pollError} />
+      ${!component ? html`<h1>${texts.notFound}</h1>`
+        : isLoaded ? html`
+          <${component} key=${route.view + route.name} ...${state} name=${route.name} refresh=${refresh} />`
+        : !pollError && html`<p class="muted" role="status">${texts.loading}</p>`}
+    </main>`
+}
+
+render(html`<${App} />`, document.body)

@@ -1,0 +1,141 @@
+// The Deploy view: uploads a dropped directory or files to the local node and deploys them as a service.
+
+import { encode, request } from './api.js'
+import {
+  AppCatalog, InstallOptions, InstallResult, NameField, readInstallForm, slugify, SubmitButtons,
+  VariableFields,
+} from './app-catalog.js'
+import { ErrorNotice, handleSubmit, serviceHref, useAction } from './components.js'
+import { formatSize, texts } from './texts.js'
+import { html, useRef, useState } from './vendor/preact-htm.js'
+
+const labels = texts.deploy
+const PARALLEL_UPLOADS = 4
+
+/** List all files of a drop event recursively, as `{path, file}`. */
+async function listDroppedFiles(dataTransfer) {
+  const entries = [...dataTransfer.items].map(item => item.webkitGetAsEntry?.()).filter(Boolean)
+  const files = []
+  const walk = async entry => {
+    if (entry.isFile) {
+      const file = await new Promise((resolve, reject) => entry.file(resolve, reject))
+      files.push({ path: entry.fullPath.replace(/^\//, ''), file })
+      return
+    }
+    // `readEntries` returns the entries in batches, and an empty batch at the end.
+    const reader = entry.createReader()
+    const readBatch = () => new Promise((resolve, reject) => reader.readEntries(resolve, reject))
+    for (let batch; (batch = await readBatch()).length;) {
+      for (const child of batch) await walk(child)
+    }
+  }
+  for (const entry of entries) await walk(entry)
+  return files
+}
+
+const listChosenFiles = input =>
+  [...input.files].map(file => ({ path: file.webkitRelativePath || file.name, file }))
+
+/** Suggest a service name: the name of the only directory, or of the only file without its extension. */
+function suggestName(files) {
+  const roots = [...new Set(files.map(({ path }) => path.split('/')[0]))]
+  if (roots.length > 1) return 'files'
+  return slugify(files[0].path.includes('/') ? roots[0] : roots[0].replace(/\.[^.]*$/, ''))
+}
+
+const isCompose = files => files.some(({ path }) => /^([^/]+\/)?(docker-)?compose\.ya?ml$/.test(path))
+  || (files.length === 1 && /\.ya?ml$/.test(files[0].path))
+
+/** Extract the variables from a `values_missing` error, which has one `- NAME: description` line for each. */
+const parseMissingVariables = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)]
+  .map(([, name, description]) => ({ name, description, required: true }))
+
+/** Upload the files and return the upload's ID. `onProgress` receives a percentage. */
+async function upload(files, onProgress) {
+  const id = crypto.randomUUID()
+  // Each file counts one extra byte, so that empty files also advance the progress bar.
+  const total = files.reduce((sum, { file }) => sum + file.size + 1, 0)
+  const queue = [...files]
+  let sent = 0
+  const work = async () => {
+    for (let next; (next = queue.shift());) {
+      await request('PUT', `uploads/${id}/${next.path.split('/').map(encode).join('/')}`, next.file)
+      sent += next.file.size + 1
+      onProgress(Math.floor(100 * sent / total))
+    }
+  }
+  await Promise.all(Array.from({ length: PARALLEL_UPLOADS }, work))
+  return id
+}
+
+export function DeployView({ status, refresh }) {
+  const [files, setFiles] = useState(null)
+  const [name, setName] = useState('')
+  const [percent, setPercent] = useState(null)
+  const [variables, setVariables] = useState([])
+  const [deploy, busy, error, result, resetAction] = useAction(async (form, replace = false) => {
+    setPercent(0)
+    const id = await upload(files, setPercent)
+    return request('POST', `uploads/${id}`, { name, replace, ...readInstallForm(form) }).catch(failure => {
+      if (failure.code === 'values_missing') setVariables([...variables, ...parseMissingVariables(failure)])
+      throw failure
+    })
+  }, refresh)
+  const reset = () => { resetAction(); setFiles(null); setVariables([]) }
+  if (result?.generated) return html`<${InstallResult} ...${{ result, status }} />`
+  if (result && files) {
+    const url = status.services.find(service => service.name === result.name)?.url
+    return html`<h1><em class="good">${labels.deployed(result.name)}</em></h1>
+      <p class="buttons">
+        <a class="button primary" href=${serviceHref(result.name)}>${labels.viewService}</a>
+        <button type="button" onClick=${reset}>${labels.deployAnother}</button>
+      </p>
+      <p class="muted">${url && html`<a href=${url} target="_blank" rel="noopener">${url}</a>`}</p>`
+  }
+  const isUploading = percent < 100
+  return html`
+    <h1><em>${labels.title}</em> ${labels.subtitle}</h1>
+    <${ErrorNotice} error=${error} />
+    ${!files ? html`
+      <${DropZone} onFiles=${found => { setFiles(found); setName(suggestName(found)) }} />
+      <${AppCatalog} />` : html`
+      <form class="card deploy-form" onSubmit=${handleSubmit(deploy)}>
+        <p>${labels.files(files.length, formatSize(files.reduce((sum, { file }) => sum + file.size, 0)))}</p>
+        <${NameField} ...${{ name, setName, busy }} />
+        <p class="muted">${labels.url} http://${slugify(name) || '…'}.localhost:${location.port}/</p>
+        ${isCompose(files) && html`<${VariableFields} variables=${variables} /><${InstallOptions} />`}
+        ${busy ? html`
+          <p role="status">${isUploading ? labels.uploading(percent) : labels.replicating}</p>
+          <progress max="100" value=${isUploading ? percent : undefined}></progress>` : html`
+          <${SubmitButtons} label=${labels.submit} submit=${deploy} ...${{ name, error }}>
+            <button type="button" onClick=${reset}>${texts.cancel}</button>
+          <//>`}
+      </form>`}`
+}
+
+/** A drop target with file pickers. Calls `onFiles` with a non-empty array of `{path, file}`. */
+function DropZone({ onFiles }) {
+  const [isHovering, setHovering] = useState(false)
+  const [wasEmpty, setEmpty] = useState(false)
+  const directoryInput = useRef(null), fileInput = useRef(null)
+  const accept = files => files.length ? onFiles(files) : setEmpty(true)
+  const onChange = event => accept(listChosenFiles(event.target))
+  const onDrop = async event => {
+    event.preventDefault()
+    setHovering(false)
+    accept(await listDroppedFiles(event.dataTransfer))
+  }
+  return html`<div class=${`drop-zone ${isHovering ? 'hovering' : ''}`} onDrop=${onDrop}
+    onDragOver=${event => { event.preventDefault(); setHovering(true) }}
+    onDragLeave=${() => setHovering(false)}>
+    <svg viewBox="0 0 48 48" aria-hidden="true"><path d="M24 8v22M14 21l10 10 10-10M8 38h32" /></svg>
+    <p>${isHovering ? labels.release : wasEmpty ? labels.noFiles : labels.dropHint}</p>
+    <div class="buttons">
+      <button type="button" class="primary"
+        onClick=${() => directoryInput.current.click()}>${labels.chooseDirectory}</button>
+      <button type="button" onClick=${() => fileInput.current.click()}>${labels.chooseFiles}</button>
+    </div>
+    <input ref=${directoryInput} type="file" webkitdirectory hidden onChange=${onChange} />
+    <input ref=${fileInput} type="file" multiple hidden onChange=${onChange} />
+  </div>`
+}

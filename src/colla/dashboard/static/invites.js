@@ -1,0 +1,90 @@
+// Invites: creating and revoking them, and entering the connect-back code of a node that cannot reach us.
+
+import { encode, request } from './api.js'
+import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
+import { formatLongDateTime, texts } from './texts.js'
+import { html, useState } from './vendor/preact-htm.js'
+
+const labels = texts.invites
+
+export function Invites({ invites, refresh }) {
+  const open = invites.filter(invite => invite.status === 'open')
+  return html`<div class="row">
+    <${InviteForm} refresh=${refresh} />
+    <div>
+      ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
+      <${ConnectBackForm} refresh=${refresh} />
+    </div>
+  </div>`
+}
+
+function InviteForm({ refresh }) {
+  const [invitee, setInvitee] = useState('member')
+  const [copied, setCopied] = useState(false)
+  const [create, busy, error, invite] = useAction(async () => {
+    setCopied(false)
+    const role = invitee === 'guest' ? 'guest' : 'member'
+    const response = await request('POST', 'invites', { own_node: invitee === 'ownNode', role })
+    // Join tokens are case-insensitive, and upper case gives a smaller QR code (alphanumeric mode).
+    const qr = await request('POST', 'qr', { text: response.join_token.toUpperCase() })
+    const command = response.install?.command || `echo ${response.join_token} | colla join`
+    return { ...response, qr, command }
+  }, refresh)
+  const copy = async () => { await navigator.clipboard.writeText(invite.command); setCopied(true) }
+  return html`<${Card} title=${labels.formTitle} id="invite">
+    <form onSubmit=${handleSubmit(create)}>
+      ${Object.entries(labels.invitees).map(([key, label]) => html`<label key=${key} class="choice">
+        <input type="radio" name="invitee" checked=${invitee === key} onChange=${() => setInvitee(key)} />
+        ${label}
+      </label>`)}
+      <button class="primary" disabled=${busy}>${labels.create}</button>
+    </form>
+    <${ErrorNotice} error=${error} />
+    ${invite?.connectivity_warning && html`<p class="notice">${invite.connectivity_warning}</p>`}
+    ${invite && html`<div class="credential" role="status">
+      <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
+      <div>
+        <b>${labels.created}</b>
+        <code tabindex="0">${invite.command}</code>
+        <button type="button" onClick=${copy}>${copied ? labels.copied : labels.copy}</button>
+        <p class="muted">${invite.install?.command ? labels.installHint(invite.install) : labels.joinHint}</p>
+        <p class="muted">${labels.expiry(formatLongDateTime(invite.expires_at_s))}</p>
+      </div>
+    </div>`}
+  <//>`
+}
+
+function InviteList({ invites, refresh }) {
+  const [revoke, busy, error] = useAction(id => request('DELETE', `invites/${encode(id)}`), refresh)
+  return html`<${Card} title=${labels.listTitle}>
+    <${ErrorNotice} error=${error} />
+    <ul class="list">${invites.map(invite => html`<li key=${invite.id}>
+      <span>
+        ${labels.audience(invite)}
+        <small>${labels.summary(invite.inviter, formatLongDateTime(invite.expires_at_s))}</small>
+      </span>
+      <button type="button" disabled=${busy} onClick=${() => revoke(invite.id)}>${texts.revoke}</button>
+    </li>`)}</ul>
+  <//>`
+}
+
+function ConnectBackForm({ refresh }) {
+  const { connectBack } = texts
+  const [connect, busy, error, joined] = useAction(async form => {
+    const response = await request('POST', 'connect-back', { code: form.elements.code.value })
+    form.reset()
+    return response
+  }, refresh)
+  return html`<${Card} title=${connectBack.title} id="connect-back">
+    <form onSubmit=${handleSubmit(connect)}>
+      <p class="muted">${connectBack.hint}</p>
+      <label>
+        ${connectBack.label}
+        <input name="code" required autocomplete="off" placeholder="colla node connect …" />
+      </label>
+      <button disabled=${busy}>${connectBack.connect}</button>
+    </form>
+    <${ErrorNotice} error=${error} />
+    <p aria-live="polite">${busy ? connectBack.connecting : joined && connectBack.joined(joined.node)}</p>
+  <//>`
+}

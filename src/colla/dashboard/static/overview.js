@@ -1,0 +1,197 @@
+// The Overview: the group's health in one sentence, a live diagram of its nodes, and the failure forecast.
+
+import { encode, request } from './api.js'
+import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref } from './components.js'
+import { formatTime, texts } from './texts.js'
+import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
+import { Trash, useVolumes } from './volume.js'
+
+const labels = texts.overview
+const ACTIVITY_SHOWN = 6
+const ANIMATION = { duration: 700, easing: 'cubic-bezier(.3,.9,.3,1)' }
+
+const namesOf = items => items.map(item => item.name)
+const countMembers = nodes => new Set(nodes.map(node => node.member)).size
+
+const acceptsReplicas = node => isUp(node) && !node.paused && !node.draining
+  && node.agents.includes('executor') && node.cpus > 0
+
+/** Return the names of the nodes that store the service's volume but do not run the service. */
+const standbyNodes = (service, volumes) => (volumes[service.name]?.replicas || [])
+  .filter(replica => replica.has_data && replica.role !== 'former')
+  .map(replica => replica.node)
+  .filter(node => !runningNodes(service).includes(node))
+
+/** Summarize the group's health as `[severity, headline, detail]`. The severity is a CSS class. */
+function assessHealth({ nodes, services }, volumes) {
+  const active = services.filter(service => service.active)
+  const down = active.filter(service => !service.locations.length)
+  if (!active.length) return ['', ...labels.noServices]
+  if (down.length && down.every(service => service.secrets_missing.length)) {
+    return ['warn', ...labels.secretsMissing(namesOf(down))]
+  }
+  if (down.length) return ['bad', ...labels.down(namesOf(down))]
+  if (nodes.filter(isUp).length === 1) return ['good', labels.healthy, labels.singleNode]
+  // Make no claim about redundancy until the status of every volume is known.
+  if (active.some(service => service.specification.volume && !volumes[service.name]?.replicas)) {
+    return ['good', labels.healthy, '']
+  }
+  const atRisk = active.filter(service => service.specification.volume
+    ? volumes[service.name].replicas.some(replica => replica.critical)
+    : runningNodes(service).length < 2)
+  return ['good', labels.healthy, atRisk.length ? labels.notRedundant(namesOf(atRisk)) : labels.redundant]
+}
+
+function describeUsage({ nodes, services }, volumes) {
+  const running = services.filter(service => service.active && service.locations.length)
+  if (!running.length) {
+    const online = nodes.filter(isUp)
+    return labels.nodesOnline(online.length, countMembers(online))
+  }
+  const inUse = running.flatMap(service => [...runningNodes(service), ...standbyNodes(service, volumes)])
+  const used = nodes.filter(node => inUse.includes(node.name))
+  return labels.usage(namesOf(running), used.length, countMembers(used))
+}
+
+/**
+ * Animate the service chips when `placement` changes (the FLIP technique). A chip's key is `SERVICE@NODE`.
+ * A new chip starts at a previous chip of the same service, preferably one that has disappeared.
+ */
+function useChipAnimation(diagram, placement) {
+  const previous = useRef({})
+  useLayoutEffect(() => {
+    const positions = {}
+    const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)').matches
+    const chips = [...diagram.current.querySelectorAll('[data-chip]')]
+    const remains = key => chips.some(chip => chip.dataset.chip === key)
+    const serviceOf = key => key.split('@')[0]
+    const origins = Object.entries(previous.current).sort(([a], [b]) => remains(a) - remains(b))
+    for (const chip of chips) {
+      for (const animation of chip.getAnimations()) animation.finish()
+      const key = chip.dataset.chip
+      const { x, y } = chip.getBoundingClientRect()
+      positions[key] = { x: x + scrollX, y: y + scrollY }
+      const from = previous.current[key] || origins.find(([old]) => serviceOf(old) === serviceOf(key))?.[1]
+      if (!from || reducedMotion) continue
+      const dx = from.x - positions[key].x, dy = from.y - positions[key].y
+      if (Math.abs(dx) + Math.abs(dy) < 2) continue
+      chip.animate([{ transform: `translate(${dx}px, ${dy}px)` }, { transform: 'none' }], ANIMATION)
+    }
+    previous.current = positions
+  }, [placement])
+}
+
+/**
+ * Fetch what would happen if a node failed, and fetch it again whenever `status` changes.
+ * Returns `{forecasts}` (one per affected service), `{error}`, or `{}` before the first response.
+ */
+function useForecast(nodeName, status) {
+  const [state, setState] = useState({})
+  const pending = useRef('')
+  useEffect(() => {
+    if (pending.current === nodeName) return
+    pending.current = nodeName
+    if (!nodeName) return
+    request('GET', `nodes/${encode(nodeName)}/what-if`)
+      .then(forecasts => ({ forecasts }), error => ({ error }))
+      .then(result => {
+        if (pending.current !== nodeName) return
+        pending.current = ''
+        setState({ nodeName, ...result })
+      })
+  }, [nodeName, status])
+  useEffect(() => setState({}), [nodeName])
+  return state.nodeName === nodeName ? state : {}
+}
+
+export function Overview({ status, activity, trash, refresh }) {
+  const diagram = useRef(null)
+  const [clicked, select] = useState('')
+  const active = status.services.filter(service => service.active)
+  const volumes = useVolumes(active, status)
+  const [severity, headline, detail] = assessHealth(status, volumes)
+  const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
+  // If the selected node really fails, the diagram drops the forecast and shows the actual state.
+  const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
+  useEffect(() => { if (clicked && !selected) select('') }, [clicked, selected])
+  const { forecasts, error } = useForecast(selected, status)
+  useChipAnimation(diagram, JSON.stringify([forecasts, active.map(runningNodes)]))
+  const renderNode = node => {
+    const isSelected = selected === node.name
+    const running = active.filter(service => runningNodes(service).includes(node.name))
+    const standbys = active.filter(service => standbyNodes(service, volumes).includes(node.name))
+    return html`<${NodeTile} key=${node.node} ...${{ node, isSelected, select }}
+      running=${forecasts && isSelected ? [] : running}
+      standbys=${isSelected || !isUp(node) ? [] : standbys}
+      incoming=${(forecasts || []).filter(forecast => forecast.candidate_nodes.includes(node.name))} />`
+  }
+  return html`
+    <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
+    <p class="subtitle">${describeUsage(status, volumes)}</p>
+    <section class="nodes" ref=${diagram} aria-label=${labels.diagram}
+      onKeyDown=${event => event.key === 'Escape' && select('')}>${nodes.map(renderNode)}</section>
+    <div role="status">
+      ${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}
+      <${ErrorNotice} error=${error} />
+    </div>
+    <div class="row">
+      <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
+      <${Card} title=${labels.nextSteps}><div class="buttons">
+        <a class="button primary" href="#/members">${labels.invite}</a>
+        <a class="button" href="#/deploy">${labels.deploy}</a>
+      </div><//>
+    </div>
+    <${Trash} ...${{ trash, refresh }} />`
+}
+
+function forecastSeverity({ remaining_nodes, blocked_by, capacity_contended }) {
+  if (remaining_nodes.length) return blocked_by || capacity_contended ? 'warn' : 'good'
+  return blocked_by && blocked_by !== 'no_response' ? 'bad' : 'warn'
+}
+
+function Forecast({ nodeName, forecasts }) {
+  const card = useRef(null)
+  useEffect(() => { card.current.scrollIntoView({ block: 'nearest' }) }, [nodeName])
+  return html`<section class="card forecast" ref=${card}>
+    <h2>${texts.forecast.title(nodeName)}</h2>
+    ${!forecasts.length ? texts.forecast.empty : html`<ul>${forecasts.map(forecast => html`
+      <li key=${forecast.service}>
+        <b class=${forecastSeverity(forecast)}>${forecast.service}</b> ${texts.forecast.outcome(forecast)}
+      </li>`)}</ul>`}
+  </section>`
+}
+
+/** One node of the diagram. `incoming` holds the forecasts that name it as a candidate. */
+function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
+  const isEmpty = !running.length && !standbys.length && !incoming.length
+  const emptyLabel = acceptsReplicas(node) ? labels.idle : labels.notContributing
+  const caption = isSelected ? texts.forecast.assumedDown : describeNodeStatus(node) || isEmpty && emptyLabel
+  const isImpaired = node.status === 'suspected' || node.paused || node.draining
+  const severity = !isUp(node) || isSelected ? '' : isImpaired ? 'warn' : 'good'
+  const action = isSelected ? texts.forecast.close : texts.forecast.open
+  const isCertain = forecast => forecast.candidate_nodes.length === 1 && !forecast.capacity_contended
+  return html`
+    <article class=${`node ${isSelected || node.status !== 'online' ? 'down' : ''}`} aria-label=${node.name}>
+      <div class="screen">
+        ${running.map(service => html`<a key=${service.id} class="chip" href=${serviceHref(service.name)}
+          data-chip=${`${service.name}@${node.name}`}>${service.name}</a>`)}
+        ${incoming.map(forecast => html`
+          <span key=${forecast.service} class="chip incoming" data-chip=${`${forecast.service}@${node.name}`}>
+            ${forecast.service} <small>${texts.forecast.takesOver(isCertain(forecast))}</small>
+          </span>`)}
+        ${standbys.map(service => html`<a key=${`standby ${service.id}`} class="chip standby"
+          href=${serviceHref(service.name)}>${labels.standby(service.name)}</a>`)}
+        ${caption && html`<span class="caption">${caption}</span>`}
+      </div>
+      <h2><i class=${`dot ${severity}`}></i>${node.name}</h2>
+      <small>${node.member}${node.me ? ` · ${texts.thisNode}` : ''}</small>
+      <button type="button" class="what-if" disabled=${node.status !== 'online'}
+        aria-label=${`${node.name}: ${action}`}
+        onClick=${() => select(isSelected ? '' : node.name)}>${action}</button>
+    </article>`
+}
+
+const Activity = ({ entries }) => entries.length
+  ? html`<dl class="activity">${entries.slice(0, ACTIVITY_SHOWN).map(({ at_s, text }) => html`
+      <div key=${at_s + text}><dt>${formatTime(at_s)}</dt><dd>${text}</dd></div>`)}</dl>`
+  : html`<p class="muted">${labels.noActivity}</p>`

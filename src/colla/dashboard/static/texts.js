@@ -1,0 +1,394 @@
+// All user-visible text and its formatting. Keeping it in one file makes translation possible.
+
+const DAY_MS = 86_400_000
+const CLOCK = { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' }
+const SECONDS = { second: '2-digit' }
+
+const list = (items, conjunction = 'and') =>
+  items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} ${conjunction} ${items.at(-1)}`
+const count = (number, noun) => `${number} ${noun}${number === 1 ? '' : 's'}`
+const isOrAre = number => number === 1 ? 'is' : 'are'
+
+export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1)
+
+/** Prepare a message from the API for display: remove its backticks and end it with a period. */
+export const toSentence = text => `${text.replaceAll('`', '').replace(/[.!?]$/, '')}.`
+
+export function formatSize(bytes) {
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
+  let unit = 0
+  for (; bytes >= 1024 && unit < units.length - 1; unit++) bytes /= 1024
+  return `${bytes >= 10 || unit === 0 ? Math.round(bytes) : Math.round(bytes * 10) / 10} ${units[unit]}`
+}
+
+/** Format a past Unix time briefly: the time of day if it is today, otherwise the day. Zero gives ''. */
+export function formatTime(at_s, withSeconds = false) {
+  if (!at_s) return ''
+  const date = new Date(at_s * 1000), now = new Date()
+  if (date.toDateString() === now.toDateString()) {
+    return date.toLocaleTimeString([], { ...CLOCK, ...withSeconds && SECONDS })
+  }
+  const isRecent = now - date < 6 * DAY_MS
+  return date.toLocaleDateString([], isRecent ? { weekday: 'short' } : { day: 'numeric', month: 'short' })
+}
+
+export const formatDate = at_s => new Date(at_s * 1000).toLocaleDateString([], { dateStyle: 'long' })
+
+export const formatDateTime = (at_s, withSeconds = false) => new Date(at_s * 1000).toLocaleString(
+  [], { weekday: 'short', day: 'numeric', month: 'short', ...CLOCK, ...withSeconds && SECONDS })
+
+export const formatLongDateTime = at_s => new Date(at_s * 1000)
+  .toLocaleString([], { weekday: 'long', day: 'numeric', month: 'long', ...CLOCK })
+
+const formatLag = seconds => seconds < 120 ? `${Math.round(seconds)} s` : `${Math.round(seconds / 60)} min`
+
+// The keys of these two tables are the values of `blocked_by` and `data_loss` in a failure forecast.
+const BLOCKED_BY = {
+  capacity: 'No other node can run it.',
+  files: 'No other online node has its files.',
+  secrets: 'No other node has its secrets.',
+  master: 'No other node is allowed to manage it.',
+  data: 'No other online node has its volume.',
+  quorum: 'Its volume would lose quorum until a node returns or the owner forces a failover.',
+}
+const DATA_LOSS = {
+  none: 'No acknowledged writes are lost.',
+  last_writes: 'The most recent writes may be lost.',
+  replication_lag: 'The standbys are behind, so writes that they have not received are lost.',
+}
+
+/** Describe what would happen to one service. The text continues a sentence that starts with its name. */
+function describeOutcome({ remaining_nodes, candidate_nodes, blocked_by, capacity_contended, data_loss }) {
+  if (blocked_by === 'no_response') return 'has no forecast, because its master did not respond.'
+  const caveat = capacity_contended ? ', unless other services use up the capacity first' : ''
+  const target = `on ${list([...candidate_nodes].sort(), 'or')}${caveat}`
+  const blocker = BLOCKED_BY[blocked_by], loss = DATA_LOSS[data_loss]
+  if (remaining_nodes.length) {
+    const replacement = candidate_nodes.length ? `A new replica starts ${target}.` : ''
+    return `keeps running on ${list(remaining_nodes)}. ${blocker || loss || replacement}`
+  }
+  if (blocker) return `goes down. ${blocker}`
+  if (loss) return `is unavailable for a few seconds, then fails over and runs ${target}. ${loss}`
+  if (candidate_nodes.length) return `is briefly unavailable, then restarts ${target}.`
+  return 'is unavailable until the replica that is already starting becomes ready.'
+}
+
+export const texts = {
+  views: { overview: 'Overview', members: 'Members', settings: 'Settings', deploy: 'Deploy' },
+  navigation: 'Main navigation',
+  skip: 'Skip to content',
+  loading: 'Loading…',
+  cancel: 'Cancel',
+  revoke: 'Revoke',
+  scaleUp: 'Add a replica',
+  scaleDown: 'Remove a replica',
+  thisNode: 'this node',
+  cores: cpus => count(cpus, 'core'),
+  notFound: 'Page not found.',
+  unreachable: 'The local node is not responding. Check that it is running with “colla status”.',
+  unexpectedResponse: status => `The node sent an unexpected response (HTTP ${status}). Reload the page.`,
+  nodeStopped: {
+    message: 'The local node is not running.',
+    hint: 'Services on other nodes keep running. Start it with “colla up”, and the dashboard will reconnect.',
+  },
+  nodeStatus: {
+    offline: since => since ? `offline since ${since}` : 'offline',
+    shutDown: 'shut down',
+    suspected: 'not responding',
+    paused: 'paused',
+    draining: 'draining',
+  },
+  overview: {
+    diagram: 'Nodes and the services that run on them',
+    noServices: ['Your group is ready.', 'No services are running yet.'],
+    down: names => [`${list(names)} ${isOrAre(names.length)} down.`, 'colla is trying to recover.'],
+    secretsMissing: names => [`${list(names)} cannot start.`, 'A required secret is not set.'],
+    healthy: 'All services are running.',
+    singleNode: 'They depend on this node staying online.',
+    redundant: 'They can survive a node failure.',
+    notRedundant: names => `${names.length === 1 ? `${names[0]} depends` : `${names.length} services depend`}`
+      + ' on a single node.',
+    usage: (services, nodes, members) => {
+      const names = services.length > 4 ? [...services.slice(0, 3), `${services.length - 3} more`] : services
+      const verb = services.length === 1 ? 'uses' : 'use'
+      return `${list(names)} ${verb} ${count(nodes, 'node')} owned by ${count(members, 'member')}.`
+    },
+    nodesOnline: (nodes, members) =>
+      `${count(nodes, 'node')} owned by ${count(members, 'member')} ${isOrAre(nodes)} online.`,
+    standby: service => `${service} (standby)`,
+    idle: 'idle',
+    notContributing: 'not contributing',
+    activity: 'Recent activity',
+    noActivity: 'No activity yet.',
+    nextSteps: 'Next steps',
+    invite: 'Invite someone',
+    deploy: 'Deploy a service',
+  },
+  forecast: {
+    open: 'What if it fails?',
+    close: 'Close forecast',
+    assumedDown: 'assumed offline',
+    takesOver: isCertain => isCertain ? 'takes over' : 'may take over',
+    title: node => `If ${node} failed now`,
+    empty: 'No service would be affected.',
+    outcome: describeOutcome,
+  },
+  activity: {
+    offline: node => `${node} went offline.`,
+    shutDown: node => `${node} was shut down.`,
+    backOnline: node => `${node} is back online.`,
+    running: (service, nodes) => `${service} is running on ${list(nodes)}.`,
+    repaired: service => `${service} has all its replicas again.`,
+    degraded: service => `${service} has fewer replicas than desired.`,
+  },
+  service: {
+    running: nodes => `Running on ${list(nodes)}.`,
+    runningOnly: node => `Running on ${node} only.`,
+    down: 'Not running.',
+    stopped: 'Stopped.',
+    waitingForSecrets: 'Waiting for secrets.',
+    notFound: service => `There is no service named ${service}.`,
+    toOverview: 'Back to the overview',
+    open: 'Open',
+    replicas: 'Replicas',
+    desired: replicas => `Desired replicas: ${replicas}`,
+    placement: {
+      running: 'running',
+      spare: 'running as a spare',
+      unresponsive: 'not responding',
+      chosen: 'starting',
+      candidate: 'can take over',
+      refused: 'refused',
+      ineligible: 'not eligible',
+    },
+    problems: 'Problems',
+    degraded: (running, desired) => `Replicas running: ${running} of ${desired}.`,
+    resume: 'Resume this node',
+    contributeMore: 'Contribute more resources',
+    addNode: 'Invite another node',
+    scaleTo: replicas => `Scale down to ${count(replicas, 'replica')}`,
+    secrets: 'This service needs the following secrets.',
+    secretsHint: 'Secrets are stored encrypted. Nodes receive them when they are chosen to run the service.',
+    save: 'Save',
+    orphaned: owner => `The owner, ${owner}, is no longer a member. The service needs a new owner to run.`,
+    takeOwnership: 'Take ownership',
+    logs: 'Logs',
+    noLogs: 'No log output yet.',
+    details: 'Details',
+    owner: 'Owner',
+    type: 'Type',
+    types: { static: 'Static site', process: 'Process', wasm: 'WebAssembly', container: 'Container' },
+    size: 'Size',
+    version: 'Version',
+    access: 'Access',
+    public: 'Public, through any gateway that a member exposes',
+    private: 'Members only',
+    readOnly: owner => `Only ${owner} and administrators can change this service.`,
+    start: 'Start',
+    stop: 'Stop',
+    confirmStop: 'Stop all replicas? You can start the service again later.',
+    remove: 'Remove',
+    confirmRemove: service => `Remove ${service} permanently? This cannot be undone.`,
+    confirmTrash: service => `Remove ${service}? The service and its volume stay in the trash for 30 days.`,
+  },
+  volume: {
+    title: 'Volume',
+    size: size => `The volume holds ${size}.`,
+    status: {
+      primary: 'primary',
+      upToDate: 'standby, up to date',
+      lagging: (writes, seconds) =>
+        `standby, ${count(writes, 'write')} behind${seconds < 1 ? '' : ` (${formatLag(seconds)})`}`,
+      witness: 'witness (votes, but stores no data)',
+      empty: 'no data yet',
+      asOf: time => `has data as of ${time}`,
+      offline: 'offline',
+    },
+    consistency: {
+      consistent: 'A write is acknowledged only after a quorum of these nodes has stored it.',
+      available: 'It stays writable during a network partition, but a failover can lose the latest writes.',
+    },
+    desired: replicas => `Desired volume replicas: ${replicas}`,
+    failover: node => `Force failover to ${node}`,
+    confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
+      + `${list(offline)} will be missing. They are kept as a branch if their node returns. Continue?`,
+  },
+  snapshots: {
+    title: 'Snapshots',
+    retention: 'While the data changes, colla keeps hourly snapshots for a day, daily snapshots for a week, '
+      + 'and weekly snapshots for four weeks.',
+    triggers: {
+      hourly: 'hourly',
+      manual: 'manual',
+      update: 'before an update',
+      restore: 'before a restore',
+      import: 'before a restore that changed secrets',
+    },
+    showOlder: 'Show older snapshots',
+    busy: 'Working…',
+    clone: 'Clone',
+    cloned: 'The clone runs as a separate service. Remove it when you are done.',
+    restore: 'Restore',
+    confirmRestore: time => `Restore the volume to ${time}? The current data is kept, so you can undo this.`,
+    restored: time => `The volume was restored to ${time}.`,
+    undo: 'Undo',
+    undone: 'The restore was undone.',
+    branches: 'Branches',
+    branchesHint: 'A branch holds data that was replaced by a restore or a failover.',
+    branch: ({ reason, nodes, expires_at_s }) =>
+      `${reason} · on ${list(nodes)}${expires_at_s ? ` until ${formatDateTime(expires_at_s)}` : ''}`,
+    delete: 'Delete',
+    confirmDelete: 'Delete this branch permanently?',
+  },
+  trash: {
+    title: 'Trash',
+    summary: (owner, time) => `Owned by ${owner}, kept until ${time}`,
+    restore: 'Restore',
+    purge: 'Delete permanently',
+    confirmPurge: service => `Delete ${service} with its volume and all snapshots? This cannot be undone.`,
+  },
+  members: {
+    title: (members, nodes) => `${count(members, 'member')}, ${count(nodes, 'node')}`,
+    onlyMember: 'You are the only member so far.',
+    table: 'Members and nodes',
+    columns: ['Node', 'Connection', 'Contribution'],
+    you: 'you',
+    roles: { administrator: 'administrator', guest: 'guest' },
+    direct: 'direct',
+    relayed: 'relayed',
+    notConnected: 'not connected',
+    roundTrip: ms => ms < 1 ? 'under 1 ms' : `${Math.round(ms)} ms`,
+    contribution: ({ cpus, memory_bytes, disk_bytes }) =>
+      `${count(cpus, 'core')}, ${formatSize(memory_bytes)} memory, ${formatSize(disk_bytes)} disk`,
+    noContribution: 'none',
+    runsOn: (service, node) => `${service} runs on ${node}`,
+    notRunning: 'not running on this node',
+  },
+  invites: {
+    formTitle: 'New invite',
+    invitees: {
+      member: 'A new member',
+      guest: 'A guest, who can only use services',
+      ownNode: 'Another node of my own',
+    },
+    create: 'Create invite',
+    created: 'Send this command. It lets one node join.',
+    qrCode: 'QR code of the join token',
+    copy: 'Copy',
+    copied: 'Copied',
+    expiry: time => `It expires on ${time}. Anyone who has it can join, so treat it like a password.`,
+    joinHint: 'Run it in a terminal on the other computer, which must have colla installed.',
+    installHint: ({ requirements, works_outside_lan }) => `It also installs colla (on ${requirements}).`
+      + (works_outside_lan ? '' : ' The download may work only on this LAN.')
+      + ' To send a file instead, run “colla invite --file”.',
+    listTitle: 'Open invites',
+    audience: ({ member, uses }) => member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
+    summary: (inviter, time) => `Created by ${inviter}, expires ${time}`,
+  },
+  connectBack: {
+    title: 'Connect-back code',
+    hint: 'If the invited node cannot reach this one, it prints a code. Enter it while that node is waiting.',
+    label: 'Code from the invited node',
+    connect: 'Connect',
+    connecting: 'Connecting…',
+    joined: node => `${node} has joined.`,
+  },
+  tokens: {
+    formTitle: 'New access token',
+    device: 'Device name',
+    example: 'my phone',
+    scope: 'Services',
+    allServices: 'All services',
+    lifetime: 'Expires after',
+    lifetimes: [[90, '3 months'], [1, '1 day'], [7, '1 week'], [365, '1 year']],
+    identityHint: 'A token lets a phone or another device use these services under your name.',
+    gatewayHint: 'Creating one opens this node’s gateway to the LAN, for token holders and public services.',
+    create: 'Create token',
+    qrCode: 'QR code of the access token',
+    scan: 'Scan this with a phone on the same network. It is shown only once.',
+    noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',
+    passwordHint: 'In an app such as a calendar, enter any user name and this password:',
+    listTitle: 'Access tokens',
+    summary: ({ services, member }, date) =>
+      `${list(services) || 'All services'}, expires ${date}, created by ${member}`,
+  },
+  settings: {
+    contributing: node => `${node} is contributing to the group.`,
+    notContributing: node => `${node} is not contributing.`,
+    paused: node => `${node} is paused.`,
+    draining: node => `${node} is draining.`,
+    subtitle: 'These settings apply to this node, and only you can change them.',
+    pause: 'Pause',
+    pauseHint: 'Replicas on this node stop immediately and restart on other nodes.',
+    resume: 'Resume',
+    resumeHint: 'This node accepts no replicas until you resume it.',
+    start: 'Start contributing',
+    startHint: 'This offers half of the CPU, a quarter of the memory and some disk. You can change it later.',
+    limits: 'Resource limits',
+    cpus: 'CPU',
+    memory: 'Memory',
+    disk: 'Disk',
+    share: (part, total) => `${part} of ${total}`,
+    workloads: 'Allowed workloads',
+    environments: {
+      static: 'Static sites', process: 'Processes', wasm: 'WebAssembly', container: 'Containers',
+    },
+    unavailable: 'not working on this node',
+    ownOnly: 'Run only my own services',
+    running: 'Running on this node',
+    nothingRunning: 'No services are running here.',
+    leave: 'Leave group',
+    leaveHint: 'Replicas move to other nodes first. This node’s data directory is archived, not deleted.',
+    confirmLeave: group => `Remove this node from ${group} permanently?`,
+    leaving: 'Replicas are moving to other nodes, and then this node leaves. You can close this page.',
+    leaveAnyway: 'Leave anyway',
+    left: 'This node has left the group.',
+  },
+  deploy: {
+    title: 'Deploy a service.',
+    subtitle: 'Your group keeps it running.',
+    dropHint: 'Drop a static site, a program, a Compose file, or any files that you want to share.',
+    release: 'Release to select these files.',
+    noFiles: 'That selection contains no files.',
+    chooseDirectory: 'Choose a directory',
+    chooseFiles: 'Choose files',
+    files: (files, size) => `${count(files, 'file')}, ${size}`,
+    name: 'Service name',
+    url: 'URL:',
+    submit: 'Deploy',
+    replace: service => `Replace ${service}`,
+    uploading: percent => `Uploading: ${percent}%`,
+    replicating: 'Copying to other nodes…',
+    deployed: service => `${service} is deployed.`,
+    viewService: 'View service',
+    deployAnother: 'Deploy another service',
+  },
+  appCatalog: {
+    title: 'App catalog',
+    search: 'Search apps',
+    summary: ({ memory_bytes, volumes }) =>
+      `${formatSize(memory_bytes)} memory${volumes.length ? ' · stateful' : ''}`,
+    unsupported: 'This app needs features that colla does not support.',
+    notFound: 'No matching app was found.',
+    empty: 'The app catalog is empty. Add a catalog in Coolify’s format to get started.',
+    showAll: apps => `Show all ${apps} apps`,
+    addSource: 'Add a catalog',
+    sourceUrl: 'Catalog URL',
+    submitSource: 'Add catalog',
+    documentation: 'Documentation',
+    requires: 'Requires',
+    requirements: memory => `About ${memory} of memory (estimated), on a node that runs containers`,
+    images: 'Images',
+    volumes: 'Volumes',
+    noVolumes: 'Only those that its images declare',
+    advanced: 'Advanced options',
+    internet: 'Allow Internet access (the app then runs only on nodes that permit it)',
+    memoryLimit: 'Memory in GiB (leave empty to use the estimate)',
+    install: 'Install',
+    starting: 'is starting…',
+    ready: 'is ready.',
+    failed: 'failed to start.',
+    generatedSecrets: 'Generated secrets',
+    generatedSecretsHint: service => `To see them again later, run “colla secret show ${service}”.`,
+  },
+}

@@ -1,0 +1,73 @@
+// Access tokens, which let phones and other devices use services without running a node.
+
+import { encode, request, updateContribution } from './api.js'
+import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
+import { formatDate, texts } from './texts.js'
+import { html } from './vendor/preact-htm.js'
+
+const labels = texts.tokens
+const ALL_SERVICES = '*'
+const DAY_S = 86_400
+
+export function AccessTokens({ status, me, tokens, refresh }) {
+  const valid = tokens.filter(token => token.status === 'valid')
+  return html`<div class="row">
+    <${TokenForm} ...${{ status, tokens, refresh }} />
+    ${valid.length > 0 && html`<${TokenList} tokens=${valid} ...${{ me, refresh }} />`}
+  </div>`
+}
+
+function TokenForm({ status, tokens, refresh }) {
+  const needsGateway = !status.node.contribution.gateway
+  const [create, busy, error, created] = useAction(async form => {
+    const fields = new FormData(form)
+    if (needsGateway) await updateContribution({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
+    const response = await request('POST', 'tokens', {
+      name: fields.get('device'),
+      services: fields.get('service') === ALL_SERVICES ? [] : [fields.get('service')],
+      ttl_s: fields.get('days') * DAY_S,
+    })
+    return { ...response, qr: response.link && await request('POST', 'qr', { text: response.link }) }
+  }, refresh)
+  const hasEnded = tokens.some(token => token.id === created?.token.id && token.status !== 'valid')
+  return html`<${Card} title=${labels.formTitle} id="new-token">
+    <form onSubmit=${handleSubmit(create)}>
+      <label>${labels.device}<input name="device" required maxlength="64" placeholder=${labels.example} />
+      </label>
+      <label>${labels.scope}<select name="service">
+        <option value=${ALL_SERVICES}>${labels.allServices}</option>
+        ${status.services.map(({ id, name }) => html`<option key=${id} value=${name}>${name}</option>`)}
+      </select></label>
+      <label>${labels.lifetime}<select name="days">
+        ${labels.lifetimes.map(([days, text]) => html`<option key=${days} value=${days}>${text}</option>`)}
+      </select></label>
+      <p class="muted">${labels.identityHint} ${needsGateway && labels.gatewayHint}</p>
+      <button disabled=${busy}>${labels.create}</button>
+    </form>
+    <${ErrorNotice} error=${error} />
+    ${created && !hasEnded && html`<div class="credential" role="status">
+      ${created.qr && html`<${QrCode} qr=${created.qr} label=${labels.qrCode} />`}
+      <div>
+        <b>${created.link ? labels.scan : labels.noGateway}</b>
+        ${created.link && html`<code tabindex="0">${created.link}</code>`}
+        <p class="muted">${labels.passwordHint}</p>
+        <code tabindex="0">${created.password}</code>
+        ${Object.entries(created.addresses).map(([service, url]) => html`
+          <p class="muted" key=${service}>${service}: ${url}</p>`)}
+      </div>
+    </div>`}
+  <//>`
+}
+
+function TokenList({ tokens, me, refresh }) {
+  const [revoke, busy, error] = useAction(id => request('DELETE', `tokens/${encode(id)}`), refresh)
+  const canRevoke = token => me?.name === token.member || me?.role === 'administrator'
+  return html`<${Card} title=${labels.listTitle} id="tokens">
+    <${ErrorNotice} error=${error} />
+    <ul class="list">${tokens.map(token => html`<li key=${token.id}>
+      <span>${token.name} <small>${labels.summary(token, formatDate(token.expires_at_s))}</small></span>
+      ${canRevoke(token) && html`<button type="button" disabled=${busy} onClick=${() => revoke(token.id)}
+        aria-label=${`${texts.revoke}: ${token.name}`}>${texts.revoke}</button>`}
+    </li>`)}</ul>
+  <//>`
+}

@@ -1,0 +1,156 @@
+// The volume of a stateful service: its volume replicas, snapshots and branches. Also the trash.
+
+import { encode, request, servicePath } from './api.js'
+import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, serviceHref, useAction } from './components.js'
+import { capitalize, formatDateTime, formatSize, texts, toSentence } from './texts.js'
+import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
+
+const VOLUME_REPLICAS_MAX = 7
+const SNAPSHOTS_SHOWN = 5
+
+/**
+ * Fetch the volume status of each stateful service whenever `status` changes.
+ * Returns an object that maps service names to responses or to `ApiError`s. These requests are separate
+ * from the main polling loop because they can be slow while a node is unreachable.
+ */
+export function useVolumes(services, status) {
+  const [volumes, setVolumes] = useState({})
+  const pending = useRef(new Set())
+  useEffect(() => {
+    for (const { name, specification } of services) {
+      if (!specification.volume || pending.current.has(name)) continue
+      pending.current.add(name)
+      request('GET', `${servicePath(name)}/volume`).catch(error => error).then(result => {
+        pending.current.delete(name)
+        setVolumes(previous => ({ ...previous, [name]: result }))
+      })
+    }
+  }, [status])
+  return volumes
+}
+
+export function Volume({ service, status, refresh }) {
+  const volume = useVolumes([service], status)[service.name]
+  if (!volume?.replicas) {
+    return html`<${Card} title=${texts.volume.title}>
+      ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
+    <//>`
+  }
+  const props = { service, volume, refresh }
+  return html`<${VolumeReplicas} ...${props} /><${Snapshots} ...${props} />`
+}
+
+/** Describe one volume replica as `[CSS class, text]`. */
+function describeVolumeReplica(volume, replica) {
+  const labels = texts.volume.status
+  if (!replica.online) return ['', labels.offline]
+  if (replica.error) return ['', replica.error]
+  if (replica.node === volume.primary) return ['running', labels.primary]
+  if (replica.role === 'witness') return ['', labels.witness]
+  if (!replica.has_data) return ['', labels.empty]
+  if (replica.role === 'former' || !volume.primary) {
+    return ['', labels.asOf(formatDateTime(replica.written_at_s))]
+  }
+  if (replica.lag_writes) return ['', labels.lagging(replica.lag_writes, replica.lag_s)]
+  return ['running', labels.upToDate]
+}
+
+function VolumeReplicas({ service, volume, refresh }) {
+  const labels = texts.volume
+  const [post, busy, error] = useAction(
+    (action, body) => request('POST', `${servicePath(service.name)}/${action}`, body), refresh)
+  const desired = service.specification.volume.replicas
+  const newest = volume.replicas.find(replica => replica.newest)
+  const offlineVoters = volume.replicas
+    .filter(replica => !replica.online && replica.role === 'voter').map(replica => replica.node)
+  const formatMessage = text => capitalize(toSentence(text))
+  return html`<${Card} title=${labels.title}>
+    <${ErrorNotice} error=${error} />
+    ${volume.error && html`<div class="notice bad">
+      <b>${formatMessage(volume.error)}</b>
+      ${service.can_modify && newest && offlineVoters.length > 0 && html`<div class="buttons">
+        <${ConfirmButton} label=${labels.failover(newest.node)} busy=${busy}
+          question=${labels.confirmFailover(newest.node, formatDateTime(newest.written_at_s), offlineVoters)}
+          onConfirm=${() => post('volume/failover', { node: newest.node })} />
+      </div>`}
+    </div>`}
+    ${volume.advice.map(text => html`<div key=${text} class="notice">${formatMessage(text)}</div>`)}
+    <ul class="replicas">${volume.replicas.map(replica => {
+      const [className, text] = describeVolumeReplica(volume, replica)
+      return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`
+    })}</ul>
+    <p class="muted">
+      ${labels.size(formatSize(volume.size_bytes))} ${labels.consistency[volume.consistency]}
+    </p>
+    <${ReplicaStepper} count=${desired} max=${VOLUME_REPLICAS_MAX} label=${labels.desired(desired)}
+      editable=${service.can_modify} busy=${busy} onChange=${replicas => post('scale', { replicas })} />
+  <//>`
+}
+
+function Snapshots({ service, volume, refresh }) {
+  const labels = texts.snapshots
+  const path = servicePath(service.name)
+  const [showAll, setShowAll] = useState(false)
+  const [run, busy, error, result] = useAction(action => action(), refresh)
+  const restore = (snapshot, message) => run(async () =>
+    ({ ...await request('POST', `${path}/volume/restore`, { snapshot }), message }))
+  const clone = snapshot => run(async () =>
+    ({ clone: (await request('POST', `${path}/volume/clone`, { snapshot })).name, message: labels.cloned }))
+  // A branch that expires and has no acknowledged writes holds nothing that a user could miss.
+  const branches = volume.branches.filter(branch => branch.acknowledged_writes || !branch.expires_at_s)
+  const snapshots = showAll ? volume.snapshots : volume.snapshots.slice(0, SNAPSHOTS_SHOWN)
+  const renderRow = ({ name, at_s, size_bytes }, description, extraButton) => html`<li key=${name}>
+    <div><b>${formatDateTime(at_s, true)}</b><small>${description} · ${formatSize(size_bytes)}</small></div>
+    ${service.can_modify && html`<div class="buttons">
+      <button type="button" aria-disabled=${busy} onClick=${() => clone(name)}>${labels.clone}</button>
+      <${ConfirmButton} label=${labels.restore} question=${labels.confirmRestore(formatDateTime(at_s))}
+        busy=${busy} onConfirm=${() => restore(name, labels.restored(formatDateTime(at_s)))} />
+      ${extraButton}
+    </div>`}
+  </li>`
+  const renderBranch = branch => renderRow(branch, labels.branch(branch), html`
+    <${ConfirmButton} label=${labels.delete} question=${labels.confirmDelete} busy=${busy}
+      onConfirm=${() => run(() => request('DELETE', `${path}/snapshots/${encode(branch.name)}`))} />`)
+  return html`<${Card} title=${labels.title}>
+    <${ErrorNotice} error=${error} />
+    <div role="status">
+      ${busy && html`<div class="notice">${labels.busy}</div>`}
+      ${result?.message && html`<div class="notice good">
+        <b>${result.message}</b>${result.warning}
+        <div class="buttons">
+          ${result.undo_snapshot && html`<button type="button"
+            onClick=${() => restore(result.undo_snapshot, labels.undone)}>${labels.undo}</button>`}
+          ${result.clone && html`<a class="button" href=${serviceHref(result.clone)}>${result.clone}</a>`}
+        </div>
+      </div>`}
+    </div>
+    <ul class="list divided" aria-label=${labels.title}>
+      ${snapshots.map(snapshot => renderRow(snapshot, labels.triggers[snapshot.trigger]))}
+    </ul>
+    ${snapshots.length < volume.snapshots.length && html`
+      <p><button type="button" onClick=${() => setShowAll(true)}>${labels.showOlder}</button></p>`}
+    <p class="muted">${labels.retention}</p>
+    ${branches.length > 0 && html`<h2>${labels.branches}</h2>
+      <p class="muted">${labels.branchesHint}</p>
+      <ul class="list divided" aria-label=${labels.branches}>${branches.map(renderBranch)}</ul>`}
+  <//>`
+}
+
+/** The removed services whose volumes have not been purged yet. */
+export function Trash({ trash, refresh }) {
+  const labels = texts.trash
+  const [send, busy, error] = useAction(request, refresh)
+  if (!trash?.length) return null
+  return html`<${Card} title=${labels.title}>
+    <${ErrorNotice} error=${error} />
+    <ul class="list divided">${trash.map(({ name, owner, purge_at_s }) => html`<li key=${name}>
+      <div><b>${name}</b><small>${labels.summary(owner, formatDateTime(purge_at_s))}</small></div>
+      <div class="buttons">
+        <button type="button" aria-disabled=${busy}
+          onClick=${() => send('POST', `${servicePath(name)}/activate`)}>${labels.restore}</button>
+        <${ConfirmButton} label=${labels.purge} question=${labels.confirmPurge(name)} busy=${busy}
+          onConfirm=${() => send('DELETE', `${servicePath(name)}?purge=true`)} />
+      </div>
+    </li>`)}</ul>
+  <//>`
+}
