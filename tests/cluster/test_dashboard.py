@@ -34,7 +34,8 @@ from colla.model.contribution import Contribution
 
 AXE = Path(sys.prefix) / "axe.min.js"
 SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: false})).violations
-    .filter(one => ['serious', 'critical'].includes(one.impact)).map(one => [one.id, one.nodes.map(node => node.html)])"""
+    .filter(one => ['serious', 'critical'].includes(one.impact))
+    .map(one => [one.id, one.nodes.map(node => node.html)])"""
 REFUSED = re.compile(
     r"Failed to load resource: .* status of (4\d\d|503) "
     r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|connect-back|leave)"
