@@ -92,7 +92,7 @@ class VolumeHost:
         around = VolumeContext(
             self.node, self._post, self._open, lambda notice: self.notices.append(notice.kind), time.monotonic,
             lambda _: self.bytes_max, lambda: self.contributed_bytes, UploadLimiter(lambda: 0),
-        )  # fmt: skip
+        )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)
 
@@ -256,7 +256,7 @@ async def real_capture(host: VolumeHost) -> AsyncIterator[tuple[Path, Callable[[
 @asynccontextmanager
 async def three_hosts(base: Path) -> AsyncIterator[list[VolumeHost]]:
     known: dict[NodeId, VolumeHost] = {}
-    hosts = [VolumeHost(base / "seats" / name, known) for name in "abc"]
+    hosts = [VolumeHost(base / "volumes" / name, known) for name in "abc"]
     try:
         yield hosts
     finally:

@@ -20,9 +20,9 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.model.record import SignedRecord
 
-topics = st.sampled_from(["membership", "catalogue", "messages/ä"])
+topics = st.sampled_from(["membership", "catalog", "messages/ä"])
 slots = st.sampled_from([b"", b"\0", b"one", b"two"])
-names = st.sampled_from(["", "records/own/catalogue", "ballot/ü", "x" * 300])
+names = st.sampled_from(["", "records/own/catalog", "ballot/ü", "x" * 300])
 writes = st.one_of(
     st.builds(
         StoreRecord, topics, slots, st.builds(SignedRecord, st.binary(max_size=64), st.binary(max_size=64))
@@ -70,9 +70,9 @@ def test_persisted_state_survives_crash_and_restart(new_store: Callable[[], Any]
 def test_a_record_is_kept_byte_for_byte(store: Any) -> None:
     store.load()
     record = SignedRecord(bytes(range(256)) * 180, bytes(range(64)))
-    store.persist(Persist(1, (StoreRecord("catalogue", b"\0slot", record),)))
+    store.persist(Persist(1, (StoreRecord("catalog", b"\0slot", record),)))
     store.crash()
-    assert store.load().records == {("catalogue", b"\0slot"): record}
+    assert store.load().records == {("catalog", b"\0slot"): record}
 
 
 def test_outcomes_come_in_order(store: Any) -> None:

@@ -61,7 +61,7 @@ async def test_excess_untrusted_traffic_closes_the_link(untrusted_pair, size: in
     for _ in range(count):
         a.links.send(b.id, bytes(size), datagram=False)
     await a.heard.until(lambda: b.id in a.heard.closed)
-    assert a.heard.closed[b.id] == ["too much before being accepted"]
+    assert a.heard.closed[b.id] == ["traffic limit exceeded before the peer was accepted"]
     assert sum(len(frame) for frame in b.heard.frames[a.id]) <= UNTRUSTED_BYTES_MAX
     assert len(b.heard.frames[a.id]) == count - 1
 
@@ -86,7 +86,7 @@ async def test_a_peer_no_longer_accepted_loses_its_streams(pair) -> None:
 
 
 async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
-    monkeypatch.setattr("colla.node.links.iroh_links.STRANGER_SECONDS_MAX", 1.0)
+    monkeypatch.setattr("colla.node.links.iroh_links.UNTRUSTED_SECONDS_MAX", 1.0)
     a, b = await bind(1), await bind(2)
     a.links.set_accepted(b.id, True)
     assert await a.links.dial(b.id, b.address)
@@ -100,7 +100,7 @@ async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
 
 
 async def test_concurrent_untrusted_links_are_limited(bind, monkeypatch) -> None:
-    monkeypatch.setattr("colla.node.links.iroh_links.STRANGERS_MAX", 1)
+    monkeypatch.setattr("colla.node.links.iroh_links.UNTRUSTED_LINKS_MAX", 1)
     server = await bind(1)
     first, second, friend = await bind(2), await bind(3), await bind(4)
     server.links.set_accepted(friend.id, True)

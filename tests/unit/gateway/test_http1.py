@@ -146,7 +146,7 @@ async def test_unbounded_heads_lines_and_interim_responses_are_rejected():
         await read_answer([b"HTTP/1.1 100 Continue\r\n\r\n"] * 20)
     with pytest.raises(BadResponseError, match="too long"):
         ChunkedDecoder().feed(b"1;" + b"x" * 10_000)
-    with pytest.raises(BadResponseError, match="does not end"):
+    with pytest.raises(BadResponseError, match="does not match its declared size"):
         ChunkedDecoder().feed(b"1\r\nab\r\n")
 
 

@@ -81,6 +81,6 @@ async def test_read_ahead_is_bounded_and_abort_cancels_waits():
 
 async def test_closed_gate_rejects_requests():
     program = GatedProgram()
-    program.closed = "no pen"
-    with pytest.raises(ConnectionError, match="no pen"):
+    program.closed = "no primary"
+    with pytest.raises(ConnectionError, match="no primary"):
         await program.held.write(b"POST")

@@ -281,7 +281,7 @@ async def test_dashboard_is_served_only_to_the_member(open_access, group):
         async with own.ask("/a?b", host=host) as answer:
             assert (answer.status, await answer.text()) == (200, "mine")
         async with public.ask("/a?b", host=host) as answer:
-            assert "A gateway of a group" in await answer.text()
+            assert "<h1>colla gateway</h1>" in await answer.text()
     elsewhere = {"Origin": "http://evil.example", "Sec-Fetch-Site": "cross-site"}
     async with own.ask(host="localhost", headers=elsewhere) as answer:
         assert answer.status == 403

@@ -287,7 +287,7 @@ async def test_a_forward_leads_to_the_nearest_live_replica(group, forwards):
 
 
 async def test_a_forward_tries_the_next_replica_beside_a_silent_one(group, forwards, monkeypatch):
-    monkeypatch.setattr("colla.gateway.port_forward.NEXT_AFTER_S", 0.1)
+    monkeypatch.setattr("colla.gateway.port_forward.HEDGE_DELAY_S", 0.1)
     group.add_broken("hang_open", near=0.0)
     await group.add_raw(upper, near=1.0)
     forward = await forwards.open("blog", 0)

@@ -111,7 +111,7 @@ async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) 
 
 
 async def test_local_addresses_are_not_learned_as_external(bind, monkeypatch) -> None:
-    monkeypatch.setattr("colla.node.links.reachability.own_ips", lambda: (("192.0.2.5",), ("172.17.0.1",)))
+    monkeypatch.setattr("colla.node.links.reachability.local_ips", lambda: (("192.0.2.5",), ("172.17.0.1",)))
     a, _ = await bind(1)
     known = ("127.0.0.1:1", "[::1]:1", "192.0.2.5:7", "172.17.0.1:7", "nonsense", "", "name.example:7")
     assert not any(a._reachability.is_new_external_address(address) for address in known)

@@ -21,10 +21,10 @@ MAPPING_PROTOCOLS = ("PCP", "NAT-PMP", "UPnP")
 def router(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRouter]:
     with closing(FakeRouter(HERE, OUTSIDE, ())) as made:
         at = made.listen(HERE, 0).getsockname()
-        quickly = {"TRIES_S": (0.05, 0.1), "LOOK_S": 0.05, "RENEW_S": 0.05, "AGAIN_S": (0.05,), "CLOSE_S": 30}
+        quickly = {"ATTEMPT_TIMEOUTS_S": (0.05, 0.1), "LOOK_S": 0.05, "RENEW_S": 0.05, "AGAIN_S": (0.05,), "CLOSE_TIMEOUT_S": 30}
         near = {
             "PMP_PORT": at[1],
-            "SEARCH_AT": at,
+            "SSDP_ADDRESS": at,
             "default_routes": lambda: (DefaultRoute(HERE, HERE), DefaultRoute()),
         }
         for name, value in (quickly | near).items():

@@ -32,8 +32,8 @@ def fake_origin(monkeypatch: pytest.MonkeyPatch, origin: str) -> None:
     monkeypatch.setattr(LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, origin))
 
 
-def set_own_ips(monkeypatch: pytest.MonkeyPatch, *ips: str) -> None:
-    monkeypatch.setattr("colla.node.links.reachability.own_ips", lambda: (ips, ()))
+def set_local_ips(monkeypatch: pytest.MonkeyPatch, *ips: str) -> None:
+    monkeypatch.setattr("colla.node.links.reachability.local_ips", lambda: (ips, ()))
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_only_global_addresses_are_public() -> None:
 
 
 async def test_configured_address_is_listed_first_and_implies_reachable(bind, monkeypatch) -> None:
-    set_own_ips(monkeypatch, "192.168.1.2")
+    set_local_ips(monkeypatch, "192.168.1.2")
     a, _ = await bind(1)
     assert not a.is_reachable()
     a.set_public_address("example.org")
@@ -71,25 +71,25 @@ async def test_configured_address_is_listed_first_and_implies_reachable(bind, mo
 
 async def test_global_ipv4_implies_reachable_but_ipv6_does_not(bind, monkeypatch) -> None:
     a, _ = await bind(1)
-    set_own_ips(monkeypatch, "192.168.1.2", "2a00:1450:4001:800::1")
+    set_local_ips(monkeypatch, "192.168.1.2", "2a00:1450:4001:800::1")
     assert not a.is_reachable()
-    set_own_ips(monkeypatch, "192.168.1.2", GLOBAL)
+    set_local_ips(monkeypatch, "192.168.1.2", GLOBAL)
     assert a.is_reachable()
 
 
 async def test_unsolicited_connection_proves_reachability(bind, monkeypatch) -> None:
-    set_own_ips(monkeypatch, "192.168.1.2")
+    set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, f"{GLOBAL}:4100")
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(a.is_reachable)
-    set_own_ips(monkeypatch, "10.9.8.7")
+    set_local_ips(monkeypatch, "10.9.8.7")
     assert not a.is_reachable(), "on another network nothing is proven"
 
 
 @pytest.mark.parametrize("origin", ["192.168.1.9:4100", "[fe80::1]:4100"])
 async def test_lan_connection_does_not_prove_reachability(bind, monkeypatch, origin: str) -> None:
-    set_own_ips(monkeypatch, "192.168.1.2")
+    set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, origin)
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
@@ -99,7 +99,7 @@ async def test_lan_connection_does_not_prove_reachability(bind, monkeypatch, ori
 
 async def test_connection_from_dialed_address_does_not_prove_reachability(bind, monkeypatch) -> None:
     """The NAT may have accepted the connection as a reply to the earlier dial."""
-    set_own_ips(monkeypatch, "192.168.1.2")
+    set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, f"{GLOBAL}:4100")
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     third = SecretKey(bytes([3]) * 32).public
@@ -147,7 +147,7 @@ async def test_relay_address_is_advertised_despite_many_interfaces(bind, monkeyp
     await relay.start("127.0.0.1", 0)
     url = f"http://127.0.0.1:{relay.port}/"
     a, _ = await bind(1, host="0.0.0.0")
-    set_own_ips(monkeypatch, *(f"10.0.0.{number}" for number in range(40)))
+    set_local_ips(monkeypatch, *(f"10.0.0.{number}" for number in range(40)))
     assert await a.use_relay(url)
     addresses = a.my_addresses()
     await relay.close()

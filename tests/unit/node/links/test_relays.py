@@ -19,7 +19,6 @@ from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
 from colla.node.links import addresses
 from colla.node.links import relays as relay_module
-from colla.node.links import relays as relaying
 from colla.node.links.iroh_links import NEW_ADDRESS_WINDOW_S, PeerLinkState
 from colla.node.links.relays import CHALLENGE_CONTEXT, RelayManager, RelayServer
 
@@ -231,7 +230,7 @@ class FakeLinks:
 async def made(
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[tuple[RelayManager, FakeGroupView, FakeLinks]]:
-    monkeypatch.setattr(relaying, "RECONCILE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(relay_module, "RECONCILE_INTERVAL_S", 0.01)
     group, links = FakeGroupView(), FakeLinks()
     settings = SimpleNamespace(now=SimpleNamespace(router=False, external_relay=""))
     made = RelayManager(lambda: group, links, settings)  # type: ignore[arg-type,return-value]

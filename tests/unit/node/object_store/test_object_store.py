@@ -278,7 +278,7 @@ async def test_missing_chunk_file_is_detected(stores: Any, site: Path) -> None:
     with pytest.raises(ChunkMissingError):
         await store.manifest(stored.object)
     await asyncio.sleep(0)
-    assert [damage.reason for damage in stores.damage] == ["its file is gone"]
+    assert [damage.reason for damage in stores.damage] == ["its file is missing"]
     assert not store.has(stored.object)
 
 

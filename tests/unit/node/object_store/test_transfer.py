@@ -199,7 +199,7 @@ async def test_fetch_fails_and_stores_nothing_if_all_holders_send_bad_data(
 
 
 async def test_fetch_fails_without_reachable_holder(net: Any, here: Any) -> None:
-    with pytest.raises(FetchFailedError, match="no computer is known"):
+    with pytest.raises(FetchFailedError, match="no node is known"):
         await fetch_object(bytes(32), [], net.open_stream, here)
     with pytest.raises(FetchFailedError, match="nobody answers") as caught:
         await fetch_object(bytes(32), [A, B], net.open_stream, here)
@@ -334,7 +334,7 @@ async def test_stalled_holder_is_dropped(
         return await asyncio.Event().wait() or data  # type: ignore[return-value]
 
     net.faults[A] = hang
-    with pytest.raises(FetchFailedError, match="it stalled"):
+    with pytest.raises(FetchFailedError, match="a node stopped sending data"):
         await fetch_object(stored.object, [A], net.open_stream, here)
 
 
@@ -571,9 +571,9 @@ async def test_server_drops_stalled_or_idle_peer(
     await put_bytes(store, data)
     near, far = streams()
     await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
-    assert (await serve_objects(far, store)).violation == "it stalled"
+    assert (await serve_objects(far, store)).violation == "the peer stalled"
     _, far = streams()
-    assert (await serve_objects(far, store)).violation == "it stalled"
+    assert (await serve_objects(far, store)).violation == "the peer stalled"
 
 
 async def test_chunk_is_written_in_bounded_pieces(stores: Any, streams: Any, noise: Any) -> None:

@@ -207,7 +207,7 @@ async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
     assert archive.secrets == {"KEY": "sesame"}
     assert await collect_tree(archive.read_tree()) == await collect_tree(as_stream(EDGE_CASE_TREE))
     archive.close()
-    with pytest.raises(CollaError, match="exists already"):
+    with pytest.raises(CollaError, match="already exists"):
         await write_archive(target, as_stream([]), {}, ["/data"])
 
 
@@ -251,7 +251,7 @@ def test_tar_with_extreme_headers_is_rejected(tmp_path, said):
     info.pax_headers = said
     with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
         tar.addfile(info)
-    with pytest.raises(CollaError, match="beyond all bounds"):
+    with pytest.raises(CollaError, match="out of range"):
         VolumeArchive(tmp_path / "a.tgz", ["/data"], keep_owners=False)
 
 
@@ -279,11 +279,11 @@ async def test_handmade_tar_can_be_imported(tmp_path):
 @pytest.mark.parametrize(
     ("name", "length", "why"),
     [
-        ("other/a", None, "lies in no"),
-        ("data/../a", None, "lies in no"),
+        ("other/a", None, "is outside the volume"),
+        ("data/../a", None, "is outside the volume"),
         (".colla/a", None, "none of"),
         ("data/a", 1024, "not whole"),
-        ("data/a", 9, "no tar"),
+        ("data/a", 9, "not a tar"),
     ],
 )
 def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
@@ -325,15 +325,15 @@ def test_retention_keeps_previous_and_pre_update_snapshots():
     assert select_expired(snapshots, now_s, 129) == select_expired(snapshots, now_s, 0) == snapshots[2:]
 
 
-@pytest.mark.parametrize("hindrance", [None, "early", "seat away", "wrong clock", "just woke", "not ours"])
+@pytest.mark.parametrize("hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"])
 async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
     service, core = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna"), Mock()
-    core.catalogue = Mock(services=lambda: [service], service=lambda _: service)
+    core.catalog = Mock(services=lambda: [service], service=lambda _: service)
     core.setting = Mock(member=lambda: b"anna", others=lambda: [b"cellar"])
     core.membership.member().has_permission.return_value = hindrance != "not ours"
     core.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
-    core.presence.is_present.return_value = hindrance != "seat away"
-    ask = AsyncMock(return_value=Mock(seats=[VolumeReplicaStatus(b"cellar", "voter", None)]))
+    core.presence.is_present.return_value = hindrance != "voter offline"
+    ask = AsyncMock(return_value=Mock(replicas=[VolumeReplicaStatus(b"cellar", "voter", None)]))
     snapshot_service = SnapshotService(
         tmp_path, lambda: core, Mock(services=tuple), None, None, None, Mock(ask=ask), print, print
     )
@@ -343,8 +343,8 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
 
 
 async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
-    core = Mock(catalogue=Mock(services=lambda: [Mock(id=b"wiki", binned_ms=0)]))
-    data = Mock(services=lambda: [b"wiki"], seat=lambda _: Mock(role="writes"))
+    core = Mock(catalog=Mock(services=lambda: [Mock(id=b"wiki", trashed_ms=0)]))
+    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
     snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, None, Mock(), print, print)
     snapshot_service._prune, snapshot_service._snapshot_if_due = (
         AsyncMock(side_effect=CollaError("busy", "No.")),
@@ -376,7 +376,7 @@ async def serve_request(asker: bytes, role: Role, data, *said) -> SnapshotChanne
     wiki = SignedSpecification(
         "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0
     )
-    core.catalogue.service.return_value = Service(b"wiki", wiki, True, 1)
+    core.catalog.service.return_value = Service(b"wiki", wiki, True, 1)
     core.membership = Mock(owner_of=lambda node: node, member=lambda one: MemberInfo(one, "", role, 0))
     asking = RecordedStream()
     for one in said:

@@ -42,7 +42,7 @@ CAPACITY_BYTES = 1 << 30
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[VolumeStore]:
-    with closing(VolumeStore(tmp_path / "seat.db")) as made:
+    with closing(VolumeStore(tmp_path / "store.db")) as made:
         yield made
 
 
@@ -103,7 +103,7 @@ def test_retained_versions_are_readable_and_diffable(
         for path, (_, data) in wanted[new].items():
             blocks = [data[at : at + 65536] for at in range(0, len(data), 65536)]
             assert had.hashes.get(path, b"") == b"".join(map(protocol.hash_block, blocks))
-    assert sorted(path.name for path in store.path.parent.iterdir()) == ["seat.db", "seat.db-wal"]
+    assert sorted(path.name for path in store.path.parent.iterdir()) == ["store.db", "store.db-wal"]
     last = store.clear()
     while store.collect_garbage([last.number]):
         pass

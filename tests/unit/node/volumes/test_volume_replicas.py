@@ -169,7 +169,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
         await held
     await a.become_primary(b)
     await a.wait_replicated_to(b)
-    assert "written since" in a.data.gate_closed_reason(SERVICE, program.replica)
+    assert "has written to the volume in the meantime" in a.data.gate_closed_reason(SERVICE, program.replica)
     assert await a.tree() == successor.tree
     await a.do(DropVolumeReplica, False)
     await a.volume_replica.collect_garbage()
@@ -374,7 +374,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         assert apply_changes({}, [one async for one in snapshot.changes()]) == before
         program.die()
         await a.data.on_replica_ended(program.replica)
-        name = await a.data.replace(SERVICE, snapshot.changes(), "going back")
+        name = await a.data.replace(SERVICE, snapshot.changes(), "a restore")
     await a.wait_replicated_to(b)
     assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
     await a.data.drop_branch(SERVICE, name)
@@ -385,7 +385,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
 async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"BYTES_MIN": 100_000, "SPARE_BYTES": 0, "EVERY_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
 
     def photo(home: VolumeHost) -> Path:
