@@ -315,11 +315,11 @@ def seeds_of_members() -> Iterator[bytes]:
 TARGETS = {
     "wire": FuzzTarget("the codec of all messages between nodes", make_wire, frames_of_nodes),
     "record": FuzzTarget("encoded signed records", make_record, seeds_of_records),
-    "ticket": FuzzTarget("pasted join tokens", make_join_token, seeds_of_join_tokens),
+    "join-token": FuzzTarget("pasted join tokens", make_join_token, seeds_of_join_tokens),
     "hello": FuzzTarget("the handshake of links", make_hello, seeds_of_hellos),
     "stream": FuzzTarget("frames on a stream between nodes", make_stream, seeds_of_streams),
     "manifest": FuzzTarget("manifests of objects", make_manifest, seeds_of_manifests),
-    "answer": FuzzTarget("the HTTP response of a replica", make_response, seeds_of_responses),
+    "response": FuzzTarget("the HTTP response of a replica", make_response, seeds_of_responses),
     "request": FuzzTarget("the head of an HTTP request", make_request, seeds_of_requests),
     "frames": FuzzTarget(
         "a node's agents, receiving arbitrary frames from a member's node", make_frames, frames_of_nodes

@@ -229,7 +229,7 @@ async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNet
     await a.stop()
     await a.up()
     await eventually(lambda: sees_nodes(a, 2), "they meet again")
-    await doctor(a, "introducer", "1 of 1")
+    await doctor(a, "external relay", "1 of 1")
     assert "a line to send back" in (await invite(a, "none")).connectivity_warning
 
 

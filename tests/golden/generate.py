@@ -121,13 +121,36 @@ async def deploy_services(node: RealNode, base: Path) -> None:
 
         await eventually(serves_note, f"notes responds with {note!r}")
     web = ContainerSpec(
-        "web", "web", ("serve",), {"KEY": "{{secret:API_KEY}}"}, ResourceLimits(1.0, 64 << 20, 7),
-        HealthCheck(command=("true",)), ("/init",), "www", ("staff",), "/srv",
-        (ContainerMount("volume", "/srv", "files", read_only=True, no_copy=True), ContainerMount("tmpfs", "/tmp", size_bytes=4096)),
-        "front", ("www",), ("inner",), extra_hosts={"db": "10.0.0.9"}, restart="always", read_only=True,
-        init=True, tty=True, stdin_open=True, stop_signal="SIGINT", shm_bytes=1 << 20, capabilities=("CHOWN",),
-        no_new_privileges=True, ulimits={"nofile": (64, 128)}, sysctls={"net.core.somaxconn": "9"},
-    )  # fmt: skip
+        "web",
+        "web",
+        ("serve",),
+        {"KEY": "{{secret:API_KEY}}"},
+        ResourceLimits(1.0, 64 << 20, 7),
+        HealthCheck(command=("true",)),
+        ("/init",),
+        "www",
+        ("staff",),
+        "/srv",
+        (
+            ContainerMount("volume", "/srv", "files", read_only=True, no_copy=True),
+            ContainerMount("tmpfs", "/tmp", size_bytes=4096),
+        ),
+        "front",
+        ("www",),
+        ("inner",),
+        extra_hosts={"db": "10.0.0.9"},
+        restart="always",
+        read_only=True,
+        init=True,
+        tty=True,
+        stdin_open=True,
+        stop_signal="SIGINT",
+        shm_bytes=1 << 20,
+        capabilities=("CHOWN",),
+        no_new_privileges=True,
+        ulimits={"nofile": (64, 128)},
+        sysctls={"net.core.somaxconn": "9"},
+    )
     pod = types.Specification(
         "pod",
         "container",

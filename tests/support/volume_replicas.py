@@ -90,8 +90,14 @@ class VolumeHost:
             self.requests.append(request)
 
         around = VolumeContext(
-            self.node, self._post, self._open, lambda notice: self.notices.append(notice.kind), time.monotonic,
-            lambda _: self.bytes_max, lambda: self.contributed_bytes, UploadLimiter(lambda: 0),
+            self.node,
+            self._post,
+            self._open,
+            lambda notice: self.notices.append(notice.kind),
+            time.monotonic,
+            lambda _: self.bytes_max,
+            lambda: self.contributed_bytes,
+            UploadLimiter(lambda: 0),
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

@@ -35,7 +35,7 @@ from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_v
 from colla.model.public_json import public_names
 
 CATALOG_VERSION: Final = 1
-CATALOGS_DIRECTORY: Final = ".shelf"
+CATALOGS_DIRECTORY: Final = ".shelf"  # pinned
 CATALOG_BYTES_MAX: Final = 32 << 20
 APPS_MAX: Final = 5000
 CATALOGS_MAX: Final = 32

@@ -415,7 +415,7 @@ def _volume_hint(specification: Specification, line: str) -> str:
     if specification.environment != "container":
         path = path.removeprefix("/app/")
     elif not path.startswith("/"):
-        path = "/FOLDER"
+        path = "/DIRECTORY"
     directory = posixpath.dirname(path) or "."
     return format_volume_hint(path if directory == "/" else directory)
 

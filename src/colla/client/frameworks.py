@@ -146,7 +146,7 @@ STREAMLIT: Final = (
     "--server.address $HOST --server.port $PORT --server.headless true"
     " --server.fileWatcherType none --browser.gatherUsageStats false"
 )
-DJANGO_START: Final = '''"""Added by colla: the project's application, with its static files, and its database migrated where that is kept."""
+DJANGO_START: Final = '''"""Added by colla: migrates the database and serves the app and its static files."""
 import os
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", {settings!r})
@@ -309,7 +309,8 @@ TOOLS_BY_LOCK_FILE: Final = {
     "bun.lockb": "bun",
 }
 SITE_BUILD_TOOL: Final = re.compile(
-    r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|parcel|webpack|gatsby|docusaurus|eleventy|hexo)(?![\w./])"
+    r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|webpack|gatsby|docusaurus|eleventy|hexo"
+    r"|parcel)(?![\w./])"  # pinned: the name of a bundler
 )
 """Matches static site build tools. A start script that uses one runs a development server."""
 
@@ -420,7 +421,8 @@ WRITE_SIGNATURES: Final = (
     (r"\bpocketbase\b", "PocketBase has a database", "."),
     (r"django\.db\.backends\.sqlite3", "Django has its database in a file", "."),
     (
-        r"""sqlite3\.connect\((?!["']:memory:)|sqlite:///\w|sqlite:///\.|["'](better-|node:)?sqlite3?["':]|new SQLite3""",
+        r"""sqlite3\.connect\((?!["']:memory:)|sqlite:///\w|sqlite:///\."""
+        r"""|["'](better-|node:)?sqlite3?["':]|new SQLite3""",
         "It uses SQLite",
         ".",
     ),

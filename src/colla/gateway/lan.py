@@ -95,12 +95,17 @@ _SCRIPT = """(onhashchange = () => {
   form.submit()
 })()"""
 _STYLE = """<style>ul{list-style:none;padding:0}label{display:block;margin-top:1.4rem}
-li a,input,button{display:block;width:100%;margin:.6rem 0;padding:.9rem 1.1rem;font:inherit;color:inherit;background:none;
-border:1px solid var(--soft);border-radius:.8rem;text-decoration:none;overflow-wrap:anywhere}li a,button{font-weight:600}
+li a,input,button{display:block;width:100%;margin:.6rem 0;padding:.9rem 1.1rem;
+font:inherit;color:inherit;background:none;
+border:1px solid var(--soft);border-radius:.8rem;
+text-decoration:none;overflow-wrap:anywhere}li a,button{font-weight:600}
 button{background:var(--ink);color:var(--page)}</style>"""
-_FORM = f"""<form method="post" action="{TOKEN_PATH}"><label>Access token password\n<input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>\n<button>Log in</button></form><script>{_SCRIPT}</script>"""
+_FORM = f"""<form method="post" action="{TOKEN_PATH}"><label>Access token password
+<input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>
+<button>Log in</button></form><script>{_SCRIPT}</script>"""
 _HEADERS = PAGE_HEADERS | {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'self'; "
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; "
+    "base-uri 'none'; form-action 'self'; "
     f"script-src 'sha256-{b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}'",
     # With `no-referrer`, a form's `Origin` header would be "null".
     "Referrer-Policy": "same-origin",

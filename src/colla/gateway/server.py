@@ -170,7 +170,8 @@ _STYLE = """
 @media(prefers-color-scheme:dark){:root{--ink:#e6e9ef;--soft:#98a2b5;--line:#2b3240;--page:#12151b}}
 *{box-sizing:border-box}body{margin:0;background:var(--page);color:var(--ink);
 font:16px/1.55 system-ui,-apple-system,"Segoe UI",Roboto,sans-serif}
-main{max-width:44rem;margin:0 auto;padding:3.5rem 1.25rem}h1{font-size:1.6rem;line-height:1.25;margin:0 0 .4rem}
+main{max-width:44rem;margin:0 auto;padding:3.5rem 1.25rem}
+h1{font-size:1.6rem;line-height:1.25;margin:0 0 .4rem}
 p{margin:.4rem 0;color:var(--soft)}
 details{margin-top:1.6rem;color:var(--soft)}code{font-size:.92em}footer{margin-top:2.4rem;font-size:.85rem;
 color:var(--soft)}

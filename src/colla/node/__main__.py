@@ -31,7 +31,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m colla.node", description="Run the node daemon for a group directory."
     )
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument(
         "--quiet", action="store_true", help="log only to the log file in the group directory"
     )
@@ -39,7 +39,7 @@ def main() -> int:
     parser.add_argument("--json", action="store_true", help="print errors as JSON")
     options = parser.parse_args()
     # The path must be absolute because environments and replicas have their own working directories.
-    directory = options.folder.absolute()
+    directory = options.directory.absolute()
     try:
         configure_logging(
             directory, quiet=options.quiet, level=logging.DEBUG if options.verbose else logging.INFO

@@ -81,7 +81,7 @@ from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workl
 log = logging.getLogger(__name__)
 
 DATABASE = "group.db"
-VOLUMES_DIRECTORY = "seats"
+VOLUMES_DIRECTORY = "seats"  # pinned
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """Disk space for the member's own objects, in addition to the space contributed to the group."""
 ADDRESS_CHECK_S = 5.0

@@ -85,7 +85,7 @@ def create_group(
     """
     check_name("group", name)
     check_name("member", member_name)
-    check_name("computer", node_name)
+    check_name("node", node_name)
     check_contribution(contribution)
     if name == ARCHIVE_DIRECTORY:
         raise CollaError(
@@ -152,7 +152,7 @@ def prepare_join(
             "Ask a member to create a new one with `colla invite`.",
         )
     check_name("group", join_token.group_name)
-    check_name("computer", node_name)
+    check_name("node", node_name)
     if not join_token.own_node:
         check_name("member", member_name)
     check_contribution(contribution)

@@ -64,7 +64,7 @@ IDLE_S = 2.0
 """The write-ahead log is checkpointed after this long without writes."""
 CORRUPT_COPIES_MAX = 3
 """How many corrupt databases are retained for inspection. The oldest are deleted first."""
-REPAIRED_SUFFIX = ".mended"
+REPAIRED_SUFFIX = ".mended"  # pinned
 """The suffix of a completely salvaged database that is about to replace the corrupt one."""
 DISK_FULL_REASON = "the disk is full"
 """The reason in a `PersistFailed` event when the disk is full."""
@@ -79,7 +79,7 @@ CREATE TABLE IF NOT EXISTS records (
 CREATE TABLE IF NOT EXISTS cells (
     name TEXT NOT NULL PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL
 );
-"""
+"""  # noqa: E501 (SQLite stores this text)
 
 _RECORD_COLUMNS = "topic, slot, payload, signature, hash"
 _LOCAL_ENTRY_COLUMNS = "name, value, hash"

@@ -418,14 +418,14 @@ class ReplicaManager:
         if len(self._failures) > FAILED_SERVICES_MAX:
             del self._failures[next(iter(self._failures))]
 
-    async def _record_exit(self, replica: ReplicaId, exit_: protocol.ReplicaExit) -> None:
-        output, client = exit_.last_lines, self._clients.get(self._tracked[replica].kind)
+    async def _record_exit(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
+        output, client = replica_exit.last_lines, self._clients.get(self._tracked[replica].kind)
         if client is not None and len(output) >= protocol.EXIT_LINES_MAX:
             # The cause often precedes a long stack trace, so fetch the full log if it is available quickly.
             with contextlib.suppress(CollaError, TimeoutError):
                 async with asyncio.timeout(RESPONSE_WAIT_S):
                     output = tuple([line.text async for line in client.logs(replica)]) or output
-        self._record_failure(replica, exit_.message or exit_.reason, output)
+        self._record_failure(replica, replica_exit.message or replica_exit.reason, output)
 
     def count(self, kind: str | None = None) -> int:
         """Return the number of running local replicas, optionally of only one environment kind."""
@@ -698,6 +698,6 @@ def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:
             assert_never(endpoint)
 
 
-def _summarize_exit(exit_: protocol.ReplicaExit) -> str:
-    text = exit_.message or exit_.reason
-    return f"{text.rstrip('.')}: {exit_.last_lines[-1]}" if exit_.last_lines else text
+def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
+    text = replica_exit.message or replica_exit.reason
+    return f"{text.rstrip('.')}: {replica_exit.last_lines[-1]}" if replica_exit.last_lines else text

@@ -1,4 +1,4 @@
-"""Every record store must behave like `Durable.apply`, including across crashes and full disks."""
+"""Every record store must behave like `DurableState.apply`, including across crashes and full disks."""
 
 from __future__ import annotations
 

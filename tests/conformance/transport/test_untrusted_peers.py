@@ -110,4 +110,4 @@ async def test_concurrent_untrusted_links_are_limited(bind, monkeypatch) -> None
     await server.heard.until(lambda: first.id in server.heard.up)
     assert not await second.links.dial(server.id, server.address)
     assert await friend.links.dial(server.id, server.address)
-    assert server.links.counters().drops == {"too_many_strangers": 1}
+    assert server.links.counters().drops == {"too_many_untrusted": 1}

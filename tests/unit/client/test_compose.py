@@ -45,7 +45,8 @@ services:
       - KEY=$SERVICE_REALBASE64_KEY
   db:
     image: postgres:16
-    environment: {POSTGRES_USER: $SERVICE_USER_DB, POSTGRES_PASSWORD: $SERVICE_PASSWORD_DB, POSTGRES_DB: $NAME}
+    environment: {POSTGRES_USER: $SERVICE_USER_DB, POSTGRES_PASSWORD: $SERVICE_PASSWORD_DB,
+      POSTGRES_DB: $NAME}
     healthcheck: {test: "pg_isready -U ${POSTGRES_USER} $$X", interval: 1m30s}
     volumes: ["rows:/var/lib/postgresql/data/"]
 """
@@ -232,9 +233,12 @@ def test_main_port_is_the_web_app(read: Read) -> None:
       cache: {image: redis, expose: [6379]}
       app: {image: app, ports: ['7-8:17-18/udp', {target: 4000, published: 81}]}"""
     assert read(text).plan.specification.ports == (
-        ContainerPort("app", 4000, "http", 81), ContainerPort("tool", 8080, "http", 8081), ContainerPort("db", 5432, "tcp", 5433),
-        ContainerPort("app", 17, "udp", 7), ContainerPort("app", 18, "udp", 8),
-    )  # fmt: skip
+        ContainerPort("app", 4000, "http", 81),
+        ContainerPort("tool", 8080, "http", 8081),
+        ContainerPort("db", 5432, "tcp", 5433),
+        ContainerPort("app", 17, "udp", 7),
+        ContainerPort("app", 18, "udp", 8),
+    )
     assert read(text + "\nx-colla: {port: 'tool:8080'}").plan.specification.ports[0].container == "tool"
 
 
@@ -243,7 +247,8 @@ def test_overrides_includes_extends_anchors_and_profiles(read: Read) -> None:
     include: [more/compose.yaml]
     x-all: &all {user: me, image: other}
     services:
-      web: {image: web, <<: *all, extends: {file: more/base.yaml, service: base}, ports: [80], command: [a], volumes: ['a:/d']}
+      web: {image: web, <<: *all, extends: {file: more/base.yaml, service: base},
+        ports: [80], command: [a], volumes: ['a:/d']}
       debug: {image: debug, profiles: [debug]}
     """
     files = {
@@ -370,22 +375,37 @@ def test_unsupported_keys_are_reported_together(read: Read) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        one_service("env_file: ../own"), one_service("volumes: ['../own:/o']"), one_service("extends: {file: ../own, service: a}"), "include: [../own]",
-        one_service("configs: [c]") + "configs: {c: {file: /etc/passwd}}", one_service("secrets: [c]") + "secrets: {c: {file: ../own}}", one_service("build: .."),
+        one_service("env_file: ../own"),
+        one_service("volumes: ['../own:/o']"),
+        one_service("extends: {file: ../own, service: a}"),
+        "include: [../own]",
+        one_service("configs: [c]") + "configs: {c: {file: /etc/passwd}}",
+        one_service("secrets: [c]") + "secrets: {c: {file: ../own}}",
+        one_service("build: .."),
     ],
-)  # fmt: skip
+)
 def test_untrusted_file_cannot_read_local_files(read: Read, tmp_path: Path, text: str) -> None:
-    with pytest.raises(CollaError, match="not among the files that came with it"):
+    with pytest.raises(CollaError, match="is outside the app's own files"):
         read(text, {"../own": "A=1"}, confined_to=tmp_path / "shop")
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        "", "[", "services: [a]", "services: {a: 1}", "include: [compose.yaml]", "services: &a {a: *a}", one_service("extends: web"),
-        one_service("depends_on: [web]"), one_service("depends_on: [no]"), one_service("command: '${A'"), one_service("ports: ['1-9999']"), one_service("hostname: a b"),
+        "",
+        "[",
+        "services: [a]",
+        "services: {a: 1}",
+        "include: [compose.yaml]",
+        "services: &a {a: *a}",
+        one_service("extends: web"),
+        one_service("depends_on: [web]"),
+        one_service("depends_on: [no]"),
+        one_service("command: '${A'"),
+        one_service("ports: ['1-9999']"),
+        one_service("hostname: a b"),
     ],
-)  # fmt: skip
+)
 def test_invalid_compose_file_is_rejected(read: Read, text: str) -> None:
     with pytest.raises(CollaError):
         read(text)
@@ -429,10 +449,10 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
 @pytest.mark.parametrize(
     ("own", "message"),
     [
-        ("seats: 2", "renamed to `volume.replicas`"),
+        ("seats: 2", "renamed to `volume.replicas`"),  # pinned
         ("raw: true", "renamed to `protocol`"),
         ("protocol: udp", "`http` or `tcp`"),
-        ("volume: {seats: 2}", "volume.seats"),
+        ("volume: {seats: 2}", "volume.seats"),  # pinned
         ("volume: /data", "x-colla.volume"),
     ],
 )

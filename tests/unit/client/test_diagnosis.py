@@ -19,7 +19,7 @@ from colla.model.service import ContainerSpec, Specification
     [
         ("copies = 1", "replicas = 2"),
         ("raw = true", "`raw` to `protocol`"),
-        ("[keeps]\nseats = 2", "`keeps` to `volume`, `keeps.seats` to `volume.replicas`"),
+        ("[keeps]\nseats = 2", "`keeps` to `volume`, `keeps.seats` to `volume.replicas`"),  # pinned
         ("[volume]\nbytes_max = 2", "`volume.bytes_max` to `volume.size`"),
         ("healthcheck.failures_max = 2", "to `healthcheck.retries`"),
         ("healthcheck.retrys = 2", "`healthcheck.retries`"),
@@ -31,7 +31,7 @@ from colla.model.service import ContainerSpec, Specification
         ("cpus = 1", "`limits.cpus`"),
         ("[limits]\ncolour = 1", "cpus, memory_bytes, processes."),
         ("name = shop", "quotes"),
-        ("", "Rename its first page"),
+        ("", "Rename the start page"),
     ],
 )
 def test_hint_shows_the_correct_setting(tmp_path: Path, text: str, step: str) -> None:
@@ -53,10 +53,10 @@ def test_every_suggested_line_is_accepted(tmp_path: Path, line: str) -> None:
 @pytest.mark.parametrize(
     ("head", "ending", "cause"),
     [
-        (b"#!/bin/sh\r\n", "./run: No such file", "line ends"),
+        (b"#!/bin/sh\r\n", "./run: No such file", "line endings"),
         (b"#!/opt/bash\n", "/app/run: No such file", "/opt/bash"),
         (b"MZ\0", "./run: Exec format error", "for Windows"),
-        (b"echo", "./run: Exec format error", "what runs it"),
+        (b"echo", "./run: Exec format error", "names its interpreter"),
         (b"MZ\0", "../in/run: Exec format error", "as before"),
         (b"", "./gone: No such file", "as before"),
     ],
@@ -86,14 +86,14 @@ def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dic
 
 
 @pytest.mark.parametrize(
-    ("line", "of_image", "of_compose"),
+    ("line", "image_hint", "compose_hint"),
     [
         ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
-        ("unable to open database file", "--volume /FOLDER", "`volumes`"),
+        ("unable to open database file", "--volume /DIRECTORY", "`volumes`"),
         ("open '/srv/a/b': read-only file system", "--volume /srv/a ", "`volumes`"),
         ("open '/app/a/b': read-only file system", "--volume /app/a ", "`volumes`"),
         ("can't start new thread", "limits.processes", "x-colla: {processes: "),
-        ("connection refused", "by a Compose file", "`depends_on`"),
+        ("connection refused", "with a Compose file", "`depends_on`"),
         ("no such host", "--internet", "x-colla: {uses: "),
     ],
 )

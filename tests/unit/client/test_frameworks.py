@@ -99,7 +99,7 @@ def test_site_build_needs_its_tool(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with pytest.raises(CollaError, match=r"code 3\.\n  \| no theme"), stage_plan(plan):
         pass
     plan_of(tmp_path, {"venv/bin/mkdocs": "#!/bin/sh\necho new > other/index.html"})
-    with pytest.raises(CollaError, match="the page cannot"), stage_plan(plan, may_build=False):
+    with pytest.raises(CollaError, match="the dashboard cannot"), stage_plan(plan, may_build=False):
         pass
     with stage_plan(plan) as ready:
         assert ready.directory == tmp_path / "other"

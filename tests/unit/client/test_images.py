@@ -90,7 +90,7 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
 @pytest.mark.parametrize(
     ("files", "why"),
     [
-        ({"a.txt": b""}, "it is no image"),
+        ({"a.txt": b""}, "it is not an image"),
         ({"manifest.json": b"[]"}, "holds 0 images"),
         ({"manifest.json": b"{"}, "manifest.json is not right"),
         ({"manifest.json": saved("c.json")}, "0 layers"),

@@ -59,7 +59,7 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
     request = plan.with_image_volumes(("/db",)).build_request("00", 1)
     assert request.specification.volume == VolumeSpec(("/db",), "available", 2)
     assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
-    with pytest.raises(CollaError, match="--consistency is about"):
+    with pytest.raises(CollaError, match="--consistency applies only"):
         plan.with_image_volumes(())
 
 

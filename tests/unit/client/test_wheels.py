@@ -25,7 +25,7 @@ TARGETS = (WheelTarget("3.12", "linux", "x86_64"), WheelTarget("3.13", "linux", 
 @pytest.fixture
 def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Create a project that requires `greeting`, which requires `words`. Both are in an offline index."""
-    index = tmp_path / "shelf"
+    index = tmp_path / "index"
     support.make_wheel(index, "greeting", {"greeting.py": "import words\n"}, needs="words")
     support.make_wheel(index, "words", {"words.py": "hello = 'hello'\n"})
     monkeypatch.setenv("UV_FIND_LINKS", str(index))
@@ -94,7 +94,7 @@ def test_missing_package_is_named(service: Path) -> None:
 
 
 def test_a_damaged_wheel_is_refused(service: Path, tmp_path: Path) -> None:
-    path = tmp_path / "shelf" / "words-1.0-py3-none-any.whl"
+    path = tmp_path / "index" / "words-1.0-py3-none-any.whl"
     with pytest.raises(CollaError) as raised:
         wheels._download(path.as_uri(), tmp_path / "got", "0" * 64, 1 << 20)
     assert raised.value.code == "fetch_failed"
@@ -141,7 +141,7 @@ def test_source_distribution_is_built_only_if_allowed(service: Path, tmp_path: P
         "import shutil\ndef build_wheel(to, *_, **__): return shutil.copy('old-1.0-py3-none-any.whl', "
         "to).split('/')[-1]"
     )
-    shutil.make_archive(str(tmp_path / "shelf" / source.name), "gztar", service, source.name)
+    shutil.make_archive(str(tmp_path / "index" / source.name), "gztar", service, source.name)
     (service / "requirements.txt").write_text(line)
     with pytest.raises(CollaError), staged(service, PackageRequirements("requirements.txt", TARGETS)):
         pass

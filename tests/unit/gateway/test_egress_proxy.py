@@ -20,12 +20,36 @@ from colla.gateway.egress_proxy import (
 @pytest.mark.parametrize(
     "address",
     [
-        "127.0.0.1", "127.9.9.9", "10.1.2.3", "172.16.0.1", "192.168.1.1", "169.254.169.254", "100.64.0.1", "0.0.0.0",
-        "224.0.0.1", "255.255.255.255", "::1", "::", "fe80::1", "fd00::1", "fd00:ec2::254", "ff02::1", "::ffff:127.0.0.1",
-        "::ffff:10.0.0.1", "64:ff9b::7f00:1", "64:ff9b::a9fe:a9fe", "2002:7f00:1::", "localhost", "not an address",
-        "fec0::1", "::7f00:1", "::10.0.0.1", "64:ff9b:1::a00:1", "64:ff9b:1:ffff::1",
+        "127.0.0.1",
+        "127.9.9.9",
+        "10.1.2.3",
+        "172.16.0.1",
+        "192.168.1.1",
+        "169.254.169.254",
+        "100.64.0.1",
+        "0.0.0.0",
+        "224.0.0.1",
+        "255.255.255.255",
+        "::1",
+        "::",
+        "fe80::1",
+        "fd00::1",
+        "fd00:ec2::254",
+        "ff02::1",
+        "::ffff:127.0.0.1",
+        "::ffff:10.0.0.1",
+        "64:ff9b::7f00:1",
+        "64:ff9b::a9fe:a9fe",
+        "2002:7f00:1::",
+        "localhost",
+        "not an address",
+        "fec0::1",
+        "::7f00:1",
+        "::10.0.0.1",
+        "64:ff9b:1::a00:1",
+        "64:ff9b:1:ffff::1",
     ],
-)  # fmt: skip
+)
 def test_private_addresses_are_blocked(address: str) -> None:
     assert not is_external_address(address)
 
@@ -62,11 +86,17 @@ def test_proxy_requests_are_parsed() -> None:
 @pytest.mark.parametrize(
     "head",
     [
-        b"CONNECT example.org HTTP/1.1", b"GET / HTTP/1.1", b"GET https://x/ HTTP/1.1", b"CONNECT x:99999 HTTP/1.1", b"",
-        b"GET ftp://x/ HTTP/1.1", b"CONNECT x:1 HTTP/2", b"a b c d",
+        b"CONNECT example.org HTTP/1.1",
+        b"GET / HTTP/1.1",
+        b"GET https://x/ HTTP/1.1",
+        b"CONNECT x:99999 HTTP/1.1",
+        b"",
+        b"GET ftp://x/ HTTP/1.1",
+        b"CONNECT x:1 HTTP/2",
+        b"a b c d",
         b"GET http://x/ HTTP/1.1\r\nA: b\nHost: elsewhere",
     ],
-)  # fmt: skip
+)
 def test_malformed_requests_are_rejected(head: bytes) -> None:
     with pytest.raises(EgressRejectedError):
         parse_egress_request(head + b"\r\n\r\n")

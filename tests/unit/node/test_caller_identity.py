@@ -34,7 +34,7 @@ def identity_headers(peer: bytes, asks: CallerClaim, **shop: Any) -> list[str]:
         b"gift": replace(service("gift", b"ben", uses=("shop",)), adopted_by=b"anna"),
     }
     core: Any = SimpleNamespace(
-        catalogue=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
+        catalog=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
         membership=SimpleNamespace(
             group_name="club", role_of=ROLES.get, owner_of={one: one for one in ROLES}.get
         ),

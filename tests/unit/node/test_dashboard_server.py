@@ -127,4 +127,4 @@ async def test_request_completes_after_browser_disconnects(ask: Ask) -> None:
     asking.cancel()
     await asyncio.wait([asking])
     done.append("go on")
-    await eventually(lambda: "a b" in done, "the ticket is revoked")
+    await eventually(lambda: "a b" in done, "the join token is revoked")

@@ -147,7 +147,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
 
 @pytest.mark.parametrize("text", ["80", ":80", "0.0.0.0:", "0.0.0.0:0", "0.0.0.0:70000", "0.0.0.0:http"])
 def test_invalid_gateway_address_is_rejected(text: str) -> None:
-    with pytest.raises(CollaError, match="no address for a gateway"):
+    with pytest.raises(CollaError, match="not a valid gateway address"):
         parse_gateway_address(text)
 
 
@@ -189,7 +189,7 @@ async def open_socket() -> AsyncIterator[Any]:
     async def make(*uses: str, contribution: Contribution | None = None) -> Path:
         known = SimpleNamespace(id=ServiceId(b"s"), specification=specification(*uses))
         core: Any = SimpleNamespace(
-            catalogue=SimpleNamespace(service=lambda service: known),
+            catalog=SimpleNamespace(service=lambda service: known),
             contribution=contribution or Contribution(),
         )
         replicas: Any = SimpleNamespace(

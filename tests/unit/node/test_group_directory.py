@@ -13,6 +13,7 @@ import pytest
 
 from colla.api.paths import list_group_directories
 from colla.core.contract.events import CoreRequest
+from colla.core.members.admission import JOIN_TOKEN_REVOKED, JOIN_TOKEN_USED
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
@@ -66,7 +67,7 @@ def test_join_token_cannot_escape_data_directory(tmp_path: Path, name: str) -> N
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("step", ["make_key", "write_settings"])
+@pytest.mark.parametrize("step", ["generate_key", "write_settings"])
 def test_failed_setup_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
     def refuse(*_: object) -> None:
         raise CollaError("disk_full", "The disk is full.", "Free some space.")
@@ -166,11 +167,11 @@ async def test_join_retries_transient_errors(joining: Any) -> None:
     directory, made = joining(group)
     await made.run(lambda: False)
     assert len(group.asked) == 4 and (made.error_message, made.retrying) == ("", False)
-    assert read_settings(directory).join_token == "", "the ticket is of no more use"
+    assert read_settings(directory).join_token == "", "the join token is no longer needed"
 
 
 async def test_join_stops_on_permanent_error(joining: Any) -> None:
-    group = FakeJoinResponder("timeout", "ticket_revoked")
+    group = FakeJoinResponder("timeout", JOIN_TOKEN_REVOKED)
     directory, made = joining(group)
     await made.run(lambda: False)
     assert len(group.asked) == 2 and (made.error_message, made.retrying) == ("Not now. Ask again.", False)
@@ -179,7 +180,7 @@ async def test_join_stops_on_permanent_error(joining: Any) -> None:
 
 async def test_admitted_node_does_not_request_join_again(joining: Any) -> None:
     """The node crashed after it was admitted but before it recorded that."""
-    group = FakeJoinResponder("ticket_used")
+    group = FakeJoinResponder(JOIN_TOKEN_USED)
     directory, made = joining(group)
     await made.run(lambda: True)
     assert not group.asked and read_settings(directory).join_token == ""

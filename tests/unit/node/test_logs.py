@@ -15,4 +15,6 @@ def test_only_accept_errors_are_rate_limited() -> None:
 
     full = "socket.accept() out of system resource"
     assert [told(full), told(full)] == [True, False]
-    assert told("a defect in the background") and told("a defect in the background")
+    assert told("unhandled exception in a background task") and told(
+        "unhandled exception in a background task"
+    )

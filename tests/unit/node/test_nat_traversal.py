@@ -23,20 +23,20 @@ def test_connect_back_code_survives_line_breaks_and_quoting() -> None:
     "where", ["", "192.88.99.1", "relay:http://10.0.0.1:80", ",".join(f"10.0.0.{n}:7" for n in range(1, 6))]
 )
 def test_connect_back_code_accepts_only_few_direct_addresses(where: str) -> None:
-    with pytest.raises(CollaError, match="not a line"):
+    with pytest.raises(CollaError, match="not a valid connect-back code"):
         parse_connect_back_code(f"{KEY.hex()}@{where}")
 
 
 @pytest.mark.parametrize(
     ("theirs", "mine", "opened", "why", "hopeless"),
     [
-        (INSIDE, FOUR, "", "inside the inviter's home", True),
-        (INSIDE, FOUR, "mine", "inside the inviter's home", False),
-        (FOUR, FOUR, "", "opens no port", False),
-        (FOUR, INSIDE, "", "opens no port", True),
+        (INSIDE, FOUR, "", "in the inviter's LAN", True),
+        (INSIDE, FOUR, "mine", "in the inviter's LAN", False),
+        (FOUR, FOUR, "", "does not open a port", False),
+        (FOUR, INSIDE, "", "does not open a port", True),
         (FOUR, INSIDE, "theirs", "are off", False),
-        (SIX, FOUR, "", "only by IPv6", True),
-        (SIX, SIX, "", "opens no port", False),
+        (SIX, FOUR, "", "only public addresses are IPv6", True),
+        (SIX, SIX, "", "does not open a port", False),
     ],
 )
 def test_unanswered_join_is_diagnosed(theirs: str, mine: str, opened: str, why: str, hopeless: bool) -> None:
@@ -44,4 +44,4 @@ def test_unanswered_join_is_diagnosed(theirs: str, mine: str, opened: str, why: 
         KEY, "club", KEY, KEY, False, 0.0, (JoinContact(KEY, (theirs,)),), opened == "theirs"
     )
     said = explain_no_response(join_token, [mine], reachable=opened == "mine")
-    assert why in said and ("will not do" in said) == hopeless
+    assert why in said and ("will not work" in said) == hopeless

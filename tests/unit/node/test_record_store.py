@@ -45,7 +45,7 @@ class StoreOpener:
         store = self()
         store.load()
         writes = (
-            StoreRecord("catalogue", b"slot", RECORD),
+            StoreRecord("catalog", b"slot", RECORD),
             *(StoreLocalEntry(f"cell {n}", b"v" * 100) for n in range(500)),
         )
         assert await store.persist(Persist(1, writes)) == Persisted(1)
@@ -217,14 +217,15 @@ async def test_sqlite_excludes_second_opener_without_file_lock(
 WRITER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
-from colla.core.contract.effects import Persist, StoreCell
+from colla.core.contract.effects import Persist, StoreLocalEntry
 from colla.node.record_store import RecordStore
 async def main():
     store = RecordStore.open(Path(sys.argv[1]), print)
     store.load()
     for number in range(1_000_000):
         await asyncio.gather(*(
-            store.persist(Persist(0, (StoreCell(name, b"%d" % number), StoreCell(name + "2", b"%d" % number))))
+            store.persist(Persist(0, tuple(
+                StoreLocalEntry(key, b"%d" % number) for key in (name, name + "2"))))
             for name in ("a", "b")))
         print(number, flush=True)
 asyncio.run(main())
@@ -369,8 +370,8 @@ async def test_frontiers_and_counters_are_not_salvaged(opener: StoreOpener) -> N
     store = opener()
     store.load()
     claims = (
-        StoreLocalEntry("records/frontier/catalogue/ab", b"9"),
-        StoreLocalEntry("records/own/catalogue", b"log"),
+        StoreLocalEntry("records/frontier/catalog/ab", b"9"),
+        StoreLocalEntry("records/own/catalog", b"log"),
     )
     await store.persist(Persist(1, claims))
     await store.close()
@@ -425,7 +426,7 @@ class CrashImage:
         store = RecordStore.open(living, lambda notice: None)
         store.load()
         for number in range(40):
-            write = StoreRecord("catalogue", b"%d" % number, SignedRecord(b"%d" % number * 300, bytes(64)))
+            write = StoreRecord("catalog", b"%d" % number, SignedRecord(b"%d" % number * 300, bytes(64)))
             assert await store.persist(Persist(number, (write,))) == Persisted(number)
         self.database, self.written = living.read_bytes(), living.with_name("living.db-wal").read_bytes()
         await store.close()

@@ -83,7 +83,7 @@ class FakeCluster:
             identity=SimpleNamespace(node=me),
             node_name=lambda node: node.decode(),
             contribution=gives,
-            catalogue=SimpleNamespace(
+            catalog=SimpleNamespace(
                 service=lambda service: SimpleNamespace(owner=ANNA) if service == SERVICE else None
             ),
             membership=SimpleNamespace(
@@ -145,7 +145,7 @@ async def test_unauthorized_log_request_gets_explanation(group: FakeCluster) -> 
     group.add("b", BEN, FakeEnvironment(2.0))
     told = [line async for line in group.asking["b"].stream_logs(SERVICE, 10, follow=False)]
     (note,) = [line for line in told if line.stream == "note"]
-    assert note.node == "a" and "owner and administrators see" in note.text
+    assert note.node == "a" and "owner and administrators may read" in note.text
     assert [line.text for line in told if line is not note] == ["at 2.0"], "what runs here is shown anyway"
 
 
@@ -177,10 +177,10 @@ async def test_exec_needs_permission_of_service_and_node_owner(group: FakeCluste
     group.add("a", ANNA)
     group.add("b", BEN, FakeEnvironment(), Contribution())
     (refused,) = await run(group, "a")
-    assert "does not let others run commands" in refused.error
+    assert "does not allow others to run commands" in refused.error
     group.add("c", MemberId(b"cem"))
     (refused,) = await run(group, "c")
-    assert "owner and administrators run commands" in refused.error
+    assert "owner and administrators may run commands" in refused.error
 
 
 async def test_malformed_request_closes_stream(group: FakeCluster) -> None:

@@ -55,8 +55,8 @@ async def test_stopping_unknown_replica_succeeds(replicas: ReplicaManager) -> No
 @pytest.mark.parametrize(
     ("secrets", "command", "why"),
     [
-        ((("KEY", SecretText("x")),), (), "takes no secrets"),
-        ((), ("check",), "runs no commands that check health"),
+        ((("KEY", SecretText("x")),), (), "does not support secrets"),
+        ((), ("check",), "does not support health check commands"),
     ],
 )
 async def test_launch_fails_without_required_capability(
@@ -105,7 +105,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
 async def test_idle_environment_is_stopped_and_restarted_on_demand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("colla.node.replicas.REST_AFTER_S", 0.01)
+    monkeypatch.setattr("colla.node.replicas.IDLE_STOP_AFTER_S", 0.01)
     (source := tmp_path / "site").mkdir()
     (source / "index.html").write_text("hello")
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)

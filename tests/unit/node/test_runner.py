@@ -318,7 +318,7 @@ async def test_failing_effect_does_not_block_others(
     running = await run(world, FakeCore(lambda event: [], effects))
     world.complete_persist(1)
     await world.until(lambda: world.sent == ["one", "two"])
-    assert caplog.text.count("was not carried out") == 2
+    assert caplog.text.count("was not executed") == 2
     await end(world, running)
 
 

@@ -34,7 +34,7 @@ def resolver(asking: FakeRequester) -> NodeResolver:
         id=SERVICE, active=True, replicas=3, specification=Specification("blog", "static"), name="blog"
     )
     core = SimpleNamespace(
-        catalogue=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
+        catalog=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
         membership=SimpleNamespace(group_name="club"),
         user=SimpleNamespace(watch=lambda service, now: None, locations=lambda service: ()),
         display_name=lambda service: service.name,

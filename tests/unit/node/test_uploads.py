@@ -43,10 +43,10 @@ async def test_uploads_cannot_escape_their_directory(upload_store: UploadManager
         ["n" * 256],
         ["d"] * 33,
     ):
-        with pytest.raises(CollaError, match="cannot be taken"):
+        with pytest.raises(CollaError, match="file name is invalid"):
             await upload_store.receive_file(UPLOAD_ID, parts, pieces(b"x"))
     for upload_id in ("..", "a/b", "", "x" * 65):
-        with pytest.raises(CollaError, match="needs an id"):
+        with pytest.raises(CollaError, match="upload id is invalid"):
             await upload_store.receive_file(upload_id, ["x"], pieces(b"x"))
     assert names_below(tmp_path) == ["index.html"]
 
@@ -74,7 +74,7 @@ async def test_concurrent_uploads_do_not_delete_each_other(
 @pytest.mark.parametrize("private", [".env", "home/.ssh/config", "id_rsa"])
 def test_files_that_look_private_are_rejected(tmp_path: Path, private: str) -> None:
     assert plan_upload(create_files(tmp_path, "site/index.html", "site/.git/HEAD", "site/.venv/id_rsa"))
-    with pytest.raises(CollaError, match="everybody in the group"):
+    with pytest.raises(CollaError, match="every member of the group"):
         plan_upload(create_files(tmp_path, f"site/{private}"))
 
 

@@ -39,18 +39,22 @@ from colla.model.service import (
 )
 
 KEYS_READ_ELSEWHERE: Final = (
-    "image build platform environment env_file ports expose volumes volumes_from tmpfs configs secrets profiles scale"
-    " stop_grace_period cap_drop container_name cpus mem_limit pids_limit links"
+    "image build platform environment env_file ports expose volumes volumes_from tmpfs configs"
+    " secrets profiles scale stop_grace_period cap_drop container_name cpus mem_limit pids_limit links"
 )
 """The keys that are read together with another key, or for the whole pod."""
 IGNORED_KEYS_BY_REASON: Final = {
     "ignored, because `colla logs` shows the output": "logging log_driver log_opt attach",
     "ignored, because the tools that read them are not present": "labels label_file annotations develop",
     "ignored; images are pulled when they are missing or tagged `latest`": "pull_policy pull_refresh_after",
-    "ignored, because the pod has its own DNS names and addresses": "dns dns_opt dns_search domainname mac_address",
-    "ignored, because the node that runs the service controls this": "blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_shares"
-    " cpu_rt_period cpu_rt_runtime cpuset mem_reservation mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt"
-    " isolation userns_mode",
+    "ignored, because the pod has its own DNS names and addresses": (
+        "dns dns_opt dns_search domainname mac_address"
+    ),
+    "ignored, because the node that runs the service controls this": (
+        "blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpu_rt_period"
+        " cpu_rt_runtime cpuset mem_reservation mem_swappiness memswap_limit oom_kill_disable oom_score_adj"
+        " storage_opt isolation userns_mode"
+    ),
 }
 """The keys that have no effect in colla, grouped by the note that explains why."""
 NO_DEVICES: Final = "services cannot access a node's devices"

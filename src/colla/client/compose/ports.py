@@ -30,9 +30,10 @@ from colla.client.compose.variables import (
 from colla.model.service import ORIGIN_PATTERN, PORTS_MAX, ContainerPort
 
 NON_HTTP_PORTS: Final = frozenset((
-    20, 21, 22, 23, 25, 53, 67, 68, 110, 139, 143, 389, 443, 445, 465, 514, 587, 636, 853, 993, 995, 1025, 1080, 1194, 1433, 1521, 1883, 1935,
-    2022, 2181, 2222, 3306, 3389, 3478, 4190, 4222, 5044, 5222, 5269, 5432, 5671, 5672, 5900, 6379, 6432, 6667, 6697, 6881, 7687, 7777,
-    8443, 8883, 9042, 9092, 9229, 9300, 9443, 10011, 11211, 22000, 25565, 26257, 27015, 27017, 30033, 33060, 50051, 51413, 64738,
+    20, 21, 22, 23, 25, 53, 67, 68, 110, 139, 143, 389, 443, 445, 465, 514, 587, 636, 853, 993, 995, 1025,
+    1080, 1194, 1433, 1521, 1883, 1935, 2022, 2181, 2222, 3306, 3389, 3478, 4190, 4222, 5044, 5222, 5269,
+    5432, 5671, 5672, 5900, 6379, 6432, 6667, 6697, 6881, 7687, 7777, 8443, 8883, 9042, 9092, 9229, 9300,
+    9443, 10011, 11211, 22000, 25565, 26257, 27015, 27017, 30033, 33060, 50051, 51413, 64738,
 ))  # fmt: skip
 """The ports that usually carry another protocol than plain HTTP."""
 NEVER_HTTP_PORTS: Final = (22, 25, 1883, 3306, 5432, 6379, 25565, 27017)
@@ -220,7 +221,8 @@ class ComposePorts:
         """Return the URL of one of the app's HTTP ports."""
         if port == self.ports[0]:
             return self.base_url
-        return f"http://{port.published or port.number}.{self._name}.localhost:{self._compose_context.inputs.gateway_port}"
+        gateway_port = self._compose_context.inputs.gateway_port
+        return f"http://{port.published or port.number}.{self._name}.localhost:{gateway_port}"
 
     def substitute_urls(self, raw: str, key: str = "") -> str:
         """Replace the address placeholders in a string with URLs or host names.

@@ -321,10 +321,16 @@ class _ProjectReader:
         replicas = requested.replicas or self._read_replicas()
         self._note_ports(specification)
         plan = DeployPlan(
-            compose_context.path, ("a Compose file " f"({', '.join(self.services)})"), specification, replicas or 1, requested.activate,
-            replicas_specified=bool(replicas), warnings=tuple(compose_context.warnings), runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
+            compose_context.path,
+            f"a Compose file ({', '.join(self.services)})",
+            specification,
+            replicas or 1,
+            requested.activate,
+            replicas_specified=bool(replicas),
+            warnings=tuple(compose_context.warnings),
+            runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
             volume_settings=volume_settings,
-        )  # fmt: skip
+        )
         return ComposeProject(
             plan,
             images={directory: image for image, directory in self.images.items()},

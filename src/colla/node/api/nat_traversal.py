@@ -289,13 +289,13 @@ def check_external_relay(node: NodeComponents) -> list[types.DoctorCheck]:
     hint = "Run `colla invite --external-relay none` to stop using it."
     if not relayed_count and not _is_registered_at_external_relay(node):
         return [
-            types.DoctorCheck("warning", "introducer", f"This node is not reachable through {url}.", hint)
+            types.DoctorCheck("warning", "external relay", f"This node is not reachable through {url}.", hint)
         ]
     text = (
         f"{url} is outside the group and sees {EXTERNAL_RELAY_METADATA}. Connections through it: "
         f"{relayed_count} of {len(paths)}."
     )
-    return [types.DoctorCheck("ok", "introducer", text, hint)]
+    return [types.DoctorCheck("ok", "external relay", text, hint)]
 
 
 def list_member_relays(node: NodeComponents) -> list[str]:

@@ -918,7 +918,7 @@ class IrohLinks:
     def _rejection_reason(self, ip: str) -> str:
         untrusted_count = sum(peer.link is not None and not peer.accepted for peer in self._peers.values())
         if untrusted_count >= UNTRUSTED_LINKS_MAX or len(self._peers) >= PEERS_MAX:
-            return "too_many_strangers"
+            return "too_many_untrusted"
         return "" if self._quotas.allow_link(ip, self._loop.time()) else "address_busy"
 
     # -- link lifecycle ---------------------------------------------------------------------------------
@@ -959,7 +959,7 @@ class IrohLinks:
         )
 
     def on_link_ended(self, link: IrohLink, reason: str) -> None:
-        """Handle a link that failed or was closed by the peer. Each `Link` calls this at most once."""
+        """Handle a link that failed or was closed by the peer. Each link calls this at most once."""
         peer_state = self._peers.get(link.peer)
         if peer_state is None or peer_state.link is not link:
             return
@@ -986,7 +986,7 @@ class IrohLinks:
         if not peer_state.accepted:
             within = peer_state.allowance.take(len(frame))
             if not within or not self._quotas.allow_bytes(peer_state.ip, len(frame), self._loop.time()):
-                self._counters.count_drop("stranger_limit")
+                self._counters.count_drop("untrusted_limit")
                 link.fail(LIMIT_EXCEEDED, "traffic limit exceeded before the peer was accepted")
                 return
         self._events.on_frame_received(link.peer, frame)

@@ -580,7 +580,7 @@ async def _stage(
     async def flush() -> None:
         await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
         if 0 < bytes_max < staged.open_version.totals.size_bytes:
-            hint = "Raise `size` in [volume] and deploy again."
+            hint = "Raise `size` in the [volume] table of colla.toml and deploy again."
             raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
 
     try:

@@ -73,8 +73,8 @@ ENTRY_PAGE = -1
 ZERO_PAGE_HASH = hash_page(b"")
 
 _PRAGMAS = """
-PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
-PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
+PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
+PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
 """
 _SCHEMA = f"""
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
@@ -87,7 +87,7 @@ CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id
 CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
 PRAGMA user_version = {STORE_VERSION};
 COMMIT;
-"""
+"""  # noqa: E501 (SQLite stores this text)
 _VISIBLE = "born <= ?1 AND (died IS NULL OR died > ?1)"
 
 

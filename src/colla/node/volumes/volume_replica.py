@@ -55,7 +55,7 @@ from colla.node.volumes.store import (
 
 log = logging.getLogger(__name__)
 
-STORE_FILE, CORRUPT_STORE_FILE = "seat.db", "damaged.db"
+STORE_FILE, CORRUPT_STORE_FILE = "seat.db", "damaged.db"  # pinned
 RECENT_MAX, RECENT_S = 64, 20.0
 """How many recent versions are retained, and for how long.
 
@@ -126,7 +126,10 @@ class VolumeReplica:
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
-        self._thread, self._sync_thread = ThreadPoolExecutor(1, "seat"), ThreadPoolExecutor(1, "seat-sync")
+        self._thread, self._sync_thread = (
+            ThreadPoolExecutor(1, "volume"),
+            ThreadPoolExecutor(1, "volume-sync"),
+        )
         self._maintenance = BackgroundTasks()
         self._open_lock, self._branch_lock = asyncio.Lock(), asyncio.Lock()
         self._corrupt = self._warned = False
@@ -404,7 +407,8 @@ class VolumeReplica:
                             hint,
                         )
                     remaining.remove(expiring)
-                name = f"branch-{head.position.ballot.term}-{head.position.number}-{head.totals.digest[:2].hex()}"
+                position = head.position
+                name = f"branch-{position.ballot.term}-{position.number}-{head.totals.digest[:2].hex()}"
                 created_ms, size_bytes = int(time.time() * 1000), head.totals.size_bytes
                 branch = VolumeBranch(
                     name, head.position, created_ms, reason[:600], acknowledged_writes, size_bytes, until_ms

@@ -21,7 +21,13 @@ MAPPING_PROTOCOLS = ("PCP", "NAT-PMP", "UPnP")
 def router(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRouter]:
     with closing(FakeRouter(HERE, OUTSIDE, ())) as made:
         at = made.listen(HERE, 0).getsockname()
-        quickly = {"ATTEMPT_TIMEOUTS_S": (0.05, 0.1), "LOOK_S": 0.05, "RENEW_S": 0.05, "AGAIN_S": (0.05,), "CLOSE_TIMEOUT_S": 30}
+        quickly = {
+            "ATTEMPT_TIMEOUTS_S": (0.05, 0.1),
+            "ROUTE_POLL_S": 0.05,
+            "RENEW_S": 0.05,
+            "RETRY_DELAYS_S": (0.05,),
+            "CLOSE_TIMEOUT_S": 30,
+        }
         near = {
             "PMP_PORT": at[1],
             "SSDP_ADDRESS": at,

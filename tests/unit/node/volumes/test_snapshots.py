@@ -325,17 +325,19 @@ def test_retention_keeps_previous_and_pre_update_snapshots():
     assert select_expired(snapshots, now_s, 129) == select_expired(snapshots, now_s, 0) == snapshots[2:]
 
 
-@pytest.mark.parametrize("hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"])
+@pytest.mark.parametrize(
+    "hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"]
+)
 async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
     service, core = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna"), Mock()
     core.catalog = Mock(services=lambda: [service], service=lambda _: service)
-    core.setting = Mock(member=lambda: b"anna", others=lambda: [b"cellar"])
+    core.context = Mock(require_member=lambda: b"anna", online_peers=lambda: [b"cellar"])
     core.membership.member().has_permission.return_value = hindrance != "not ours"
     core.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
     core.presence.is_present.return_value = hindrance != "voter offline"
     ask = AsyncMock(return_value=Mock(replicas=[VolumeReplicaStatus(b"cellar", "voter", None)]))
     snapshot_service = SnapshotService(
-        tmp_path, lambda: core, Mock(services=tuple), None, None, None, Mock(ask=ask), print, print
+        tmp_path, lambda: core, Mock(services=tuple), None, None, None, Mock(submit=ask), print, print
     )
     for awake_s in (0, 60 if hindrance == "just woke" else HOUR_S):
         await snapshot_service.run_maintenance((29 if hindrance == "early" else 31) * DAY_S, awake_s)
