@@ -18,8 +18,9 @@ help: $(INSTALLED) ## install everything into .venv and list the targets
 	  printf '%-24s %s\n' "$$what" "$$why"; done
 	@echo 'To put colla on the PATH of this shell: export PATH="$(CURDIR)/$(BIN):$$PATH"'
 
-demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (KEEP=1, SITE=directory)
-	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
+demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (VERBOSE=1, KEEP=1, SITE=directory)
+	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) \
+		$(if $(filter-out 0 no false,$(VERBOSE)),--verbose) $(if $(SITE),--site "$(SITE)")
 
 test: $(INSTALLED) ## run the standard tests, in under ten minutes (ARGS="tests/unit -k presence")
 	@$(BIN)/python -m pytest -n 4 --dist loadscope $(or $(ARGS),--tier standard)

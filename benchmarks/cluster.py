@@ -50,7 +50,7 @@ from _cluster_group import GATEWAY_NODE, LATE_S, BenchmarkCluster, DeployedServi
 from waiting import eventually
 
 from colla.api import types
-from demo.stage import write_app
+from demo.cluster import write_app
 
 WORKERS, REPLICAS = 5, 3
 SEVERAL = 4

@@ -1,8 +1,6 @@
-"""`make demo`: six computers lose each other one by one, and two services stay alive.
+"""`make demo`: runs six nodes, kills them in different patterns, and checks that services stay available.
 
-Every computer is a tree of real processes with its own data folder (`computer`), everything is done through
-the real
-commands and the real API, a separate process asks the services all the time (`asker`), and what is shown was
-measured
-(`observations`, `measured`). Nothing here imports the node.
+Each simulated computer is a tree of real processes with its own data directory (`host_process`), controlled
+only through the real CLI and API. A separate process sends requests throughout (`load_generator`), and
+everything that is printed was measured (`observer`, `metrics`). Nothing here imports `colla.node`.
 """

@@ -9,11 +9,11 @@ import typer
 
 from colla.cli.command import CommandContext, register_command
 from colla.cli.up import ElectionName
-from demo.play import play
+from demo.runner import run_demo
 
 
 async def demo(
-    here: CommandContext,
+    context: CommandContext,
     site: Annotated[
         Path | None,
         typer.Option(
@@ -21,6 +21,7 @@ async def demo(
         ),
     ] = None,
     keep: Annotated[bool, typer.Option("--keep", help="Leave the group running at the end.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Print the event log.")] = False,
     election: Annotated[
         ElectionName, typer.Option("--election", help="How masters are elected: hashing or contention.")
     ] = ElectionName.HASHING,
@@ -28,14 +29,13 @@ async def demo(
     """Run six nodes and kill them in different patterns while two services stay available.
 
     The nodes are real processes in a temporary directory. The demo fails if a service is lost, or if a
-    request
-    fails while a replica is running.
+    request fails while a replica is running.
 
     Examples:
-        python -m demo --keep
+        python -m demo --keep --verbose
         python -m demo --site ./site --election contention
     """
-    await play(here.out, election.value, site, keep=keep)
+    await run_demo(context.out, election.value, site, keep=keep, verbose=verbose)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""The acts of the demo, in order. Each does one thing to the group and waits until that is made good.
+"""The acts of the demo, in order. Each injects one fault and waits until the group has recovered.
 
-What an act measured stands in its `Act`; what must hold is waited for, and a wait in vain ends the demo.
-Victims are
-chosen from what is true at that moment, never fixed beforehand.
+An act records its measurements in an `ActResult`. A wait that times out fails the demo. The nodes to kill are
+chosen from the current placement and are never fixed in advance.
 """
 
 from __future__ import annotations
@@ -16,215 +15,265 @@ from pathlib import Path
 
 from colla.api.types import GroupStatusResponse, WhyResponse
 from colla.model.errors import CollaError
-from demo.measured import APP, SITE, Act, Dark
-from demo.observations import MASTER_SEEN, TOOK_OVER, find, running
-from demo.stage import LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, Stage
-from demo.wiki_act import WIKI, write_through_deaths
+from demo.cluster import LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, DemoCluster
+from demo.metrics import APP, SITE, ActResult, TotalOutage
+from demo.observer import MASTER_CHANGED, MASTER_ELECTED, find_service, list_running_nodes
+from demo.wiki_act import KILLS, WIKI, write_during_failovers
 
-REPLICA_TARGET_S, BOTH_TARGET_S = 6.0, 8.0
+REPLICA_TARGET_S, MASTER_TARGET_S = 6.0, 8.0
 NOTES = "notes"
-LAST_ASKED_S = 2.0
-"""So long the client goes on at the end, so that the cold start is seen from its side too."""
+FINAL_LOAD_S = 2.0
+"""How long the load continues after the last act, so that clients also observe the cold start."""
 
 
-async def begin(stage: Stage, name: str, target_s: float | None = None) -> Act:
-    """Open an act."""
-    stage.screen.act(name)
-    act = Act(name, time.time(), target_s=target_s)
-    stage.acts.append(act)
+async def begin_act(cluster: DemoCluster, name: str, target_s: float | None = None) -> ActResult:
+    """Print the title of a new act and return the record for its measurements."""
+    cluster.screen.print_act_title(name)
+    act = ActResult(name, time.time(), target_s=target_s)
+    cluster.acts.append(act)
     return act
 
 
-async def lose(stage: Stage, act: Act, *names: str) -> None:
-    """Unplug computers at once and wait until everything is as it was, without them."""
-    mastered = [each.name for each in stage.view.services if each.active and each.master in names]
-    act.began_s = blow_s = await stage.unplug(*names)
-    full = asyncio.create_task(stage.full_number(blow_s))
-    act.detected_s = await stage.gone(names, blow_s) - blow_s
-    act.full_s = await full
-    await stage.mastered()
+async def kill_and_await_recovery(cluster: DemoCluster, act: ActResult, *names: str) -> None:
+    """Kill the named nodes at once, and measure the time until the services have recovered without them."""
+    affected = [item.name for item in cluster.status.services if item.active and item.master in names]
+    act.started_s = killed_s = await cluster.kill(*names)
+    cluster.screen.print_line(f"Killed {' and '.join(names)}.", "bold red", killed_s)
+    recovery = asyncio.create_task(cluster.wait_for_replicas(killed_s))
+    act.detected_s = await cluster.wait_until_offline(names, killed_s) - killed_s
+    act.recovered_s = await recovery
+    await cluster.wait_for_masters()
     act.ended_s = time.time()
-    took = [
-        stage.timeline.first(TOOK_OVER, blow_s, service=name)
-        or stage.timeline.first(MASTER_SEEN, blow_s, service=name)
-        for name in mastered
+    takeovers = [
+        cluster.timeline.find_first(MASTER_ELECTED, killed_s, service=name)
+        or cluster.timeline.find_first(MASTER_CHANGED, killed_s, service=name)
+        for name in affected
     ]
-    known = [each for each in took if each is not None]
-    act.taken_over_s = max(known) - blow_s if known else None
-    told = (
-        f"full number again after {act.full_s:.1f} s"
-        if act.full_s
-        else "as many replicas as can be, all the time"
+    known = [item for item in takeovers if item is not None]
+    act.taken_over_s = max(known) - killed_s if known else None
+    summary = (
+        f"All replicas are replaced after {act.recovered_s:.1f} s."
+        if act.recovered_s
+        else "The remaining nodes already run all the replicas that they can."
     )
-    stage.screen.line(told, "bold green")
+    cluster.screen.print_line(summary, "bold green")
 
 
-def pick(stage: Stage, score: Callable[[str, GroupStatusResponse], float]) -> str:
-    """The contributing computer that is on and has the highest score."""
-    view = stage.view
-    return max((each.name for each in stage.givers), key=lambda name: (score(name, view), name))
+def pick_victim(cluster: DemoCluster, score: Callable[[str, GroupStatusResponse], float]) -> str:
+    """Return the name of the running, contributing node with the highest score."""
+    view = cluster.status
+    return max((item.name for item in cluster.contributors), key=lambda name: (score(name, view), name))
 
 
-def needed(stage: Stage, name: str, view: GroupStatusResponse) -> int:
-    """How many services would have fewer replicas than wanted without that computer."""
+def count_dependent_services(cluster: DemoCluster, name: str, view: GroupStatusResponse) -> int:
+    """Count the services that would have too few replicas without the node `name`."""
     return sum(
-        name in here and len(here) <= each.desired_replicas
-        for each in view.services
-        if each.active and (here := running(each, stage.nodes))
+        name in node_names and len(node_names) <= item.desired_replicas
+        for item in view.services
+        if item.active and (node_names := list_running_nodes(item, cluster.nodes))
     )
 
 
-def masters(name: str, view: GroupStatusResponse) -> int:
-    """How many services that computer masters."""
-    return sum(each.master == name for each in view.services if each.active)
+def count_mastered_services(name: str, view: GroupStatusResponse) -> int:
+    """Count the active services whose master is the node `name`."""
+    return sum(item.master == name for item in view.services if item.active)
 
 
-async def people_write(stage: Stage) -> None:
-    """Nobody loses a sentence."""
-    act = await begin(stage, "people write while the wiki's computers die")
-    stage.sentences = await write_through_deaths(stage)
-    stage.screen.line(str(stage.sentences), "bold red" if stage.sentences.lost else "bold green")
-    await stage.restart(*(each.name for each in stage.nodes.values() if not each.on))
-    # The acts that follow kill more computers at once than may fail under what keeps data.
-    await stage.laptop.colla("deactivate", WIKI)
-    await stage.full_number(time.time())
+async def kill_wiki_primaries(cluster: DemoCluster) -> None:
+    """Kill the wiki's primary repeatedly under writes, and count the acknowledged writes that are lost."""
+    act = await begin_act(cluster, f"Kill the wiki's primary {KILLS} times")
+    cluster.wiki_writes = await write_during_failovers(cluster)
+    cluster.screen.print_line(
+        str(cluster.wiki_writes), "bold red" if cluster.wiki_writes.lost else "bold green"
+    )
+    await cluster.restart(*(item.name for item in cluster.nodes.values() if not item.is_on))
+    # The later acts kill more nodes at once than a volume's quorum can tolerate.
+    await cluster.laptop.run_colla("deactivate", WIKI)
+    await cluster.wait_for_replicas(time.time())
     act.ended_s = time.time()
 
 
-async def a_replicas_node(stage: Stage) -> None:
-    """A computer that runs replicas and masters as little as possible."""
-    act = await begin(stage, "a replica's computer dies", REPLICA_TARGET_S)
-    victim = pick(stage, lambda name, view: needed(stage, name, view) - 10 * masters(name, view))
-    await lose(stage, act, victim)
-    await stage.restart(victim)
+async def kill_replica_node(cluster: DemoCluster) -> None:
+    """Kill a node that runs replicas and is the master of as few services as possible."""
+    act = await begin_act(cluster, "Kill a replica's node", REPLICA_TARGET_S)
+    victim = pick_victim(
+        cluster,
+        lambda name, view: (
+            count_dependent_services(cluster, name, view) - 10 * count_mastered_services(name, view)
+        ),
+    )
+    await kill_and_await_recovery(cluster, act, victim)
+    await cluster.restart(victim)
 
 
-async def a_masters_node(stage: Stage) -> None:
-    """A computer that masters a service, and runs replicas if one of them does."""
-    act = await begin(stage, "a master's computer dies", BOTH_TARGET_S)
-    victim = pick(stage, lambda name, view: 10 * bool(masters(name, view)) + needed(stage, name, view))
-    await lose(stage, act, victim)
-    await stage.restart(victim)
+async def kill_master_node(cluster: DemoCluster) -> None:
+    """Kill a node that is the master of a service, preferring one that also runs replicas."""
+    act = await begin_act(cluster, "Kill a master's node", MASTER_TARGET_S)
+    cluster.screen.print_line(
+        "A master is the node that places a service's replicas. Another node must take over."
+    )
+    victim = pick_victim(
+        cluster,
+        lambda name, view: (
+            10 * bool(count_mastered_services(name, view)) + count_dependent_services(cluster, name, view)
+        ),
+    )
+    await kill_and_await_recovery(cluster, act, victim)
+    await cluster.restart(victim)
 
 
-async def both_at_once(stage: Stage) -> None:
-    """A computer that masters a service, and another one that runs replicas."""
-    act = await begin(stage, "a master's and a replica's computer die at once", BOTH_TARGET_S)
-    master = pick(stage, lambda name, view: 10 * bool(masters(name, view)) + needed(stage, name, view))
-    other = pick(stage, lambda name, view: -1 if name == master else needed(stage, name, view))
-    await lose(stage, act, master, other)
-    await stage.restart(master, other)
+async def kill_two_nodes(cluster: DemoCluster) -> None:
+    """Kill a master's node and another node that runs replicas at the same time."""
+    act = await begin_act(cluster, "Kill two nodes at once", MASTER_TARGET_S)
+    master = pick_victim(
+        cluster,
+        lambda name, view: (
+            10 * bool(count_mastered_services(name, view)) + count_dependent_services(cluster, name, view)
+        ),
+    )
+    other = pick_victim(
+        cluster, lambda name, view: -1 if name == master else count_dependent_services(cluster, name, view)
+    )
+    await kill_and_await_recovery(cluster, act, master, other)
+    await cluster.restart(master, other)
 
 
-async def one_after_another(stage: Stage) -> None:
-    """Each after repair, until two are left, and one of the two."""
-    for ordinal in ("one more", "the next", "and the next"):
-        act = await begin(stage, f"{ordinal} dies: {len(stage.givers) - 1} left", REPLICA_TARGET_S)
-        await lose(
-            stage, act, pick(stage, lambda name, view: needed(stage, name, view) + masters(name, view))
+async def kill_all_but_one(cluster: DemoCluster) -> None:
+    """Kill nodes one by one, waiting for recovery each time, until one contributing node is left."""
+    for _ in range(3):
+        act = await begin_act(
+            cluster, f"Kill another node ({len(cluster.contributors) - 1} left)", REPLICA_TARGET_S
         )
-    act = await begin(stage, "one of the last two dies", REPLICA_TARGET_S)
-    await lose(stage, act, pick(stage, lambda name, view: masters(name, view)))
+        await kill_and_await_recovery(
+            cluster,
+            act,
+            pick_victim(
+                cluster,
+                lambda name, view: (
+                    count_dependent_services(cluster, name, view) + count_mastered_services(name, view)
+                ),
+            ),
+        )
+    act = await begin_act(cluster, "Kill one of the last two nodes", REPLICA_TARGET_S)
+    await kill_and_await_recovery(
+        cluster, act, pick_victim(cluster, lambda name, view: count_mastered_services(name, view))
+    )
 
 
-async def manage_with_one(stage: Stage) -> None:
-    """With one of two dead: create, modify, deactivate, activate, eliminate."""
-    act = await begin(stage, "managing with one of two dead")
-    directory = stage.root / "offers" / NOTES
+async def manage_on_one_node(cluster: DemoCluster) -> None:
+    """Create, update, deactivate, activate and remove a service while only one node contributes."""
+    act = await begin_act(cluster, "Manage a service on one node")
+    directory = cluster.root / "services" / NOTES
     directory.mkdir(exist_ok=True)
-    for verb, words in (
+    for verb, arguments in (
         ("created", ("deploy", str(directory), "--name", NOTES, "--replicas", "1")),
-        ("modified", ("deploy", str(directory), "--name", NOTES, "--replicas", "1")),
+        ("updated", ("deploy", str(directory), "--name", NOTES, "--replicas", "1")),
     ):
         (directory / "index.html").write_text(f"notes, {verb}\n")
-        await stage.laptop.colla(*words)
-        await _read_notes(stage, f"notes, {verb}\n")
-        stage.screen.line(f"{NOTES} is {verb} and answers", "green")
-    await stage.laptop.colla("deactivate", NOTES)
-    await stage.watcher.until(
-        "notes inactive",
-        lambda view: (found := find(view, NOTES)) is not None and not found.active and not found.locations,
+        await cluster.laptop.run_colla(*arguments)
+        await _wait_for_notes(cluster, f"notes, {verb}\n")
+        cluster.screen.print_detail(f"The service {NOTES} is {verb} and responds.", "green")
+    await cluster.laptop.run_colla("deactivate", NOTES)
+    await cluster.observer.wait_for(
+        f"{NOTES} to be inactive",
+        lambda view: (
+            (found := find_service(view, NOTES)) is not None and not found.active and not found.locations
+        ),
         REPAIR_TIMEOUT_S,
     )
-    await stage.laptop.colla("activate", NOTES)
-    await _read_notes(stage, "notes, modified\n")
-    stage.screen.line(f"{NOTES} is deactivated and activated", "green")
-    await stage.laptop.colla("rm", NOTES, "--yes")
-    await stage.watcher.until("notes eliminated", lambda view: find(view, NOTES) is None, REPAIR_TIMEOUT_S)
-    stage.screen.line(f"{NOTES} is eliminated", "green")
+    await cluster.laptop.run_colla("activate", NOTES)
+    await _wait_for_notes(cluster, "notes, updated\n")
+    cluster.screen.print_detail(f"The service {NOTES} is deactivated and activated again.", "green")
+    await cluster.laptop.run_colla("rm", NOTES, "--yes")
+    await cluster.observer.wait_for(
+        f"{NOTES} to be removed", lambda view: find_service(view, NOTES) is None, REPAIR_TIMEOUT_S
+    )
+    cluster.screen.print_line(
+        f"The service {NOTES} was created, updated, stopped, started and removed.", "green"
+    )
     act.ended_s = time.time()
 
 
-async def _read_notes(stage: Stage, wanted: str) -> None:
-    """Ask the gateway until the right text comes: a replica of the old version may answer until it has
-    stopped.
+async def _wait_for_notes(cluster: DemoCluster, expected: str) -> None:
+    """Poll the gateway until it returns `expected`.
+
+    A replica of the old version may respond until it stops.
     """
     deadline = time.monotonic() + REPAIR_TIMEOUT_S
     while True:
         with suppress(OSError):
-            if await asyncio.to_thread(_fetch, stage.gateway, NOTES) == wanted:
+            if await asyncio.to_thread(_fetch, cluster.gateway, NOTES) == expected:
                 return
         if time.monotonic() > deadline:
-            raise CollaError("timeout", f"{NOTES} does not answer {wanted!r}.")
+            raise CollaError(
+                "timeout", f"{NOTES} did not respond with {expected!r} within {REPAIR_TIMEOUT_S:.0f} s."
+            )
         await asyncio.sleep(0.1)
 
 
 def _fetch(gateway: str, service: str) -> str:
     request = urllib.request.Request(f"http://{gateway}/index.html", headers={"Host": f"{service}.localhost"})
-    with urllib.request.urlopen(request, timeout=5) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(request, timeout=5) as response:
+        return str(response.read().decode())
 
 
-async def come_back(stage: Stage) -> None:
-    """All that died are switched on again."""
-    act = await begin(stage, "the dead come back")
-    dead = [each.name for each in stage.nodes.values() if not each.on]
-    await stage.restart(*dead)
-    await stage.full_number(act.began_s)
+async def restart_killed_nodes(cluster: DemoCluster) -> None:
+    """Restart all killed nodes and wait for the services to scale back up."""
+    act = await begin_act(cluster, "Restart the killed nodes")
+    dead = [item.name for item in cluster.nodes.values() if not item.is_on]
+    await cluster.restart(*dead)
+    await cluster.wait_for_replicas(act.started_s)
     act.ended_s = time.time()
-    act.full_s = act.ended_s - act.began_s
-    stage.screen.line("everybody is here, full number", "bold green")
-
-
-async def the_owner_decides(stage: Stage) -> None:
-    """An owner drains a computer, then refuses the services of others."""
-    act = await begin(stage, "an owner drains a computer")
-    name = pick(
-        stage, lambda name, view: (stage.nodes[name].owner != "ana") * (1 + needed(stage, name, view))
+    act.recovered_s = act.ended_s - act.started_s
+    cluster.screen.print_line(
+        f"All nodes are online, and both services have {REPLICAS} replicas again.", "bold green"
     )
-    owner = stage.nodes[name].owner
-    stage.screen.line(f"{owner}: colla node drain on {name}")
-    await stage.nodes[name].colla("node", "drain", "--timeout", str(REPAIR_TIMEOUT_S))
-    act.full_s = await stage.full_number(act.began_s)
-    act.ended_s = time.time()
-    stage.screen.line(f"{name} is empty, full number elsewhere", "bold green")
 
-    act = await begin(stage, "the owner refuses the services of others")
-    stage.screen.line(f"{owner}: colla node contribute --own-only on {name}")
-    await stage.nodes[name].colla("node", "contribute", "--own-only")
-    await stage.nodes[name].colla("node", "drain", "--undo")
-    everywhere = len(stage.givers)
-    await stage.laptop.colla("scale", SITE, str(everywhere), "--no-wait")
-    stage.screen.line(f"{SITE} shall have {everywhere} replicas: one on every contributing computer")
-    await stage.watcher.until(
-        f"{everywhere - 1} replicas of {SITE}",
-        lambda view: stage.running_of(SITE, view) >= everywhere - 1,
+
+async def drain_and_refuse(cluster: DemoCluster) -> None:
+    """Drain a node, then let its owner refuse other members' services, and check that this is obeyed."""
+    act = await begin_act(cluster, "Drain a node")
+    name = pick_victim(
+        cluster,
+        lambda name, view: (
+            (cluster.nodes[name].owner != "ana") * (1 + count_dependent_services(cluster, name, view))
+        ),
+    )
+    owner = cluster.nodes[name].owner
+    cluster.screen.print_line(f"{owner} runs `colla node drain` on {name}.")
+    await cluster.nodes[name].run_colla("node", "drain", "--timeout", str(REPAIR_TIMEOUT_S))
+    act.recovered_s = await cluster.wait_for_replicas(act.started_s)
+    act.ended_s = time.time()
+    cluster.screen.print_line(f"{name} is empty. Its replicas now run on other nodes.", "bold green")
+
+    act = await begin_act(cluster, "Refuse other members' services")
+    cluster.screen.print_line(f"{owner} runs `colla node contribute --own-only` on {name}.")
+    await cluster.nodes[name].run_colla("node", "contribute", "--own-only")
+    await cluster.nodes[name].run_colla("node", "drain", "--undo")
+    node_count = len(cluster.contributors)
+    await cluster.laptop.run_colla("scale", SITE, str(node_count), "--no-wait")
+    cluster.screen.print_line(f"ana scales {SITE} to {node_count} replicas, one for each contributing node.")
+    await cluster.observer.wait_for(
+        f"{node_count - 1} replicas of {SITE}",
+        lambda view: cluster.count_replicas(SITE, view) >= node_count - 1,
         REPAIR_TIMEOUT_S,
     )
-    reason = await _why_not(stage, name)
-    stage.screen.line(f"{SITE} has {everywhere - 1}; colla why {SITE}: {name}: {reason}", "yellow")
-    found = find(stage.view, SITE)
-    if found is not None and name in running(found, stage.nodes):
-        raise CollaError("not_obeyed", f"{name} runs {SITE} against its owner's will.")
-    await stage.laptop.colla("scale", SITE, str(REPLICAS), "--no-wait")
-    await stage.nodes[name].colla("node", "contribute", "--no-own-only")
+    reason = await _fetch_refusal_reason(cluster, name)
+    cluster.screen.print_line(
+        f"{SITE} gets only {node_count - 1}. `colla why {SITE}` explains: {name}: {reason}", "yellow"
+    )
+    found = find_service(cluster.status, SITE)
+    if found is not None and name in list_running_nodes(found, cluster.nodes):
+        raise CollaError("not_obeyed", f"{name} runs {SITE} although its owner refuses it.")
+    await cluster.laptop.run_colla("scale", SITE, str(REPLICAS), "--no-wait")
+    await cluster.nodes[name].run_colla("node", "contribute", "--no-own-only")
     act.ended_s = time.time()
 
 
-async def _why_not(stage: Stage, name: str) -> str:
+async def _fetch_refusal_reason(cluster: DemoCluster, name: str) -> str:
     deadline = time.monotonic() + REPAIR_TIMEOUT_S
     while True:
-        async with stage.laptop.client() as client:
+        async with cluster.laptop.open_client() as client:
             report: WhyResponse = await client.explain_placement(SITE)
         for line in report.nodes:
             if line.node == name and line.reason:
@@ -234,50 +283,52 @@ async def _why_not(stage: Stage, name: str) -> str:
         await asyncio.sleep(0.2)
 
 
-async def everything_dies(stage: Stage) -> None:
-    """The power fails everywhere, the laptop's too; then everything is switched on again."""
-    act = await begin(stage, "everything dies, then a cold start")
-    dark = Dark(time.time())
-    stage.dark.append(dark)
-    act.began_s = dark.from_s = await stage.unplug(*stage.nodes)
-    names = list(stage.nodes)
-    await asyncio.gather(*(stage.nodes[name].start_node() for name in names))
-    started_s = time.time()
-    stage.screen.line("all are switched on again")
-    dark.until_s = await stage.watcher.until(
-        "a living replica of both",
+async def kill_all_nodes(cluster: DemoCluster) -> None:
+    """Simulate a power failure of all nodes, including the laptop, followed by a cold start."""
+    act = await begin_act(cluster, "Kill all nodes and restart them")
+    outage = TotalOutage(time.time())
+    cluster.outages.append(outage)
+    act.started_s = outage.from_s = await cluster.kill(*cluster.nodes)
+    cluster.screen.print_line("Killed all six nodes.", "bold red", outage.from_s)
+    names = list(cluster.nodes)
+    await asyncio.gather(*(cluster.nodes[name].start_node() for name in names))
+    restarted_s = time.time()
+    cluster.screen.print_detail("All nodes are restarted.")
+    outage.until_s = await cluster.observer.wait_for(
+        "a running replica of both services",
         lambda view: all(
-            (found := find(view, name)) is not None and running(found, stage.nodes) for name in (SITE, APP)
+            (found := find_service(view, name)) is not None and list_running_nodes(found, cluster.nodes)
+            for name in (SITE, APP)
         ),
         REPAIR_TIMEOUT_S,
     )
-    await stage.full_number(started_s)
+    await cluster.wait_for_replicas(restarted_s)
     act.ended_s = time.time()
-    act.full_s = act.ended_s - started_s
-    stage.screen.line(
-        f"both services are back {act.full_s:.1f} s after the last computer started", "bold green"
+    act.recovered_s = act.ended_s - restarted_s
+    cluster.screen.print_line(
+        f"Both services have recovered {act.recovered_s:.1f} s after the last node started.", "bold green"
     )
-    await asyncio.sleep(LAST_ASKED_S)
+    await asyncio.sleep(FINAL_LOAD_S)
 
 
 ACTS = (
-    people_write,
-    a_replicas_node,
-    a_masters_node,
-    both_at_once,
-    one_after_another,
-    manage_with_one,
-    come_back,
-    the_owner_decides,
-    everything_dies,
+    kill_wiki_primaries,
+    kill_replica_node,
+    kill_master_node,
+    kill_two_nodes,
+    kill_all_but_one,
+    manage_on_one_node,
+    restart_killed_nodes,
+    drain_and_refuse,
+    kill_all_nodes,
 )
 
 
-def how_to_look(root: Path, gateway: str) -> list[str]:
-    """What a person can do with a group that was kept."""
+def format_keep_instructions(root: Path, gateway: str) -> list[str]:
+    """Return instructions for inspecting and stopping a group that `--keep` left running."""
     laptop = root / LAPTOP
     return [
-        f"The group runs on. Look at it through the laptop: colla status --home {laptop}",
+        f"The group keeps running. Inspect it through the laptop: colla status --home {laptop}",
         f"  colla why {SITE} --home {laptop}",
         f"  http://{SITE}.localhost:{gateway.rpartition(':')[2]}/ in a browser",
         f"  curl -H 'Host: {APP}.localhost' http://{gateway}/",

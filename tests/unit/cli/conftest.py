@@ -8,18 +8,16 @@ import shutil
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from aiohttp import web
+from api_samples import Samples
 from typer.testing import CliRunner, Result
 
 from colla.api import types
 from colla.cli.app import build_cli
-from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.public_json import encode_public
 
 app = build_cli()
@@ -90,50 +88,6 @@ class FakeNode:
 
 def _json(value: Any, status: int = 200) -> web.Response:
     return web.Response(body=encode_public(value), status=status, content_type="application/json")
-
-
-NODE = types.LocalNodeInfo(
-    node="aa" * 32, name="nas", group="bb" * 32, group_name="club", election="hashing", member="cc" * 32,
-    member_name="ana", joined=True, join_error="", version="0.1.0", pid=2**30, port=4242,
-    gateway="127.0.0.1:8642", addresses=("192.0.2.1:4242",), contribution=NO_CONTRIBUTION, environments=(),
-    replicas=0, objects=0, object_bytes=0, resident_bytes=0, uptime_s=1.0,
-)  # fmt: skip
-
-
-@dataclass
-class Samples:
-    """Sample API responses for a small group."""
-
-    node: types.LocalNodeInfo = NODE
-    nodes: tuple[types.NodeSummary, ...] = field(
-        default_factory=lambda: (
-            make_node_summary("nas", "aa" * 32, me=True),
-            make_node_summary("vps", "dd" * 32, path="direct", rtt_ms=12.4),
-            make_node_summary("old", "ee" * 32, status="offline"),
-        )
-    )
-
-    def service(self, name: str = "blog", *nodes: str, **changes: Any) -> types.ServiceInfo:
-        report = types.ServiceInfo(
-            id="11" * 16, name=name, owner="ana", active=True, desired_replicas=3, version=1,
-            object="22" * 32, object_bytes=2048, specification=types.Specification(name, "static"),
-            url=f"http://{name}.localhost:8642/", master="vps",
-            locations=tuple(types.ReplicaLocationInfo(f"{node}-1", node * 16, node) for node in nodes),
-        )  # fmt: skip
-        return msgspec.structs.replace(report, **changes)
-
-    def line(self, node: str, text: str) -> types.ServiceLogLine:
-        """Return a log line from a replica on `node`."""
-        return types.ServiceLogLine(node, f"{node}-1", 1, 0.0, "stdout", text)
-
-
-def make_node_summary(name: str, node: str, **changes: Any) -> types.NodeSummary:
-    report = types.NodeSummary(
-        node=node, name=name, member="ana", status="online", me=False, since_s=0.0,
-        agents=("user", "executor"), environments=("static",), draining=False, paused=False,
-        cpus=1.5, memory_bytes=1 << 30, disk_bytes=0, labels={},
-    )  # fmt: skip
-    return msgspec.structs.replace(report, **changes)
 
 
 @pytest.fixture
