@@ -61,9 +61,9 @@ NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 # Nodes started by tests must not request port mappings from the developer's router.
 os.environ["COLLA_PORT_MAPPING"] = "off"
 
-settings.register_profile("people", deadline=None)
+settings.register_profile("local", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
-settings.load_profile("ci" if os.environ.get("CI") else "people")
+settings.load_profile("ci" if os.environ.get("CI") else "local")
 
 # Invites must not depend on whether `make bundle` has been run in this checkout.
 os.environ["COLLA_BUNDLE"] = ""
@@ -84,7 +84,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(PartitionSkipCheck(config.getoption("lf", False)), "partition-watch")
+        config.pluginmanager.register(PartitionSkipCheck(config.getoption("lf", False)), "partition-skips")
     if config.getoption("--part") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
 
@@ -155,11 +155,11 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
         def _split_scope(self, nodeid: str) -> str:
             if nodeid.startswith(PARALLEL_CLUSTER_FILES):
-                return "apart"
-            return "nodes" if nodeid.startswith(SERIAL_PATHS) else nodeid.partition("::")[0]
+                return "parallel"
+            return "serial" if nodeid.startswith(SERIAL_PATHS) else nodeid.partition("::")[0]
 
         def _assign_work_unit(self, node: Any) -> None:
-            for longest in ("apart", "nodes"):
+            for longest in ("parallel", "serial"):
                 if longest in self.workqueue:
                     self.workqueue.move_to_end(longest, last=False)
             super()._assign_work_unit(node)

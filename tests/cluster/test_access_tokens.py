@@ -35,7 +35,8 @@ import http.server, json, os
 class Board(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200); self.send_header("Content-Type", "text/html"); self.end_headers()
-        self.wfile.write(json.dumps([self.headers[name] for name in ("X-Colla-Member", "X-Colla-Pass", "Cookie")]).encode())
+        names = ("X-Colla-Member", "X-Colla-Pass", "Cookie")
+        self.wfile.write(json.dumps([self.headers[name] for name in names]).encode())
         if self.path == "/endless":
             self.rfile.read()
     do_POST = do_GET
@@ -137,12 +138,14 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         )
         await eventually(lambda: python(*asking), "colla.local is answered")
 
-        await phone.evaluate("fetch('/endless').then(got => { window.rest = got.text().catch(() => 'cut') })")
+        await phone.evaluate(
+            "fetch('/endless').then(got => { window.rest = got.text().catch(() => 'closed') })"
+        )
         await desk.click("#tokens button")
-        assert await phone.evaluate("rest") == "cut"
+        assert await phone.evaluate("rest") == "closed"
         assert (await phone.goto(link.partition(".colla")[0])).status == 403
         await phone.goto(link, wait_until="commit")
-        await phone.get_by_text("That pass does not count").wait_for()
+        await phone.get_by_text("That access token is not valid").wait_for()
     audit = await ben.ask(lambda client: client.get_audit_log())
     assert [line.kind for line in audit if "Ben's" in line.text] == ["token_created", "token_revoked"]
 
@@ -156,12 +159,12 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     await eventually(lambda: get_replica_locations(anna, "calendar"), "the calendar runs")
     given = json.loads(await colla(anna, "token", "create", "diary", "calendar", "--json"))
 
-    async def known_as(fate: str) -> bool:
-        return ("diary", fate) in [
+    async def known_as(status: str) -> bool:
+        return ("diary", status) in [
             (one.name, one.status) for one in await ben.ask(lambda client: client.list_tokens())
         ]
 
-    await eventually(lambda: known_as("valid"), "Ben's computer knows the pass")
+    await eventually(lambda: known_as("valid"), "Ben's node knows the token")
     await ben.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, gateway="0.0.0.0:8080")))
     # A second token keeps the calendar's port open after the first is revoked.
     await ben.ask(lambda client: client.create_token(types.TokenCreateRequest("another")))
@@ -169,5 +172,5 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
     assert await python(*diary) == "Lunch"
     assert "Revoked the token" in await colla(anna, "token", "revoke", "diary")
-    await eventually(lambda: known_as("revoked"), "Ben's computer has heard")
+    await eventually(lambda: known_as("revoked"), "Ben's node knows of the revocation")
     assert await python(*diary) == "out"

@@ -32,7 +32,9 @@ PAD = """
 services:
   pad:
     image: localhost/taken
-    environment: [SERVICE_FQDN_PAD_80, 'SAYS=<a href="$SERVICE_FQDN_PAD/">${TITLE:-Pad} $SERVICE_PASSWORD_DB</a>']
+    environment:
+      - SERVICE_FQDN_PAD_80
+      - 'SAYS=<a href="$SERVICE_FQDN_PAD/">${TITLE:-Pad} $SERVICE_PASSWORD_DB</a>'
     volumes: ['pads:/www']
     depends_on: [db]
   db:

@@ -86,7 +86,7 @@ async def test_audit_log_shows_joins_key_sharing_and_exec(
 
     audit = await shell(attic, "colla group audit")
     expected = (
-        "let ben in",
+        "admitted ben",
         "invited by anna",
         "secret_keys_shared",
         "on cellar: echo",

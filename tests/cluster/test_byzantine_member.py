@@ -72,10 +72,10 @@ async def send_forged(attacker: RealNode, *forged: PeerMessage) -> None:
     async def heard() -> bool:
         return (
             not path.exists()
-            and (await attacker.ask(lambda client: client.publish("lies", 1))).durable_nodes == 2
+            and (await attacker.ask(lambda client: client.publish("forged", 1))).durable_nodes == 2
         )
 
-    await eventually(heard, "the lies are told")
+    await eventually(heard, "the forged messages are delivered")
 
 
 async def event_texts(node: RealNode, kind: str) -> list[str]:
@@ -133,7 +133,7 @@ async def test_only_allowed_nodes_get_a_service_and_its_secrets(
     assert refused.value.code == "not_owner"
     assert "node:den" in await colla(owner, "service", "allow", "shop", "node:den")
     given = await eventually(lambda: event_texts(attacker, "secret_keys_shared"), "the group is told")
-    assert given == ["shop: home1 gave den, chosen by home1, the keys of PASSWORD"]
+    assert given == ["shop: home1 sent the keys of PASSWORD to den, which home1 selected"]
 
     await owner.ask(lambda client: client.contribute(replace(everything(), agents=(AgentKind.USER,))))
     assert "is a dispatcher" in await colla(owner, "deploy", str(directory))

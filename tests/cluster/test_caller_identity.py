@@ -26,7 +26,8 @@ import http.client, http.server, os
 class Greeter(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def do_GET(self):
-        body = f"<member {self.headers['X-Colla-Member']}, service {self.headers['X-Colla-Service']}>".encode()
+        member, service = self.headers["X-Colla-Member"], self.headers["X-Colla-Service"]
+        body = f"<member {member}, service {service}>".encode()
         if shop := os.environ.get("COLLA_USES_SHOP"):
             asking = http.client.HTTPConnection(shop.removeprefix("http://"))
             asking.request("GET", "/", headers={"X-Colla-Member": "anna"})
@@ -89,7 +90,7 @@ async def test_caller_identity_cannot_be_forged(group: list[RealNode]) -> None:
     assert 'protocol = "tcp"' in await send_raw(port, "PING\r\n")
 
     # Another member could take a short name later, so it only refers to the owner's own services.
-    with pytest.raises(CollaError, match="no service"):
+    with pytest.raises(CollaError, match="no such service"):
         await deploy_locally(anna, "shop", used_by=("till",))
     await deploy_locally(anna, "shop", used_by=("till--member-of-home2",))
     await eventually(

@@ -26,9 +26,9 @@ def attic(tmp_path: Path) -> Iterator[RealNode]:
     node.cut_power()
 
 
-async def doctor_findings(node: RealNode, subject: str, verdict: str) -> list[types.DoctorCheck]:
+async def doctor_findings(node: RealNode, subject: str, status: str) -> list[types.DoctorCheck]:
     lines = await node.ask(lambda client: client.run_diagnostics())
-    return [line for line in lines if (line.subject, line.status) == (subject, verdict)]
+    return [line for line in lines if (line.subject, line.status) == (subject, status)]
 
 
 def count_logged(node: RealNode, kind: str) -> int:
@@ -68,7 +68,7 @@ async def test_bootstrap_file_is_repaired_and_wrong_key_is_rejected(attic: RealN
     assert founding.read_bytes() == sound and count_logged(attic, "founding_file_repaired")
     attic.cut_power()
     (attic.directory / "node.key").write_text("17" * 32)
-    with pytest.raises(AssertionError, match=r"node\.key is not the one of this computer"):
+    with pytest.raises(AssertionError, match=r"node\.key does not match the `node` id"):
         await attic.up()
 
 
@@ -91,12 +91,12 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
     assert count_logged(attic, "replica_files_corrupt") == 1
 
     await attic.ask(lambda client: client.put_object(site, "songs"))
-    (piece,) = (one for one in attic.directory.glob("objects/chunks/*/*") if one.read_bytes() == b"we sing")
-    flip_bit(piece, 0)
+    (chunk,) = (one for one in attic.directory.glob("objects/chunks/*/*") if one.read_bytes() == b"we sing")
+    flip_bit(chunk, 0)
     await attic.ask(lambda client: client.check_objects())
-    (lost,) = await eventually(lambda: doctor_findings(attic, "lost", "problem"), "nobody has the piece")
+    (lost,) = await eventually(lambda: doctor_findings(attic, "lost", "problem"), "no node has the chunk")
     assert "web" in lost.text and "colla deploy" in lost.hint
-    assert piece.name[:10] in (await doctor_findings(attic, "damage", "problem"))[0].text
+    assert chunk.name[:10] in (await doctor_findings(attic, "damage", "problem"))[0].text
     await eventually(lambda: count_logged(attic, "chunk_corrupt") == count_logged(attic, "object_lost") == 1)
     with pytest.raises(CollaError) as caught:
         await attic.ask(lambda client: client.get_object("songs", tmp_path / "songs"))

@@ -44,11 +44,11 @@ async def attach_error_code(node: RealNode, *command: str) -> str:
 async def test_environment_is_added_and_removed_at_runtime(attic: RealNode) -> None:
     await deploy(attic, EXAMPLE / "hello", "hello", 1, environment=KIND)
 
-    async def unfit() -> bool:
+    async def is_ineligible() -> bool:
         why = await attic.ask(lambda client: client.explain_placement("hello"))
         return [line.status for line in why.nodes] == ["ineligible"]
 
-    await eventually(unfit, "nobody can run it yet")
+    await eventually(is_ineligible, "nobody can run it yet")
     command = (NODE, str(EXAMPLE / "environment.mjs"))
     attached = await attic.ask(lambda client: client.add_environment(command))
     assert (attached.kind, attached.command, attached.contributed) == (KIND, command, True)
@@ -70,8 +70,8 @@ async def test_environment_is_added_and_removed_at_runtime(attic: RealNode) -> N
     await attic.ask(lambda client: client.remove_environment(KIND))
 
     async def gone() -> bool:
-        return not await get_replica_locations(attic, "hello") and await unfit()
+        return not await get_replica_locations(attic, "hello") and await is_ineligible()
 
     await eventually(gone, "its replicas stop")
-    with pytest.raises(CollaError, match="No environment"):
+    with pytest.raises(CollaError, match="no custom environment"):
         await attic.ask(lambda client: client.remove_environment(KIND))

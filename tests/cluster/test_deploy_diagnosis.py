@@ -231,39 +231,42 @@ RUN = {"Procfile": "web: ./run"}
 BROKEN = {
     "module": ({"app.py": "import nothing_such"}, "module nothing_such is missing.*code 1.*requirements.txt"),
     "variable": ({"app.py": "import os; os.environ['API_KEY']"}, "--env API_KEY="),
-    "variable-said": ({"app.py": "exit('Please set the TOKEN variable')"}, "--env TOKEN="),
+    "variable-message": ({"app.py": "exit('Please set the TOKEN variable')"}, "--env TOKEN="),
     "variable-shell": ({"Procfile": "web: set -u; echo $DB_URL"}, "--env DB_URL="),
-    "syntax": ({"app.py": "def ("}, "mistake of syntax.*line 1"),
-    "exception": ({"app.py": "1 / 0"}, "it says: ZeroDivisionError"),
-    "silent": ({"app.py": "exit(3)"}, "wrote nothing.*code 3"),
+    "syntax": ({"app.py": "def ("}, "syntax error.*line 1"),
+    "exception": ({"app.py": "1 / 0"}, "the program reported: ZeroDivisionError"),
+    "silent": ({"app.py": "exit(3)"}, "produced no output.*code 3"),
     "done": ({"app.py": "print('hello')"}, "foreground"),
     "memory": ({"app.py": "import time; x = b'x' * (300 << 20); time.sleep(99)"}, "--memory 512MiB"),
     "architecture": (
         RUN | {"run": "\x7fELF\x02\x01\x01" + "\0" * 9 + "\x02\0\x28\0"},
-        "made for 32-bit ARM",
+        "built for 32-bit ARM",
     ),
     "interpreter": (RUN | {"run": "#!/bin/sh\r\n"}, "dos2unix ./run"),
     "not-executable": ({"Procfile": "web: ./start", "start": "#!/bin/sh"}, r"chmod \+x ./start"),
-    "command": ({"Procfile": "web: gunicron -b :$PORT"}, "has no program gunicron"),
+    "command": ({"Procfile": "web: gunicron -b :$PORT"}, "program gunicron is not installed"),
     "script": ({"Procfile": "web: python3 gone.py"}, "gone.py is missing"),
-    "option": ({"Procfile": "web: python3 -m http.server --colour 1"}, "command is not right"),
+    "option": ({"Procfile": "web: python3 -m http.server --color 1"}, "command has invalid arguments"),
     "file": ({"app.py": "open('/home/me/settings.ini')"}, "settings.ini is missing"),
     "read-only": ({"app.py": "open('notes/a', 'w')", "notes/b": ""}, "--volume notes "),
     "database": ({"app.py": "import sqlite3; sqlite3.connect('a.db')"}, r"read-only.*--volume \. "),
-    "port-80": ({"app.py": GOOD.replace("5000", "80")}, r"may not open that port.*\$PORT"),
+    "port-80": ({"app.py": GOOD.replace("5000", "80")}, r"not allowed to listen on that port.*\$PORT"),
     "address": ({"app.py": GOOD.replace('""', '"192.0.2.7"')}, r"\$HOST"),
     "internet": ({"app.py": "import urllib.request as u; u.urlopen('http://example.org')"}, "--internet"),
-    "neighbour": ({"app.py": "import socket; socket.create_connection(('127.0.0.1', 5432))"}, "Compose"),
-    "keyboard": ({"app.py": "input()"}, "sits at its keyboard"),
-    "segfault": ({"app.py": "import ctypes; ctypes.string_at(0)"}, "compiled code crashed"),
+    "connection-refused": (
+        {"app.py": "import socket; socket.create_connection(('127.0.0.1', 5432))"},
+        "Compose",
+    ),
+    "keyboard": ({"app.py": "input()"}, "asked for interactive input"),
+    "segfault": ({"app.py": "import ctypes; ctypes.string_at(0)"}, "crashed in native code"),
     "node-package": ({"app.js": "require('left-pad').listen(1)"}, "npm install left-pad"),
-    "no-port": (SOON | {"Procfile": "web: sleep 99"}, "opened no port"),
+    "no-port": (SOON | {"Procfile": "web: sleep 99"}, "did not open a port"),
     "no-http": (
         SOON | {"app.py": "import socket, time; s = socket.create_server(('', 7000)); time.sleep(99)"},
         '7000.*protocol = "tcp"',
     ),
     "health": (
-        {"app.py": GOOD.replace("200", "404"), "colla.toml": "health = {path = '/up'}"},
+        {"app.py": GOOD.replace("200", "404"), "colla.toml": "healthcheck = {path = '/up'}"},
         "health check.*404",
     ),
     "later": (
@@ -271,7 +274,7 @@ BROKEN = {
             "app.py": "import signal; signal.signal(14, lambda *_: exit('Error: tired'))\n"
             + SERVES.format("bytes(signal.alarm(4))")
         },
-        "it says: Error: tired",
+        "the program reported: Error: tired",
     ),
 }
 ALWAYS = ("module", "architecture", "read-only")
@@ -290,13 +293,15 @@ def test_failed_deploy_reports_cause_and_next_step(attic: RealNode, tmp_path: Pa
         output, result.stderr[result.stderr.index("colla: ") :], re.DOTALL
     )
     first = asyncio.run(attic.ask(lambda client: client.explain_placement(name))).failures[0]
-    print(f"said {first.age_s - (time.time() - reported_s):.2f} s after its end")
+    print(f"reported {first.age_s - (time.time() - reported_s):.2f} s after its end")
 
 
 def test_lack_of_capacity_is_reported_before_upload(attic: RealNode, tmp_path: Path) -> None:
     before = asyncio.run(attic.ask(lambda client: client.get_node())).objects
     result = deploy(attic, tmp_path / "large", {"app.py": "# large"}, "--memory", "8GiB")
-    assert result.exit_code == 1 and re.search("home1: too little memory.*--memory", result.stderr, re.DOTALL)
+    assert result.exit_code == 1 and re.search(
+        "home1: not enough free memory.*--memory", result.stderr, re.DOTALL
+    )
     assert asyncio.run(attic.ask(lambda client: client.get_node())).objects <= before
 
 
@@ -368,7 +373,8 @@ def test_failed_update_leaves_previous_version_running_elsewhere(tmp_path: Path)
         assert colla(group[0], "node", "contribute", "--contribute", "nothing").exit_code == 0
         assert "is restarting" not in update_fails(group[0], tmp_path / "shop")
         assert (
-            "home3: too little memory" in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr
+            "home3: not enough free memory"
+            in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr
         )
     finally:
         for node in group:

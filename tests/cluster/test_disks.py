@@ -70,7 +70,7 @@ async def test_a_full_disk_leaves_the_node_readable(pair: tuple[RealNode, RealNo
         )
         assert FULL in str(await refused()) and await reports_full_disk(attic)
         for node in pair:
-            await eventually(lambda one=node: sees_nodes(one, 2), "both are here")
+            await eventually(lambda one=node: sees_nodes(one, 2), "both are online")
             await eventually(lambda one=node: fetch_front_page(one, "web"), "its replica serves on")
 
         await attic.stop()
@@ -103,4 +103,4 @@ async def test_slow_disk_still_counts_as_copy_and_does_not_block_lookups(
             )
             assert list(await get_replica_locations(node, "web")) == ["attic"]
         mark.unlink()
-        assert (await writing).copies == 2
+        assert (await writing).durable_nodes == 2

@@ -105,4 +105,4 @@ async def test_two_containers_survive_the_loss_of_a_node(
     rolled = {(await http_get(second, "garden", "/cgi-bin/roll"))[1] for _ in range(40)}
     assert len(rolled) > 3
     first.cut_power()
-    await eventually(lambda: both_answer(second), "both answer on the computer that is left")
+    await eventually(lambda: both_answer(second), "both answer on the node that is left")

@@ -103,7 +103,7 @@ async def test_install_command_works_only_while_invite_is_open(tmp_path: Path) -
         assert "did not come" in await run_in_shell(install.command)
         assert await run_in_shell(other_install.command) == f"join {other}"
         await revoke(1)
-        await eventually(closed, "the door is closed")
+        await eventually(closed, "the installer server is closed")
     finally:
         attic.cut_power()
 

@@ -106,7 +106,7 @@ async def test_join_survives_repeated_crashes(tmp_path: Path, founder: RealNode)
 async def test_node_without_join_token_is_refused(tmp_path: Path, founder: RealNode) -> None:
     """The node knows the group id and a member's address, but has no join token."""
     report = await founder.ask(lambda client: client.get_node())
-    outsider = RealNode(tmp_path, "stranger")
+    outsider = RealNode(tmp_path, "outsider")
     outsider.create_group("circle", "hashing", everything(), member="eve")
     settings = read_settings(outsider.directory)
     contact = BootstrapPeer(report.node, (f"127.0.0.1:{report.port}",))
@@ -116,7 +116,7 @@ async def test_node_without_join_token_is_refused(tmp_path: Path, founder: RealN
         type(settings)(
             group=report.group,
             group_name="circle",
-            node_name="stranger",
+            node_name="outsider",
             gateway_port=0,
             lan_discovery=False,
             peers=(contact,),
@@ -133,7 +133,7 @@ async def test_node_without_join_token_is_refused(tmp_path: Path, founder: RealN
             return False
 
         try:
-            assert await eventually(refused, "the stranger is refused")
+            assert await eventually(refused, "the outsider is refused")
         except AssertionError as error:
             raise AssertionError(f"{error}\n{outsider.log_tail()}") from None
         names = [entry.name for entry in await founder.ask(lambda client: client.list_nodes())]
@@ -169,7 +169,7 @@ async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, foun
         async def joined() -> bool:
             return (await report()).joined
 
-        await eventually(reports_no_response, "the joiner says that nobody answers")
+        await eventually(reports_no_response, "the joiner reports that no node responded")
         await founder.up()
         await eventually(joined, "the joiner is let in after all")
         assert (await report()).join_error == ""

@@ -43,10 +43,10 @@ EXCLUDED_OPERATIONS = {
     "post_leave": "the node would end",
     "post_shutdown": "the node would end",
     "post_contribute": "the node would stop serving what the other requests ask for",
-    "get_node_events": "the answer has no end",
-    "get_messages_follow": "the answer has no end",
-    "get_events_follow": "the answer has no end",
-    "get_presence_follow": "the answer has no end",
+    "get_node_events": "the response is an endless stream",
+    "get_messages_follow": "the response is an endless stream",
+    "get_events_follow": "the response is an endless stream",
+    "get_presence_follow": "the response is an endless stream",
 }
 CHECKS = [
     not_a_server_error,
@@ -62,7 +62,7 @@ EXAMPLES = 10
 SERVICE = "web"
 DOCUMENT = json.loads(json.dumps(build_openapi_document(ROUTES)))
 OPERATIONS: dict[str, Any] = {
-    operation.definition.raw_tcp["operationId"]: operation
+    operation.definition.raw["operationId"]: operation
     for result in schemathesis.openapi.from_dict(DOCUMENT).get_all_operations()
     for operation in [result.ok()]
 }
@@ -163,7 +163,7 @@ def test_api_conforms_to_openapi_document(
     @settings(SETTINGS, max_examples=EXAMPLES)
     def ask(case: schemathesis.Case) -> None:
         substitute_existing_names(name, case, node)
-        case.call_and_validate(session=session, base_url="http://colla", headers=token, checker=CHECKS)
+        case.call_and_validate(session=session, base_url="http://colla", headers=token, checks=CHECKS)
 
     ask()
 

@@ -30,9 +30,12 @@ class Board(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def do_GET(self):
         if self.headers.get("Upgrade") == "websocket":
-            accept = hashlib.sha1((self.headers["Sec-WebSocket-Key"] + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11").encode())
-            self.send_response(101); self.send_header("Upgrade", "websocket"); self.send_header("Connection", "Upgrade")
-            self.send_header("Sec-WebSocket-Accept", base64.b64encode(accept.digest()).decode()); self.end_headers()
+            key = self.headers["Sec-WebSocket-Key"] + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+            accept = hashlib.sha1(key.encode())
+            self.send_response(101); self.send_header("Upgrade", "websocket")
+            self.send_header("Connection", "Upgrade")
+            self.send_header("Sec-WebSocket-Accept", base64.b64encode(accept.digest()).decode())
+            self.end_headers()
             self.wfile.write(b"\\x81\\x06secret")
             self.close_connection = True
         else:
@@ -56,10 +59,13 @@ http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), B
 PROGRAM = {"environment": "process", "command": ("python3", "app.py")}
 
 POST = """async ([url, text]) => {
-    try { return await (await fetch(url, {method: "POST", body: text, mode: MODE})).text() } catch (error) { return "refused" }
+    try { return await (await fetch(url, {method: "POST", body: text, mode: MODE})).text() }
+    catch (error) { return "refused" }
 }"""
 LISTEN = """url => new Promise(done => {
-    const socket = new WebSocket(url); socket.onmessage = told => done(told.data); socket.onerror = () => done("refused")
+    const socket = new WebSocket(url)
+    socket.onmessage = event => done(event.data)
+    socket.onerror = () => done("refused")
 })"""
 
 
@@ -73,9 +79,9 @@ async def board(tmp_path: Path) -> AsyncIterator[RealNode]:
     (program / "app.py").write_text(BOARD)
     (pages / "index.html").write_text("<p>A harmless page</p>")
     await deploy(node, program, "board", 1, **PROGRAM)
-    await deploy(node, pages, "neighbour", 1)
+    await deploy(node, pages, "neighbor", 1)
     await eventually(lambda: fetch_front_page(node, "board"), "the board answers")
-    await eventually(lambda: fetch_front_page(node, "neighbour"), "the neighbour answers")
+    await eventually(lambda: fetch_front_page(node, "neighbor"), "the neighbor answers")
     yield node
     node.cut_power()
 
@@ -117,7 +123,7 @@ async def test_gateway_admits_own_user_and_rejects_other_users(board: RealNode) 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
     port = await port_of(board)
-    own, neighbor = f"http://board.localhost:{port}/", f"http://neighbour.localhost:{port}/"
+    own, neighbor = f"http://board.localhost:{port}/", f"http://neighbor.localhost:{port}/"
 
     # `colla open` creates such a forward for programs that cannot resolve `*.localhost`.
     forward = (await board.ask(lambda client: client.open_port_forward("board"))).port
@@ -163,14 +169,14 @@ async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
             "board",
             1,
             **PROGRAM,
-            allowed_origins=("http://neighbour.localhost",),
+            allowed_origins=("http://neighbor.localhost",),
         )
 
         async def writes(origin: str) -> bool:
             await tab.goto(origin)
             return '"by": "anna"' in await tab.evaluate(POST.replace("MODE", '"cors"'), [own, "listed"])
 
-        await eventually(lambda: writes(neighbor), "the listed neighbour writes")
+        await eventually(lambda: writes(neighbor), "the listed neighbor writes")
         assert not await writes(elsewhere)
         await browser.close()
     serving.close()
@@ -201,7 +207,7 @@ async def test_login_link_admits_another_users_browser_once(board: RealNode) -> 
             assert (await tab.goto(login_link)).status == 200
             assert tab.url == own and '"by": "anna", "cookie": null' in await tab.content()
             # The login carries over to other services, but the link cannot be used a second time.
-            assert (await tab.goto(f"http://neighbour.localhost:{port}/")).status == 200
+            assert (await tab.goto(f"http://neighbor.localhost:{port}/")).status == 200
             other = await (await browser.new_context()).new_page()
             assert (await other.goto(login_link)).status == 403
             await browser.close()

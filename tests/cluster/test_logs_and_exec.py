@@ -95,7 +95,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
 
     others = [host for host in group[1:] if host.name in runs]
     for host in others:
-        assert "does not let" in (await run_exec(host.name, "ls")).error
+        assert "does not allow" in (await run_exec(host.name, "ls")).error
         given = (await host.ask(lambda client: client.get_node())).contribution
         allowed = msgspec.structs.replace(given, exec=True)
         await host.ask(lambda client, allowed=allowed: client.contribute(allowed))
@@ -123,8 +123,8 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
 
     # Other members see only their own node's logs, and a note that explains why.
     non_owner = next(each for each in group[1:])
-    run_exec = await lines_of(non_owner)
-    elsewhere = [line for line in run_exec if line.node != non_owner.name]
+    lines = await lines_of(non_owner)
+    elsewhere = [line for line in lines if line.node != non_owner.name]
     assert elsewhere and {line.stream for line in elsewhere} == {"note"}
     assert "owner and administrators" in elsewhere[0].text
     with pytest.raises(CollaError) as missing:

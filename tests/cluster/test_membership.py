@@ -57,8 +57,8 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
         removed = await first.ask(lambda client: client.remove_member("member-of-home2", "moved away"))
         began = time.monotonic()
         assert removed.durable_nodes >= 1
-        why = await eventually(lambda: get_exclusion_reason(second), "the removed computer has no link left")
-        print(f"cut off {time.monotonic() - began:.2f} s after the answer")
+        why = await eventually(lambda: get_exclusion_reason(second), "the removed node has no link left")
+        print(f"disconnected {time.monotonic() - began:.2f} s after the answer")
         assert why == "anna removed member-of-home2 from the group: moved away."
         assert await members(third) == {"anna": "administrator", "member-of-home3": "member"}
         assert await sees_nodes(third, 2)
@@ -67,9 +67,9 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
         async def at_rest() -> bool:
             return all([(await one.ask(lambda client: client.get_node())).replicas == 0 for one in nodes])
 
-        await eventually(at_rest, "its service stops everywhere, on its own computer too")
+        await eventually(at_rest, "its service stops everywhere, on its own node too")
         await first.ask(lambda client: client.transfer_service("web"))
-        await eventually(lambda: fetch_front_page(third, "web"), "the adopted service answers")
+        await eventually(lambda: fetch_front_page(third, "web"), "the transferred service answers")
         assert await catalog(third) == {"web": ("anna", True)}
     finally:
         for node in nodes:
@@ -84,7 +84,7 @@ async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) 
         answer = await owner.ask(lambda client: client.create_invite(types.InviteRequest(role="guest")))
         guest.prepare_to_join(answer.join_token, everything())
         await guest.up()
-        await eventually(lambda: sees_nodes(owner, 2), "the guest is here")
+        await eventually(lambda: sees_nodes(owner, 2), "the guest is online")
         services = [f"web{number}" for number in range(4)]
         for name in services:
             await deploy(owner, site(tmp_path), name, 2)
@@ -135,8 +135,8 @@ async def test_removed_members_writes_during_partition_are_discarded(tmp_path: P
             print(f"known everywhere {time.monotonic() - healed:.1f} s after healing")
             for node in (first, second):
                 assert await catalog(node) == {"before": ("member-of-home3", False)}
-                fates = [one.status for one in await node.ask(lambda client: client.list_invites())]
-                assert "open" not in fates
+                statuses = [one.status for one in await node.ask(lambda client: client.list_invites())]
+                assert "open" not in statuses
             why = await eventually(lambda: get_exclusion_reason(third), "the removed one is told")
             assert why == "anna removed member-of-home3 from the group."
         finally:

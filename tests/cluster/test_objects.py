@@ -372,7 +372,7 @@ async def test_new_member_can_decrypt_object_encrypted_for_group(
             report = await report_of(newcomer, "for-all")
             return report is not None and report.readable
 
-        await eventually(can_open, "the owner's computer wraps the key for it")
+        await eventually(can_open, "the owner's node wraps the key for it")
         await newcomer.ask(lambda client: client.get_object("for-all", tmp_path / "out"))
         assert digest_of(tmp_path / "out") == digest_of(source)
     finally:

@@ -82,7 +82,7 @@ async def test_both_sides_of_partition_serve_and_converge_after_healing(
         healed_at = time.monotonic()
         for node in nodes:
             await eventually(lambda c=node: sees_nodes(c, 4), f"{node.name} sees all again")
-        await eventually(lambda: agree(nodes), "all catalogues are equal")
+        await eventually(lambda: agree(nodes), "all catalogs are equal")
         await eventually(lambda: one_master(nodes, "web"), "one master remains")
         await eventually(lambda: runs_exactly(nodes, "web", 2), "the surplus is trimmed")
         print(f"{election}: agreed {time.monotonic() - healed_at:.1f} s after healing")

@@ -125,11 +125,11 @@ async def wait_for_primary_and_standby(
             == 3
         )
 
-    await eventually(has_three_voters, "three computers keep the data")
+    await eventually(has_three_voters, "three nodes store the volume")
     (name,) = await get_replica_locations(cluster.nodes[0], service)
-    writer, other, third = sorted(cluster.nodes, key=lambda home: home.name != name)
+    writer, other, third = sorted(cluster.nodes, key=lambda node: node.name != name)
     await eventually(
-        lambda: all(f"{service} is prepared" in home.log_tail(1000) for home in (other, third)),
+        lambda: all(f"prefetched {service}" in node.log_tail(1000) for node in (other, third)),
         "their engines have the images",
     )
     return writer, other
@@ -170,7 +170,7 @@ async def post_through_failover(writer: ContainerNode, *people: Callable[[str], 
             one.cancel()
     print(
         f"a post took {sorted(waited_s)[len(waited_s) // 2]:.2f} s; {time.monotonic() - died_s:.0f} s from "
-        f"the death of user {writer.user}'s computer to three more each"
+        f"the death of user {writer.user}'s node to three more each"
     )
     return {text for own in confirmed for text in own}
 
@@ -180,10 +180,10 @@ async def assert_uid_is_remapped(
 ) -> None:
     """Assert that container user 999 owns the file on both nodes, although its host uid differs."""
     (name,) = await get_replica_locations(other, service)
-    (successor,) = (home for home in cluster.nodes if home.name == name)
+    (successor,) = (node for node in cluster.nodes if node.name == name)
     assert successor.first_id != dead.first_id
-    for home in (dead, successor):
-        assert [path.stat().st_uid for path in home.home.rglob(file)] == [home.first_id + 999]
+    for node in (dead, successor):
+        assert [path.stat().st_uid for path in node.home.rglob(file)] == [node.first_id + 999]
 
 
 async def test_python_with_postgresql_and_redis() -> None:
@@ -218,7 +218,7 @@ async def test_python_with_postgresql_and_redis() -> None:
 
             confirmed = await post_through_failover(writer, post, post)
             rows, cached = json.loads(await get_until_ok(browser, url))
-        assert confirmed <= set(rows) <= set(cached), "one cut through both"
+        assert confirmed <= set(rows) <= set(cached), "both databases have the same consistency point"
         assert len(rows) == len(set(rows))
         await assert_uid_is_remapped(cluster, "board", writer, other, "pg_control")
         output = await cluster.colla(other, "logs", "board", "--container", "db")
@@ -234,7 +234,7 @@ async def test_python_with_postgresql_and_redis() -> None:
                 await loop.sock_sendall(asking, b"ping\r\n")
                 assert await loop.sock_recv(asking, 100) == answer
         (name,) = await get_replica_locations(other, "board")
-        (last,) = (home for home in cluster.nodes if home.name == name)
+        (last,) = (node for node in cluster.nodes if node.name == name)
         await cluster.colla(last, "group", "leave", "--now", "--force", "--delete", "--yes")
         assert not list(last.home.rglob("pg_control"))
 

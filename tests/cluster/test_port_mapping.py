@@ -28,11 +28,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nat]
 
 DEFAULT_CONTRIBUTION = everything(())
 SHY = "NAT-PMP shy"
-RELAY_FOR_ANYBODY = """
+OPEN_RELAY_SCRIPT = """
 import asyncio
-from colla.node.links.relays import Relay
+from colla.node.links.relays import RelayServer
 async def main():
-    await Relay(lambda node: True).start("0.0.0.0", 3340)
+    await RelayServer(lambda node: True).start("0.0.0.0", 3340)
     print("listening", flush=True)
     await asyncio.Event().wait()
 asyncio.run(main())
@@ -44,7 +44,7 @@ def always(*row: str) -> object:
     return pytest.param(*row, marks=pytest.mark.partition)
 
 
-def slow(*row: str) -> object:
+def nightly(*row: str) -> object:
     return pytest.param(*row, marks=pytest.mark.nightly)
 
 
@@ -52,7 +52,7 @@ class BackgroundProgram:
     """A Python program that runs in a node's namespace, with its output captured in a file."""
 
     def __init__(self, node: RealNode, stack: ExitStack, *words: str, typed: str = "") -> None:
-        self._output = node.home.with_suffix(".said")
+        self._output = node.home.with_suffix(".output")
         env = os.environ | {"COLLA_HOME": str(node.home), NODE_MARKER_ENV: str(node.home)}
         with self._output.open("w") as output:
             command = [*node.prefix, sys.executable, *words]
@@ -83,12 +83,12 @@ class NatNetwork:
         self.request_counters: dict[str, Callable[[], int]] = {}
 
     def add_node(self, name: str, words: str, switch: str = "on") -> RealNode:
-        home = self.network.add_nat_site(f"home-{name}", symmetric="symmetric" in words)
-        prefix, number = home.add(name), len(self.network.sites)
+        site = self.network.add_nat_site(f"home-{name}", symmetric="symmetric" in words)
+        prefix, number = site.add(name), len(self.network.sites)
         if "ipv6" in words:
-            home.enable_ipv6(prefix, number, 3 - number)
+            site.enable_ipv6(prefix, number, 3 - number)
         outside = "100.64.0.7" if "shared" in words else self.network.addresses[f"home-{name}"]
-        self.request_counters[name] = home.start_port_mapper(outside, *words.split())
+        self.request_counters[name] = site.start_port_mapper(outside, *words.split())
         node = RealNode(self.base, name, [*prefix, "env", f"COLLA_PORT_MAPPING={switch}"])
         node.directory = node.home / "circle"
         self.stack.callback(node.cut_power)
@@ -122,21 +122,21 @@ async def invite(node: RealNode, external_relay: str = "") -> types.InviteRespon
 
 
 async def doctor(node: RealNode, subject: str, text: str) -> None:
-    async def wait_for_output() -> bool:
+    async def is_reported() -> bool:
         lines = await node.ask(lambda client: client.run_diagnostics())
         return any(line.subject == subject and text in line.text for line in lines)
 
-    await eventually(wait_for_output, f"the doctor of {node.name} says {text!r}")
+    await eventually(is_reported, f"the doctor of {node.name} says {text!r}")
 
 
 @pytest.mark.parametrize(
-    ("inviter", "joiner"), [always("UPnP", "symmetric"), slow("PCP", ""), slow("NAT-PMP", "")]
+    ("inviter", "joiner"), [always("UPnP", "symmetric"), nightly("PCP", ""), nightly("NAT-PMP", "")]
 )
 async def test_join_through_port_mapped_on_inviters_router(
     nat: NatNetwork, inviter: str, joiner: str
 ) -> None:
     a = await nat.founder(inviter)
-    await doctor(a, "reachable", f"({inviter}): others reach it at {INTERNET}.1:")
+    await doctor(a, "reachable", f"({inviter}), so this node is reachable at {INTERNET}.1:")
     invited = await invite(a)
     assert not invited.connectivity_warning
     await nat.join(nat.add_node("b", joiner), invited).wait_for_output("is running in the group circle")
@@ -152,22 +152,22 @@ async def test_join_through_port_mapped_on_inviters_router(
 @pytest.mark.nightly
 async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
     invited = await invite(await nat.founder("ipv6 PCP6"))
-    assert "Who has IPv6 gets in" in invited.connectivity_warning
+    assert "Nodes with IPv6 can still connect" in invited.connectivity_warning
     await nat.join(nat.add_node("b", "ipv6"), invited).wait_for_output("is running in the group circle")
 
 
 @pytest.mark.parametrize(
     ("inviter", "joiner", "why"),
     [
-        always(SHY, "UPnP shy", "router opens no port"),
-        slow("symmetric", "PCP", "only addresses inside the inviter's home"),
-        slow("ipv6", "ipv6", "router opens no port"),
+        always(SHY, "UPnP shy", "router does not open a port"),
+        nightly("symmetric", "PCP", "only addresses in the inviter's LAN"),
+        nightly("ipv6", "ipv6", "router does not open a port"),
     ],
 )
 async def test_join_with_connect_back_code(nat: NatNetwork, inviter: str, joiner: str, why: str) -> None:
     a = await nat.founder(inviter)
     invited = await invite(a)
-    assert "a line to send back" in invited.connectivity_warning
+    assert "connect-back code" in invited.connectivity_warning
     joining = nat.join(nat.add_node("b", joiner), invited)
     line = await joining.wait_for_output(rf"{why}\.\n.*\ncolla node connect \S+\n")
     await nat.colla(a, "node", "connect", line.split()[-1].strip("'")).wait_for_output("b has joined")
@@ -178,9 +178,9 @@ async def test_join_with_connect_back_code(nat: NatNetwork, inviter: str, joiner
 @pytest.mark.parametrize(
     ("inviter", "joiner", "warned", "why"),
     [
-        (SHY, f"{SHY} symmetric", "opens no port", "opens no port"),
-        ("ipv6", SHY, "or they have IPv6", "only by IPv6.*will not do"),
-        (f"{SHY} shared", "", "100.64.0.7", "inside the inviter's home.*will not do"),
+        (SHY, f"{SHY} symmetric", "does not open a port", "does not open a port"),
+        ("ipv6", SHY, "or they have IPv6", "only public addresses are IPv6.*will not work"),
+        (f"{SHY} shared", "", "100.64.0.7", "in the inviter's LAN.*will not work"),
     ],
 )
 async def test_both_sides_are_warned_when_connect_back_cannot_work(
@@ -192,7 +192,7 @@ async def test_both_sides_are_warned_when_connect_back_cannot_work(
     joining = nat.join(nat.add_node("b", joiner), invited)
     await joining.wait_for_output(why)
     line = await joining.wait_for_output(r"colla node connect \S+\n")
-    with pytest.raises(CollaError, match=r"Nobody answered.*--external-relay"):
+    with pytest.raises(CollaError, match=r"No response from.*--external-relay"):
         await a.ask(lambda client: client.connect_back(line))
     assert joining.process.poll() is None
 
@@ -209,19 +209,19 @@ async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -
         assert not invited.connectivity_warning
         joiner.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, joiner.name)
         await joiner.up()
-        await doctor(joiner, "reachable", "others get in at: a")
-    await doctor(b, "links", "not directly: c")
+        await doctor(joiner, "reachable", "can join through: a")
+    await doctor(b, "links", "instead of directly: c")
 
 
 @pytest.mark.nightly
 async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNetwork) -> None:
     a, b = await nat.founder("symmetric"), nat.add_node("b", "symmetric")
     company = RealNode(nat.base, "company", nat.network.add("company"))
-    await BackgroundProgram(company, nat.stack, "-c", RELAY_FOR_ANYBODY).wait_for_output("listening")
-    with pytest.raises(CollaError, match="no URL of a place of the Internet"):
+    await BackgroundProgram(company, nat.stack, "-c", OPEN_RELAY_SCRIPT).wait_for_output("listening")
+    with pytest.raises(CollaError, match="not the URL of a public host"):
         await invite(a, "http://10.1.0.1")
     invited = await invite(a, f"http://{nat.network.addresses['company']}:3340")
-    assert "never what" in invited.connectivity_warning
+    assert "never its content" in invited.connectivity_warning
     await nat.join(b, invited, "--timeout", "8").wait_for_output(
         "responded within 8 s.\n.*colla join --external-relay"
     )
@@ -230,12 +230,12 @@ async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNet
     await a.up()
     await eventually(lambda: sees_nodes(a, 2), "they meet again")
     await doctor(a, "external relay", "1 of 1")
-    assert "a line to send back" in (await invite(a, "none")).connectivity_warning
+    assert "connect-back code" in (await invite(a, "none")).connectivity_warning
 
 
 @pytest.mark.partition
 async def test_disabled_port_mapping_sends_nothing_to_router(nat: NatNetwork) -> None:
     a = await nat.founder("PCP NAT-PMP UPnP", os.environ["COLLA_PORT_MAPPING"])
-    await doctor(a, "reachable", "told not to ask")
+    await doctor(a, "reachable", "Port mapping is disabled")
     await a.stop()
     assert nat.request_counters["a"]() == 0

@@ -26,26 +26,26 @@ pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 sandboxed = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
 
 NAMES = 3
-FEW_NAMES = f"""
+LOW_QUOTA_NODE_SCRIPT = f"""
 import functools, runpy, sys
-from colla.core.contract.bounds import Config, QuotaConfig
-from colla.node import real_node
-real_node.Config = functools.partial(Config, quotas=QuotaConfig(names={NAMES}))
+from colla.core.contract.config import CoreConfig, QuotaConfig
+from colla.node import daemon
+daemon.CoreConfig = functools.partial(CoreConfig, quotas=QuotaConfig(names={NAMES}))
 sys.argv = sys.argv[:2]
 runpy.run_module("colla.node", run_name="__main__")
 """
 APP = """
 import http.client, http.server, os, socket
-class Door(http.client.HTTPConnection):
+class UnixConnection(http.client.HTTPConnection):
     def connect(self):
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.connect(os.environ["COLLA_GROUP_SOCKET"])
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        door, token = Door("group"), {"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]}
-        door.request("PUT" if content else "GET", "/v1/group/keys" + self.path, content, token)
-        answer = door.getresponse()
+        api, token = UnixConnection("group"), {"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]}
+        api.request("PUT" if content else "GET", "/v1/group/keys" + self.path, content, token)
+        answer = api.getresponse()
         body = b"%d " % answer.status + answer.read()
         self.send_response(200); self.send_header("Content-Length", str(len(body))); self.end_headers()
         self.wfile.write(body)
@@ -72,7 +72,7 @@ class QuotaGroup:
         else:
             answer = await inviter.ask(lambda client: client.create_invite(types.InviteRequest(**how)))
             node.prepare_to_join(answer.join_token, contribution, name)
-        node.prefix = [sys.executable, "-c", FEW_NAMES, str(node.directory)]
+        node.prefix = [sys.executable, "-c", LOW_QUOTA_NODE_SCRIPT, str(node.directory)]
         self.nodes.append(node)
         await node.up()
         await eventually(lambda: sees_nodes(node, len(self.nodes)), f"{name} sees all")
@@ -86,13 +86,13 @@ class QuotaGroup:
         return f".services/{written.service}"
 
     async def put_object(self, node: RealNode, name: str, content: bytes) -> str:
-        """Store an object, and return "kept" or the error code."""
+        """Store an object, and return "stored" or the error code."""
         (self.base / "file").write_bytes(content)
         try:
             await node.ask(lambda client: client.put_object(self.base / "file", name=name, replace=True))
         except CollaError as error:
             return error.code
-        return "kept"
+        return "stored"
 
     async def get_object(self, node: RealNode, name: str) -> str:
         """Return the content of an object, or the error code."""
@@ -161,7 +161,7 @@ async def test_guests_and_members_cannot_access_a_services_keys(group: QuotaGrou
     await anna.ask(lambda client: client.set_role("ben", "member"))
 
     async def is_member() -> bool:
-        return await group.put_object(ben, "mine", b"mine") == "kept"
+        return await group.put_object(ben, "mine", b"mine") == "stored"
 
     await eventually(is_member, "ben may write")
     tried = (as_guest, await group.get_object(ben, diary), await group.put_object(ben, diary, b"forged"))
@@ -178,7 +178,7 @@ async def test_program_is_charged_to_its_services_quota(group: QuotaGroup) -> No
     directory = await group.run(anna)
     answers = [(await program(anna, f"spam-{number}", "spam"))[:3] for number in range(NAMES + 1)]
     assert answers == ["200"] * NAMES + ["507"]
-    assert await group.put_object(anna, "mine", b"mine") == "kept"
+    assert await group.put_object(anna, "mine", b"mine") == "stored"
     await anna.ask(lambda client: client.remove_service("app"))
     assert not await anna.ask(lambda client: client.list_objects(directory))
 
@@ -195,8 +195,8 @@ async def test_member_and_invitees_have_one_share_and_are_removed_together(group
             await wait_for_placement(one, one.name, "share"),
             await group.put_object(one, one.name, os.urandom(200_000)),
         ]
-    assert taken == ["runs", "kept", "refused", "no_capacity"]
-    assert await group.put_object(anna, "anna", os.urandom(400_000)) == "kept"
+    assert taken == ["runs", "stored", "refused", "no_capacity"]
+    assert await group.put_object(anna, "anna", os.urandom(400_000)) == "stored"
 
     assert "twin" in await colla(anna, "member", "rm", "otto", "--with-invited", "--yes")
     assert [member.name for member in await anna.ask(lambda client: client.list_members())] == ["anna"]
@@ -213,5 +213,5 @@ async def test_reused_member_name_inherits_no_permissions(group: QuotaGroup) -> 
     assert "anna" in await colla(anna, "node", "contribute", "--allow-member", "anna")
     meant = (await otto.ask(lambda client: client.get_node())).member
     assert read_settings(anna.directory).contribution.allowed_members == (meant,)
-    with pytest.raises(CollaError, match="no member called 'nobody'"):
+    with pytest.raises(CollaError, match="no member named 'nobody'"):
         await anna.ask(lambda client: client.contribute(replace(everything(), allowed_members=("nobody",))))

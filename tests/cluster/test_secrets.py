@@ -78,7 +78,7 @@ async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: l
     await eventually(lambda: answers(group, f"live {SECOND}"), "the change is everywhere")
     assert await owner.ask(lambda client: client.get_secret_values("shop")) == {"PASSWORD": SECOND}
     for other in others:
-        with pytest.raises(CollaError, match="owner only"):
+        with pytest.raises(CollaError, match="Only the owner"):
             await other.ask(lambda client: client.get_secret_values("shop"))
     assert find_leaks(group) == []
 

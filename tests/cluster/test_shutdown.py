@@ -52,7 +52,7 @@ async def test_event_stream_does_not_delay_shutdown(tmp_path: Path) -> None:
             node.cut_power()
 
 
-DEAF = """
+IGNORES_SIGTERM = """
 import http.server, os, signal
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT"]), bind="127.0.0.1")
@@ -62,7 +62,10 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("hung", "expected_message"),
-    [("colla.environments", "waiting for what runs here"), ("colla.node", "waiting for the node to respond")],
+    [
+        ("colla.environments", "waiting for replicas to stop"),
+        ("colla.node", "waiting for the node to respond"),
+    ],
 )
 async def test_down_ends_hung_processes_and_reports_progress(
     tmp_path: Path, hung: str, expected_message: str
@@ -70,7 +73,7 @@ async def test_down_ends_hung_processes_and_reports_progress(
     node = RealNode(tmp_path, "attic")
     node.create_group("choir", "hashing", replace(everything(("process",)), unsandboxed=True))
     (app := tmp_path / "app").mkdir()
-    (app / "app.py").write_text(DEAF)
+    (app / "app.py").write_text(IGNORES_SIGTERM)
     try:
         await node.up()
         await deploy(node, app, "deaf", 1, environment="process", command=("python3", "app.py"))
@@ -91,10 +94,10 @@ def test_hung_thread_does_not_prevent_exit(tmp_path: Path) -> None:
     """The thread stands in for one that is blocked on a disk."""
     program = f"""
 import pathlib, threading
-from colla.node import last_seconds
-last_seconds.FILES_BY_S, last_seconds.PROCESS_BY_S = 0.0, 2.0
+from colla.node import shutdown
+shutdown.FILES_BY_S, shutdown.PROCESS_BY_S = 0.0, 2.0
 threading.Thread(target=threading.Event().wait).start()
-last_seconds.end_process_soon(pathlib.Path({str(tmp_path)!r}))
+shutdown.schedule_forced_exit(pathlib.Path({str(tmp_path)!r}))
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert done.returncode == 0 and "something hangs" in done.stderr
+    assert done.returncode == 0 and "shutdown is stuck" in done.stderr

@@ -29,6 +29,7 @@ from waiting import eventually
 from colla.api import types
 from colla.cli.app import build_cli
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.node.daemon import VOLUMES_DIRECTORY
 from demo import wiki
 
 pytestmark = pytest.mark.cluster
@@ -127,7 +128,7 @@ def read_export(archive: Path) -> tuple[list[str], dict[str, str]]:
 
 async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster: SnapshotCluster) -> None:
     await cluster.deploy("--volume /data")
-    assert "never updated" in await cluster.colla("rollback wiki", code=1)
+    assert "no previous version" in await cluster.colla("rollback wiki", code=1)
     await cluster.write("one")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two", "three")
@@ -158,7 +159,7 @@ async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCl
     after = await cluster.laptop.ask(lambda client: client.get_service("wiki"))
     assert after.locations[0].replica != before.locations[0].replica
     assert after.specification == before.specification and await cluster.read() == ["one", "two"]
-    assert "never updated" in await cluster.colla("rollback wiki", code=1)
+    assert "no previous version" in await cluster.colla("rollback wiki", code=1)
     assert (await cluster.colla("volume ls")).startswith("wiki\tattic\t1/1")
     await cluster.colla(f"snapshot restore wiki@{snapshot} --yes")
     assert await cluster.read() == ["one"]
@@ -175,16 +176,16 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.write("one")
     await cluster.colla("rm wiki --yes")
     assert "wiki" in await cluster.colla("trash ls") and "wiki" not in await cluster.colla("ls")
-    assert "in the bin" in await cluster.colla(f"deploy {cluster.directory}", code=1)
+    assert "in the trash" in await cluster.colla(f"deploy {cluster.directory}", code=1)
     await cluster.colla(f"volume export wiki {tar}")
     assert read_export(tar) == (["one"], {"KEY": "first"})
     await cluster.colla("trash restore wiki")
     assert (await cluster.read(), await key()) == (["one"], "first")
     (volume_replica,) = cluster.attic.directory.glob(
-        f"seats/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
+        f"{VOLUMES_DIRECTORY}/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
     )
     await cluster.colla("rm wiki --purge --yes")
-    await eventually(lambda: not volume_replica.exists(), "the seat is erased")
+    await eventually(lambda: not volume_replica.exists(), "the volume replica is deleted")
 
     await cluster.deploy("--volume /data")
     await cluster.colla("secret set wiki KEY", typed="second")
@@ -210,7 +211,7 @@ async def test_update_that_corrupts_volume_is_rolled_back(cluster: SnapshotClust
     await cluster.colla("rollback wiki")
     assert await cluster.read() == ["one", "two"]
     (cluster.directory / "app.py").write_text(
-        "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('spoilt' * 9999); 1 / 0"
+        "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('broken' * 9999); 1 / 0"
     )
     assert "colla rollback wiki --with-volume" in await cluster.colla(f"deploy {cluster.directory}", code=1)
     await cluster.until(lambda now: now.size_bytes > 50_000)
@@ -229,9 +230,9 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
     await cluster.deploy("--env NEW=1")
     await cluster.write("one")
     await cluster.deploy("--env NEW=2")
-    report = await cluster.until(lambda now: sum(one.trigger == "update" for one in now.history) == 2)
+    report = await cluster.until(lambda now: sum(one.trigger == "update" for one in now.snapshots) == 2)
     assert len(film) < report.snapshots_bytes < 1.01 * len(film)
-    for name, state in (("now", "wiki"), ("cut", "wiki@0s")):
+    for name, state in (("now", "wiki"), ("snapshot", "wiki@0s")):
         await cluster.colla(f"volume export {state} {cluster.base}/{name}.tar")
         with tarfile.open(cluster.base / f"{name}.tar") as tar:
             assert tar.extractfile("data/film").read() == film
@@ -245,7 +246,7 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
     await cluster.write("my-diary")
     writer = (await cluster.laptop.ask(lambda client: client.get_service("wiki"))).locations[0].node
     await cluster.deploy("--env NEW=1")
-    await cluster.until(lambda now: now.history)
+    await cluster.until(lambda now: now.snapshots)
     for at in ("cellar", "shed"):
         for line in (
             f"volume export wiki {cluster.base}",
@@ -257,9 +258,7 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
             "volume failover wiki --force --yes",
         ):
             await cluster.colla(line, at, code=1)
-    assert "Only a service with a volume can fail over" in await cluster.colla(
-        "volume failover wiki --force", code=1
-    )
+    assert "needs no failover" in await cluster.colla("volume failover wiki --force", code=1)
     await cluster.until(lambda now: sorted(one.role for one in now.replicas) == ["voter", "voter", "witness"])
     loft = await cluster.join("loft", "anna")
     await cluster.colla("volume scale wiki 3")
@@ -279,9 +278,7 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
     assert read_export(cluster.base / "last.tar")[0] == ["my-diary"]
     service = (await shed.ask(lambda client: client.get_service("wiki"))).id
     name = f".services/{service}/.history/{writer[:16]}/0"
-    assert "is encrypted for" in await cluster.colla(
-        f"object get {name} {cluster.base}/stolen", "shed", code=1
-    )
+    assert "is encrypted" in await cluster.colla(f"object get {name} {cluster.base}/stolen", "shed", code=1)
 
 
 @pytest.mark.nightly
@@ -291,7 +288,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
     await cluster.join("kitchen-pi", "cleo")
     await cluster.deploy("--volume /data")
     await cluster.write("one")
-    await cluster.until(lambda now: now.history and now.history[0].trigger == "hourly")
+    await cluster.until(lambda now: now.snapshots and now.snapshots[0].trigger == "hourly")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two")
     async with async_playwright() as playwright:

@@ -102,16 +102,16 @@ async def assert_survives_failovers(
         return len(confirmed) >= enough
 
     for _ in range(2):
-        writer = await cluster.wait_for_primary(3)
-        at, enough = cluster.running_except(writer)[0], len(confirmed) + 15
+        primary = await cluster.wait_for_primary(3)
+        at, enough = cluster.running_except(primary)[0], len(confirmed) + 15
         await eventually(lambda at=at, enough=enough: written(at, enough), "notes are confirmed")
-        death = asyncio.create_task(fail_power(writer, destroyed=writer))
+        death = asyncio.create_task(fail_power(primary, destroyed=primary))
         while not death.done():
             await written(at, 0)
         await death
         there = (await cluster.get_until_ok(at, listed, **more)).text
         assert not [note for note in confirmed if note not in there]
-        await writer.up()
+        await primary.up()
     await eventually(lambda: written(at, len(confirmed) + 1), "writing goes on")
     print(f"{len(confirmed)} confirmed, captured by {(await cluster.wait_for_volume(at, bool)).capture_mode}")
 
@@ -119,7 +119,8 @@ async def assert_survives_failovers(
 async def test_djangos_admin_with_sqlite(directory: Path) -> None:
     script = f"""{sys.executable} -m venv .venv; . .venv/bin/activate; pip install -q django
         django-admin startproject club .; python manage.py migrate -v 0
-        DJANGO_SUPERUSER_PASSWORD=secret python manage.py createsuperuser --no-input --username anna --email a@example.org"""
+        export DJANGO_SUPERUSER_PASSWORD=secret
+        python manage.py createsuperuser --no-input --username anna --email a@example.org"""
     await run(directory, "sh", "-ec", script)
     async with deploy_to_cluster(directory, "--volume", ".") as cluster:
         headers = {"Cookie": f"csrftoken={'a' * 32}", "X-CSRFToken": "a" * 32}

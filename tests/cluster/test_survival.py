@@ -80,7 +80,7 @@ async def test_with_one_of_two_nodes_dead_everything_can_be_managed(
     async def has_caught_up() -> bool:
         return [s.name for s in await left.ask(lambda client: client.list_services())] == ["web"]
 
-    await eventually(has_caught_up, "the returned computer has the same catalogue")
+    await eventually(has_caught_up, "the returned node has the same catalog")
     await eventually(lambda: full(left, "web", 2), "both run a replica again")
 
 
@@ -94,7 +94,7 @@ async def test_replicas_survive_agent_restart(pair: list[RealNode], site: Path) 
     os.kill((await right.ask(lambda client: client.get_node())).pid, signal.SIGKILL)
     right.process.wait()
     await right.up()
-    await eventually(lambda: sees_nodes(left, 2), "the restarted one is here")
+    await eventually(lambda: sees_nodes(left, 2), "the restarted one is online")
     await eventually(lambda: full(left, "web", 2), "two replicas again")
     assert await get_replica_locations(left, "web") == before
 
@@ -129,8 +129,8 @@ async def test_corrupt_database_is_set_aside_and_refilled_by_the_group(
     async def refilled() -> bool:
         return [s.name for s in await right.ask(lambda client: client.list_services())] == ["web"]
 
-    await eventually(refilled, "the catalogue came back from the group")
-    assert list(right.directory.glob("group.db.corrupt-*")), "the damaged file is kept aside"
+    await eventually(refilled, "the catalog came back from the group")
+    assert list(right.directory.glob("group.db.corrupt-*")), "the corrupt file is set aside"
 
 
 async def test_draining_node_serves_until_replacement_is_ready(pair: list[RealNode], site: Path) -> None:
@@ -138,8 +138,8 @@ async def test_draining_node_serves_until_replacement_is_ready(pair: list[RealNo
     await deploy(left, site, "web", 1)
     await eventually(lambda: full(left, "web", 1), "one replica runs")
     (where,) = await get_replica_locations(left, "web")
-    keeper, other = (left, right) if where == left.name else (right, left)
-    async with keeper.client() as client:
+    draining, other = (left, right) if where == left.name else (right, left)
+    async with draining.client() as client:
         contribution = (await client.get_node()).contribution
         await client.contribute(msgspec.structs.replace(contribution, draining=True))
 
@@ -166,5 +166,5 @@ async def test_node_owners_restriction_is_enforced_and_explained(pair: list[Real
 
     await eventually(explained, "why tells of the owner's decision")
     status = await left.ask(lambda client: client.get_status())
-    assert any("1 of 2 copies" in warning for warning in status.warnings)
+    assert any("1 of 2 replicas" in warning for warning in status.warnings)
     assert (await right.ask(lambda client: client.get_node())).replicas == 0

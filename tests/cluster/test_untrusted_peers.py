@@ -96,15 +96,15 @@ async def test_non_member_learns_nothing_about_the_group(
         await browser.async_cancel()
 
     node = NodeId(bytes.fromhex(report.node))
-    await eventually(lambda: mallory.links.dial(node, (f"127.0.0.1:{report.port}",)), "she is at the door")
+    await eventually(lambda: mallory.links.dial(node, (f"127.0.0.1:{report.port}",)), "she is connected")
     await mallory.frames_from(node, 1)
     # She requests a proof at once, and again after replaying the node's own greeting.
     mallory.send(node, MembershipProofRequest(), mallory.received(node)[0], MembershipProofRequest())
     await mallory.until(lambda: node in mallory.closed)
-    observed["at the door"] = b"".join(mallory.frames[node])
+    observed["in the handshake"] = b"".join(mallory.frames[node])
 
-    kept = [b"circle", b"anna", b"attic", node, report.node[:16].encode(), bytes.fromhex(report.group)]
-    assert [(where, word) for where, heard in observed.items() for word in kept if word in heard] == []
+    private = [b"circle", b"anna", b"attic", node, report.node[:16].encode(), bytes.fromhex(report.group)]
+    assert [(where, word) for where, heard in observed.items() for word in private if word in heard] == []
 
 
 @pytest.mark.extended
@@ -162,7 +162,7 @@ async def test_members_relay_url_cannot_target_private_networks(two: tuple[RealN
         await attic.up()
         cellar.prepare_to_join(await invite(attic), replace(NO_CONTRIBUTION, relay=url))
         await cellar.up()
-        await eventually(lambda: sees_nodes(attic, 2), "both are here")
+        await eventually(lambda: sees_nodes(attic, 2), "both are online")
 
         async def judged() -> bool:
             lines = await attic.ask(lambda client: client.run_diagnostics())

@@ -29,21 +29,23 @@ from wiki_cluster import (
 
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
+from colla.node.daemon import VOLUMES_DIRECTORY
+from colla.node.volumes.volume_replica import STORE_FILE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(300)]
-both_modes = pytest.mark.parametrize("writes", ["consistent", "available"])
+both_modes = pytest.mark.parametrize("consistency", ["consistent", "available"])
 
 
 @asynccontextmanager
 async def wiki(
-    base: Path, writes: Consistency, count: int = 3, **more: Any
+    base: Path, consistency: Consistency, count: int = 3, **more: Any
 ) -> AsyncIterator[tuple[WikiCluster, RealNode]]:
     """Yield a cluster whose wiki has one note, and its primary.
 
     On exit, assert that every running node can write and that no confirmed note is missing.
     """
     async with wiki_cluster(base, count) as cluster:
-        await cluster.deploy_wiki(VolumeSpec(consistency=writes), **more)
+        await cluster.deploy_wiki(VolumeSpec(consistency=consistency), **more)
         await cluster.write_until_confirmed(cluster.running_nodes[-1])
         yield cluster, await cluster.wait_for_primary(min(count, 3))
         for node in cluster.running_nodes:
@@ -84,9 +86,9 @@ async def wait_for_new_replica(at: RealNode, before: dict[str, str]) -> None:
     await eventually(other, "another replica runs")
 
 
-async def deploy_update(cluster: WikiCluster, writes: Consistency) -> None:
+async def deploy_update(cluster: WikiCluster, consistency: Consistency) -> None:
     before = await get_replica_locations(cluster.running_nodes[0], "wiki")
-    await cluster.deploy_wiki(VolumeSpec(consistency=writes), env={"VERSION": "2"})
+    await cluster.deploy_wiki(VolumeSpec(consistency=consistency), env={"VERSION": "2"})
     await wait_for_new_replica(cluster.running_nodes[0], before)
 
 
@@ -101,8 +103,8 @@ def sidecar_of(node: RealNode) -> psutil.Process:
 
 @both_modes
 @pytest.mark.parametrize("journal", ["WAL", "DELETE"])
-async def test_primary_crash_loses_no_writes(tmp_path: Path, writes: Consistency, journal: str) -> None:
-    async with wiki(tmp_path, writes, env={"JOURNAL": journal}) as (cluster, _):
+async def test_primary_crash_loses_no_writes(tmp_path: Path, consistency: Consistency, journal: str) -> None:
+    async with wiki(tmp_path, consistency, env={"JOURNAL": journal}) as (cluster, _):
         death = await destroy_primary(cluster, 20, with_standbys=False)
         print(death)
         assert not death.lost_s
@@ -111,85 +113,88 @@ async def test_primary_crash_loses_no_writes(tmp_path: Path, writes: Consistency
 @pytest.mark.extended
 @both_modes
 async def test_writes_continue_through_update_drain_and_shutdowns(
-    tmp_path: Path, writes: Consistency
+    tmp_path: Path, consistency: Consistency
 ) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        async with writes_during(cluster, writer, "update"):
-            await deploy_update(cluster, writes)
-        drained, before = await cluster.wait_for_primary(3), await get_replica_locations(writer, "wiki")
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        async with writes_during(cluster, primary, "update"):
+            await deploy_update(cluster, consistency)
+        drained, before = await cluster.wait_for_primary(3), await get_replica_locations(primary, "wiki")
         async with writes_during(cluster, drained, "drain"):
             await drained.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, draining=True)))
             await wait_for_new_replica(drained, before)
         await drained.stop()
-        writer = await cluster.wait_for_primary(2)
-        async with writes_during(cluster, cluster.running_except(writer)[0], "down"):
-            await writer.stop()
+        primary = await cluster.wait_for_primary(2)
+        async with writes_during(cluster, cluster.running_except(primary)[0], "down"):
+            await primary.stop()
 
 
 @both_modes
-async def test_writes_continue_when_both_non_voters_vanish(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes, 1) as (cluster, writer):
+async def test_writes_continue_when_both_non_voters_vanish(tmp_path: Path, consistency: Consistency) -> None:
+    async with wiki(tmp_path, consistency, 1) as (cluster, primary):
         laptops = [await record_low_uptime(await cluster.add()) for _ in range(2)]
         await asyncio.gather(*(one.up() for one in laptops))
         await cluster.wait_for_volume(
-            writer,
+            primary,
             lambda data: (
                 [one.role for one in data.replicas if one.has_data] == ["voter", "non_voter", "non_voter"]
             ),
         )
-        program = program_of(writer)
-        async with writes_during(cluster, writer, "lids"):
+        program = program_of(primary)
+        async with writes_during(cluster, primary, "the laptops vanish"):
             await fail_power(*laptops)
             await cluster.wait_until_connected()
         assert program.is_running()
 
 
 @both_modes
-async def test_dead_standby_is_replaced(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes, 4) as (cluster, writer), writes_during(cluster, writer, "a seat dies"):
-        volume_replicas = (await cluster.wait_for_volume(writer, bool)).replicas
+async def test_dead_standby_is_replaced(tmp_path: Path, consistency: Consistency) -> None:
+    async with (
+        wiki(tmp_path, consistency, 4) as (cluster, primary),
+        writes_during(cluster, primary, "a standby dies"),
+    ):
+        volume_replicas = (await cluster.wait_for_volume(primary, bool)).replicas
         await fail_power(
             next(
                 cluster.named(one.node)
                 for one in volume_replicas
-                if one.role == "voter" and one.node != writer.name
+                if one.role == "voter" and one.node != primary.name
             )
         )
-        assert await cluster.wait_for_primary(3) is writer
+        assert await cluster.wait_for_primary(3) is primary
 
 
 @pytest.mark.extended
 async def test_partitioned_primary_rejects_requests(tmp_path: Path) -> None:
-    async with wiki(tmp_path, "consistent") as (cluster, writer):
-        cluster.network.partition([writer.name])
+    async with wiki(tmp_path, "consistent") as (cluster, primary):
+        cluster.network.partition([primary.name])
         await asyncio.gather(
-            wait_for_503(cluster, writer, "may still be running the service"),
-            cluster.write_until_confirmed(cluster.running_except(writer)[0]),
+            wait_for_503(cluster, primary, "may still be running the service"),
+            cluster.write_until_confirmed(cluster.running_except(primary)[0]),
         )
-        assert (await cluster.ask(writer, "GET", "/")).status == 503
+        assert (await cluster.ask(primary, "GET", "/")).status == 503
         cluster.network.heal()
-        assert "never confirmed" not in (await cluster.get_until_ok(writer, "/")).text
+        assert "never confirmed" not in (await cluster.get_until_ok(primary, "/")).text
 
 
 async def test_writes_on_both_sides_of_partition_create_a_branch(tmp_path: Path) -> None:
-    async with wiki(tmp_path, "available") as (cluster, writer):
-        other = cluster.running_except(writer)[0]
-        cluster.network.partition([writer.name])
-        lonely = await cluster.write_until_confirmed(writer)
+    async with wiki(tmp_path, "available") as (cluster, primary):
+        other = cluster.running_except(primary)[0]
+        cluster.network.partition([primary.name])
+        lonely = await cluster.write_until_confirmed(primary)
         for _ in range(5):
             await cluster.write_until_confirmed(other)
         cluster.network.heal()
         branch = (await cluster.wait_for_volume(other, lambda data: data.branches)).branches[0]
         await cluster.wait_for_primary(3)
-        assert await cluster.find_lost_notes(writer) == [lonely]
+        assert await cluster.find_lost_notes(primary) == [lonely]
         await other.ask(lambda client: client.clone_volume("wiki", branch.name, "aside"))
         assert lonely in (await cluster.get_until_ok(other, "/", "aside")).text
         del cluster.confirmed[lonely]
 
 
 @both_modes
-async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes, 2) as (cluster, first):
+async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, consistency: Consistency) -> None:
+    async with wiki(tmp_path, consistency, 2) as (cluster, first):
         (other,) = cluster.running_except(first)
         assert (await cluster.wait_for_volume(first, bool)).replicas[0].node == first.name
         async with writes_during(cluster, first, "the other one dies"):
@@ -201,8 +206,8 @@ async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, writes: Consi
             first, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
         )
         await fail_power(first, destroyed=first)
-        if writes == "consistent":
-            await wait_for_503(cluster, other, "colla volume failover")
+        if consistency == "consistent":
+            await wait_for_503(cluster, other, "colla volume failover wiki")
             await other.ask(lambda client: client.force_failover("wiki", other.name))
 
 
@@ -217,31 +222,33 @@ async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path
 
 
 @both_modes
-async def test_stale_node_returning_first_waits_for_newer_data(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        behind, other = cluster.running_except(writer)
+async def test_stale_node_returning_first_waits_for_newer_data(
+    tmp_path: Path, consistency: Consistency
+) -> None:
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        behind, other = cluster.running_except(primary)
         await fail_power(behind)
-        await cluster.write_until_confirmed(writer)
-        await fail_power(writer, other)
+        await cluster.write_until_confirmed(primary)
+        await fail_power(primary, other)
         await behind.up()
         await wait_for_503(
-            cluster, behind, "cut off" if writes == "consistent" else "which may have newer data"
+            cluster, behind, "no quorum" if consistency == "consistent" else "which may have newer data"
         )
         await other.up()
         began_s = time.monotonic()
         assert not await cluster.find_lost_notes(behind)
         print(f"it answers {time.monotonic() - began_s:.1f} s after the second one is back")
-        await writer.up()
+        await primary.up()
 
 
 @both_modes
-async def test_resumed_primary_serves_no_stale_data(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        await cluster.get_until_ok(writer, "/")
-        program, processes = program_of(writer), writer.find_processes()
+async def test_resumed_primary_serves_no_stale_data(tmp_path: Path, consistency: Consistency) -> None:
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        await cluster.get_until_ok(primary, "/")
+        program, processes = program_of(primary), primary.find_processes()
         signal_all(processes, signal.SIGSTOP)
-        waiting = asyncio.create_task(cluster.ask(writer, "GET", "/"))
-        newer = await cluster.write_until_confirmed(cluster.running_except(writer)[0])
+        waiting = asyncio.create_task(cluster.ask(primary, "GET", "/"))
+        newer = await cluster.write_until_confirmed(cluster.running_except(primary)[0])
         signal_all(processes, signal.SIGCONT)
         answer = await waiting
         assert answer.status != 200 or newer in answer.text
@@ -249,62 +256,69 @@ async def test_resumed_primary_serves_no_stale_data(tmp_path: Path, writes: Cons
 
 
 @both_modes
-async def test_slow_replication_delays_only_consistent_writes(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        await writer.ask(
+async def test_slow_replication_delays_only_consistent_writes(
+    tmp_path: Path, consistency: Consistency
+) -> None:
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        await primary.ask(
             lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, upload_bytes_per_s=20_000))
         )
         photo = os.urandom(500_000).hex()
-        posting = asyncio.create_task(cluster.ask(writer, "POST", "/", data=photo))
-        if writes == "available":
+        posting = asyncio.create_task(cluster.ask(primary, "POST", "/", data=photo))
+        if consistency == "available":
             await posting
-        await cluster.wait_for_volume(writer, lambda data: sum(one.lag_s > 3 for one in data.replicas) == 2)
-        assert posting.done() == (writes == "available")
-        await writer.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
+        await cluster.wait_for_volume(primary, lambda data: sum(one.lag_s > 3 for one in data.replicas) == 2)
+        assert posting.done() == (consistency == "available")
+        await primary.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
         assert (await posting).status == 200
         cluster.confirmed[photo] = time.monotonic()
         await cluster.wait_for_volume(
-            writer, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+            primary, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
         )
-        await fail_power(writer, destroyed=writer)
+        await fail_power(primary, destroyed=primary)
 
 
 @both_modes
-async def test_program_and_sidecar_survive_agent_crash(tmp_path: Path, writes: Consistency) -> None:
+async def test_program_and_sidecar_survive_agent_crash(tmp_path: Path, consistency: Consistency) -> None:
     """There is only one node, because a slow restart would otherwise trigger a failover."""
-    async with wiki(tmp_path, writes, 1) as (cluster, writer):
-        before = program_of(writer), sidecar_of(writer)
-        async with writes_during(cluster, writer, "the agent crashes"):
-            assert writer.process is not None
-            writer.process.kill()
-            writer.process.wait()
-            await writer.up()
-        assert (program_of(writer), sidecar_of(writer)) == before
+    async with wiki(tmp_path, consistency, 1) as (cluster, primary):
+        before = program_of(primary), sidecar_of(primary)
+        async with writes_during(cluster, primary, "the agent crashes"):
+            assert primary.process is not None
+            primary.process.kill()
+            primary.process.wait()
+            await primary.up()
+        assert (program_of(primary), sidecar_of(primary)) == before
 
 
 @both_modes
-async def test_corrupt_page_is_fetched_from_another_node(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        damaged, other = cluster.running_except(writer)
+async def test_corrupt_page_is_fetched_from_another_node(tmp_path: Path, consistency: Consistency) -> None:
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        corrupt, other = cluster.running_except(primary)
         await other.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, environments=())))
         await cluster.wait_for_volume(
-            writer, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+            primary, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
         )
-        await fail_power(damaged)
-        with closing(sqlite3.connect(next(damaged.directory.glob("seats/*/seat.db")))) as disk, disk:
+        await fail_power(corrupt)
+        with (
+            closing(
+                sqlite3.connect(next(corrupt.directory.glob(f"{VOLUMES_DIRECTORY}/*/{STORE_FILE}")))
+            ) as disk,
+            disk,
+        ):
             assert disk.execute("UPDATE contents SET data = randomblob(length(data))").rowcount
-        await damaged.up()
+        await corrupt.up()
         await cluster.wait_for_primary(3)
-        await fail_power(writer, destroyed=writer)
+        await fail_power(primary, destroyed=primary)
         assert not await cluster.find_lost_notes(other)
-        assert program_of(damaged)
+        assert program_of(corrupt)
 
 
 @both_modes
-async def test_rollback_with_volume_can_be_undone(tmp_path: Path, writes: Consistency) -> None:
-    async with wiki(tmp_path, writes) as (cluster, writer):
-        await deploy_update(cluster, writes)
-        other = cluster.running_except(writer)[0]
+async def test_rollback_with_volume_can_be_undone(tmp_path: Path, consistency: Consistency) -> None:
+    async with wiki(tmp_path, consistency) as (cluster, primary):
+        await deploy_update(cluster, consistency)
+        other = cluster.running_except(primary)[0]
         later = await cluster.write_until_confirmed(other)
         back = await other.ask(lambda client: client.rollback("wiki", restore_volume=True))
         assert await cluster.find_lost_notes(other) == [later]
@@ -312,12 +326,12 @@ async def test_rollback_with_volume_can_be_undone(tmp_path: Path, writes: Consis
 
 
 @both_modes
-async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, writes: Consistency) -> None:
+async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, consistency: Consistency) -> None:
     async with (
-        wiki(tmp_path, writes, env={"JOURNAL": "DELETE"}) as (cluster, writer),
-        cluster.background_writes([writer]),
+        wiki(tmp_path, consistency, env={"JOURNAL": "DELETE"}) as (cluster, primary),
+        cluster.background_writes([primary]),
     ):
-        program, sidecar = program_of(writer), sidecar_of(writer)
+        program, sidecar = program_of(primary), sidecar_of(primary)
 
         def frozen() -> bool:
             waits_in = Path(f"/proc/{program.pid}/wchan").read_text()
@@ -332,10 +346,10 @@ async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, writes: Consistency)
                 sidecar.resume()
             return False
 
-        await eventually(lambda: asyncio.to_thread(caught), "the follower hangs in a cut")
+        await eventually(lambda: asyncio.to_thread(caught), "the sidecar hangs during a freeze")
         began_s = time.monotonic()
         await eventually(lambda: not frozen(), "the program goes on")
         print(f"thawed after {time.monotonic() - began_s + 0.2:.1f} s")
         signal_all([sidecar], signal.SIGCONT)
         await cluster.wait_for_more_notes(3)
-        await fail_power(writer, destroyed=writer)
+        await fail_power(primary, destroyed=primary)

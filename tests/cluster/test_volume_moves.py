@@ -13,6 +13,8 @@ from waiting import eventually
 from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
 
 from colla.model.service import VolumeSpec
+from colla.node.daemon import VOLUMES_DIRECTORY
+from colla.node.volumes.warm_cache import CACHE_DIRECTORY, LIVE_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
@@ -42,23 +44,23 @@ async def test_no_write_is_lost_across_update_crash_failover_and_drain(tmp_path:
         _, replica = await wait_until_serving(cluster)
 
         await cluster.deploy_wiki(VolumeSpec(), env={"VERSION": "2"})
-        writer, replica = await wait_until_serving(cluster, but=replica)
+        primary, replica = await wait_until_serving(cluster, but=replica)
 
-        assert writer.process is not None
-        writer.process.kill()
-        writer.process.wait()
-        await writer.up()
-        await cluster.write_until_confirmed(writer)
-        writer, replica = await wait_until_serving(cluster)
+        assert primary.process is not None
+        primary.process.kill()
+        primary.process.wait()
+        await primary.up()
+        await cluster.write_until_confirmed(primary)
+        primary, replica = await wait_until_serving(cluster)
 
-        writer.cut_power()
-        shutil.rmtree(writer.directory)
-        writer, replica = await wait_until_serving(cluster, but=replica)
+        primary.cut_power()
+        shutil.rmtree(primary.directory)
+        primary, replica = await wait_until_serving(cluster, but=replica)
 
-        await writer.ask(
+        await primary.ask(
             lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
         )
-        assert (await wait_until_serving(cluster, but=replica))[0] is not writer
+        assert (await wait_until_serving(cluster, but=replica))[0] is not primary
         assert not [one.name for one in cluster.nodes if "Traceback" in one.log_tail(10_000)]
 
 
@@ -81,7 +83,7 @@ async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
         (inode,) = await eventually(
             lambda: [
                 one.stat().st_ino
-                for one in second.directory.glob("seats/*/standby/*/*")
+                for one in second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/*/*")
                 if one.stat().st_size == len(film)
             ]
         )
@@ -89,5 +91,5 @@ async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
             lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
         )
         assert (await wait_until_serving(cluster, but=replica))[0] is second
-        (materialized,) = second.directory.glob("seats/*/live/data/film")
+        (materialized,) = second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{LIVE_DIRECTORY}/data/film")
         assert materialized.stat().st_ino == inode and materialized.read_bytes() == film

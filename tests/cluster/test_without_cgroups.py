@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.cluster,
     pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
-    pytest.mark.skipif(os.getuid() != 0, reason="only root can take control groups away from a node"),
+    pytest.mark.skipif(os.getuid() != 0, reason="only root can take cgroups away from a node"),
 ]
 
 FORKS = """
@@ -35,7 +35,8 @@ for forks in range(60):
 os.chdir("/tmp")
 with open("index.html", "w") as file:
     file.write(str(forks))
-http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), http.server.SimpleHTTPRequestHandler).serve_forever()
+address = ("127.0.0.1", int(os.environ["PORT"]))
+http.server.HTTPServer(address, http.server.SimpleHTTPRequestHandler).serve_forever()
 """
 EATS = """
 import os, signal
@@ -76,7 +77,7 @@ async def test_unprivileged_node_limits_processes_and_memory() -> None:
             gateway = (await node.ask(lambda client: client.get_node())).gateway
             assert 10 < int(await eventually(lambda: nobody.python("-c", ASKS, gateway).stdout)) < 20
             await run(node, "eats", EATS)
-            await eventually(lambda: "more memory than it may have" in node.log_tail())
+            await eventually(lambda: "more memory than its limit allows" in node.log_tail())
             (report,) = await node.ask(lambda client: client.list_environments())
             assert report.limits_enforced == ("memory_bytes", "processes") and not report.not_contained
         finally:

@@ -24,7 +24,7 @@ pytestmark = [
 
 APP = """
 import http.client, http.server, json, os, socket, urllib.request
-class Door(http.client.HTTPConnection):
+class UnixConnection(http.client.HTTPConnection):
     def connect(self):
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.connect(os.environ["COLLA_GROUP_SOCKET"])
@@ -39,10 +39,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
             with urllib.request.urlopen(os.environ[asked["path"]]) as used:
                 told = {"status": used.status, "etag": None, "body": used.read().decode()}
             return self.tell(told)
-        door = Door("group")
+        api = UnixConnection("group")
         headers = {"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]} | asked.get("headers", {})
-        door.request(asked["method"], "/v1/group/" + asked["path"], asked.get("body", "").encode(), headers)
-        answer = door.getresponse()
+        api.request(asked["method"], "/v1/group/" + asked["path"], asked.get("body", "").encode(), headers)
+        answer = api.getresponse()
         told = {"status": answer.status, "etag": answer.headers.get("ETag"), "body": answer.read().decode()}
         self.tell(told)
     def tell(self, told):
@@ -129,7 +129,7 @@ async def test_replicas_use_keys_events_and_discovery(group: list[RealNode], tmp
     async def arrived() -> bool:
         return (await two.ask("GET", "keys/notes/a.txt"))[1] == "first"
 
-    await eventually(arrived, "the name is known on the other computer")
+    await eventually(arrived, "the key is known on the other node")
     status, refused, _ = await two.ask("PUT", "keys/notes/a.txt", "mine", If_None_Match="*")
     assert (status, refused["code"]) == (412, "changed_meanwhile")
     status, _, tag = await two.ask("GET", "keys/notes/a.txt")

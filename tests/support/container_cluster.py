@@ -172,28 +172,28 @@ async def container_cluster(*users: int) -> AsyncIterator[ContainerCluster]:
             ContainerNode(nobody.directory, f"home{number}", user) for number, user in enumerate(users, 1)
         ]
         try:
-            for home in nodes:
-                stack.callback(home.clear)
-                (home.python,) = nobody.program()
-                if home is nodes[0]:
-                    home.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
+            for node in nodes:
+                stack.callback(node.clear)
+                (node.python,) = nobody.program()
+                if node is nodes[0]:
+                    node.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
                 else:
                     invited = await nodes[0].ask(
                         lambda client: client.create_invite(types.InviteRequest(own_node=True))
                     )
-                    home.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, "anna")
+                    node.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, "anna")
                 await asyncio.to_thread(
                     subprocess.run,
-                    ["chown", "-R", f"{home.user}:{home.user}", home.home, home.user_directory],
+                    ["chown", "-R", f"{node.user}:{node.user}", node.home, node.user_directory],
                     check=True,
                 )
-                await home.up()
-            for home in nodes:
-                await eventually(lambda one=home: sees_nodes(one, len(nodes)), f"{home.name} sees all")
+                await node.up()
+            for node in nodes:
+                await eventually(lambda one=node: sees_nodes(one, len(nodes)), f"{node.name} sees all")
             yield ContainerCluster(nodes, variables)
         except BaseException:
-            for home in nodes:
-                print(home.log_tail(20))
-                for log in home.home.rglob("replicas/*/log.0"):
+            for node in nodes:
+                print(node.log_tail(20))
+                for log in node.home.rglob("replicas/*/log.0"):
                     print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
             raise

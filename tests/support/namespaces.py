@@ -108,9 +108,9 @@ class Network:
         """
         pid = self._namespace()
         prefix = self._plug(name, pid, "wan0")
-        home = NatSite(self, pid, prefix, f"10.{len(self.sites) + 1}.0", symmetric)
-        self.sites[name] = home
-        return home
+        site = NatSite(self, pid, prefix, f"10.{len(self.sites) + 1}.0", symmetric)
+        self.sites[name] = site
+        return site
 
     def partition(self, names: Sequence[str]) -> None:
         """Partition these nodes and sites from the rest. They stay connected to each other."""
@@ -123,7 +123,7 @@ class Network:
         line = subprocess.Popen(command, stdout=subprocess.PIPE)
         self._holders.append(line)
         if not (line.stdout and line.stdout.readline()):
-            raise RuntimeError("a slow line needs /dev/net/tun")
+            raise RuntimeError("a delayed link needs /dev/net/tun")
         for end in "01":
             self._ip("link", "set", f"far{end}", "master", f"bridge{end}", "up")
 
@@ -230,8 +230,8 @@ class NatSite:
         pid = network._namespace()
         prefix = network._enter(pid)
         inside = ("type", "veth", "peer", "name", "home0", "netns", str(pid))
-        _run([*self._router, "ip", "link", "add", f"seat{self._count}", *inside])
-        _run([*self._router, "ip", "link", "set", f"seat{self._count}", "master", "lan0", "up"])
+        _run([*self._router, "ip", "link", "add", f"port{self._count}", *inside])
+        _run([*self._router, "ip", "link", "set", f"port{self._count}", "master", "lan0", "up"])
         _run([*prefix, "ip", "link", "set", "lo", "up"])
         address = f"{self._inner_prefix}.{self._count}"
         _bring_up(prefix, "home0", address)

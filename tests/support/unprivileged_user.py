@@ -76,7 +76,7 @@ class UnprivilegedUser:
 def unprivileged_user() -> Iterator[UnprivilegedUser]:
     """Yield a user with a directory and a working Python, or skip the test if that is impossible."""
     if sys.platform != "linux" or os.getuid() != 0:
-        pytest.skip("not started by root: all other tests are about an ordinary user already")
+        pytest.skip("not running as root, so all other tests already use an unprivileged user")
     if shutil.which("setpriv") is None:
         pytest.skip("setpriv is not installed")
     # Only root can access pytest's temporary directories.
@@ -85,5 +85,5 @@ def unprivileged_user() -> Iterator[UnprivilegedUser]:
         Path(name).chmod(0o755)
         made = UnprivilegedUser(Path(name))
         if why := made.find_python():
-            pytest.skip(f"an ordinary user cannot start Python with colla here: {why}")
+            pytest.skip(f"an unprivileged user cannot start Python with colla here: {why}")
         yield made

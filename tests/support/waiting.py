@@ -52,7 +52,9 @@ def stalled_s() -> float:
         return time.monotonic()
 
 
-async def eventually(probe: Callable[[], Awaitable[T | None] | T | None], what: str = "it comes true") -> T:
+async def eventually(
+    probe: Callable[[], Awaitable[T | None] | T | None], what: str = "the condition holds"
+) -> T:
     """Call `probe` until it returns a true value, and return that value. A `CollaError` means "not yet".
 
     Raises:
@@ -71,4 +73,4 @@ async def eventually(probe: Callable[[], Awaitable[T | None] | T | None], what: 
                 return last  # type: ignore[return-value]
         await asyncio.sleep(pause_s)
         pause_s = min(pause_s * 1.5, 0.05)
-    raise AssertionError(f"in vain: {what} (last: {last!r})")
+    raise AssertionError(f"timed out waiting until {what} (last: {last!r})")

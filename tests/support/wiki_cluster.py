@@ -27,6 +27,7 @@ from colla.environments.runtime import remove_tree
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
+from colla.node.daemon import VOLUMES_DIRECTORY
 from demo import wiki
 
 DEFAULT_CONTRIBUTION = everything(("process",))
@@ -97,11 +98,11 @@ class WikiCluster:
             self.stack.enter_context(subprocess.Popen(command, stdin=theirs))
         self.stack.enter_context(ours)
 
-        def made_there(_: object) -> socket.socket:
+        def create_socket(_: object) -> socket.socket:
             ours.send(b".")
             return socket.socket(fileno=socket.recv_fds(ours, 1, 1)[1][0])
 
-        return aiohttp.ClientSession(connector=aiohttp.TCPConnector(socket_factory=made_there))
+        return aiohttp.ClientSession(connector=aiohttp.TCPConnector(socket_factory=create_socket))
 
     async def wait_until_connected(self) -> None:
         """Wait until the running nodes see each other and no other node."""
@@ -110,7 +111,7 @@ class WikiCluster:
                 lambda one=node: sees_nodes(one, len(self.running_nodes)), f"{node.name} sees all"
             )
 
-    async def deploy_wiki(self, keeps: VolumeSpec | None, name: str = "wiki", **more: Any) -> None:
+    async def deploy_wiki(self, volume: VolumeSpec | None, name: str = "wiki", **more: Any) -> None:
         """Deploy the wiki, or a new version of it."""
         directory = self.base / "wiki"
         directory.mkdir(exist_ok=True)
@@ -123,7 +124,7 @@ class WikiCluster:
             1,
             environment="process",
             command=command,
-            volume=keeps,
+            volume=volume,
             **more,
         )
 
@@ -138,7 +139,7 @@ class WikiCluster:
                 raise CollaError("not_yet", repr(report))
             return report
 
-        return await eventually(found, f"the data of {name} are as expected")
+        return await eventually(found, f"the volume of {name} has the expected status")
 
     async def wait_for_primary(self, voters: int, name: str = "wiki") -> RealNode:
         """Wait until there are exactly `voters` voters, all online with data, and return the primary."""
@@ -193,7 +194,7 @@ class WikiCluster:
                 raise CollaError("not_yet", f"{answer.status} {answer.text[:400]}")
             return answer
 
-        return await eventually(there, f"{name} answers at {at.name}")
+        return await eventually(there, f"{name} responds at {at.name}")
 
     async def find_lost_notes(self, at: RealNode) -> list[str]:
         """Return the confirmed notes that the wiki lacks, and assert that it has no duplicates."""
@@ -211,17 +212,17 @@ class WikiCluster:
         writes.
         """
 
-        async def person(at: RealNode) -> None:
+        async def write_forever(at: RealNode) -> None:
             while True:
                 note = await self.write(at)
                 await asyncio.sleep(pause_s if note else 0.1)
 
-        people = asyncio.gather(*map(person, places))
+        writers = asyncio.gather(*map(write_forever, places))
         try:
             yield
         finally:
-            people.cancel()
-            (ended,) = await asyncio.gather(people, return_exceptions=True)
+            writers.cancel()
+            (ended,) = await asyncio.gather(writers, return_exceptions=True)
         assert isinstance(ended, asyncio.CancelledError), ended
 
     async def wait_for_more_notes(self, count: int) -> None:
@@ -245,7 +246,7 @@ async def fail_power(*nodes: RealNode, destroyed: RealNode | None = None) -> tup
         The monotonic time of the failure, and the number of disk writes that were undone.
     """
 
-    def strike() -> tuple[float, int]:
+    def cut_power() -> tuple[float, int]:
         processes = [process for node in nodes for process in node.find_processes()]
         at_s = time.monotonic()
         signal_all(processes, signal.SIGSTOP)
@@ -253,10 +254,10 @@ async def fail_power(*nodes: RealNode, destroyed: RealNode | None = None) -> tup
         for node in nodes:
             node.cut_power()
             if node is destroyed:
-                remove_tree(node.directory / "seats")
+                remove_tree(node.directory / VOLUMES_DIRECTORY)
         return at_s, sum(power.lose_unsynced(node.directory) for node in nodes)
 
-    return await asyncio.to_thread(strike)
+    return await asyncio.to_thread(cut_power)
 
 
 class FailoverResult(NamedTuple):
