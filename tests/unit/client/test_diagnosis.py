@@ -86,7 +86,7 @@ def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dic
 
 
 @pytest.mark.parametrize(
-    ("line", "image_hint", "compose_hint"),
+    ("line", "of_image", "of_compose"),
     [
         ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
         ("unable to open database file", "--volume /DIRECTORY", "`volumes`"),

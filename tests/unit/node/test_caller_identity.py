@@ -38,7 +38,7 @@ def identity_headers(peer: bytes, asks: CallerClaim, **shop: Any) -> list[str]:
         membership=SimpleNamespace(
             group_name="club", role_of=ROLES.get, owner_of={one: one for one in ROLES}.get
         ),
-        access_tokens=SimpleNamespace(proof=lambda *_: None),
+        access_tokens=SimpleNamespace(verify_gateway_proof=lambda *_: None),
         member_name=bytes.decode,
         display_name=lambda one: one.name,
     )

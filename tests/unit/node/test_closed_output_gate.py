@@ -13,12 +13,12 @@ from colla.node import service_access
 
 async def test_service_call_waits_for_output_gate_to_open(monkeypatch):
     monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
-    core, data = Mock(), Mock(closed=Mock(side_effect=["an election is in progress", ""]))
+    core, volumes = Mock(), Mock(gate_closed_reason=Mock(side_effect=["an election is in progress", ""]))
     core.catalog.service.return_value = Service(b"s", Specification("notes", "process"), True, 1)
     located = Mock(locations=[Mock(node=core.identity.node, near=0.0)])
     resolver = Mock(locate=lambda _: located, locate_fresh=AsyncMock(return_value=located))
     forwards = PortForwardManager(
-        resolver, service_access.NodeTunnels(lambda: core, None, None, data), Random(1)
+        resolver, service_access.NodeTunnels(lambda: core, None, None, volumes), Random(1)
     )
     await (await forwards.connect("notes", ServiceCaller(b"other"))).abort()
-    assert (data.closed.call_count, connect.await_count) == (2, 1)
+    assert (volumes.gate_closed_reason.call_count, connect.await_count) == (2, 1)

@@ -21,7 +21,7 @@ async def test_capacity_is_summed_and_silent_master_affects_only_its_service(mon
     said = SimpleNamespace(forecast=FailureForecast((), ((b"cellar", share),)))
     call = SimpleNamespace(
         core=SimpleNamespace(node_name=bytes.decode),
-        ask=AsyncMock(side_effect=[said, said, CollaError("no_master", "Nobody.")]),
+        submit=AsyncMock(side_effect=[said, said, CollaError("no_master", "Nobody.")]),
     )
     told = [
         (one.candidate_nodes, one.capacity_contended, one.blocked_by)
@@ -49,7 +49,7 @@ async def test_forecast_accounts_for_volume_quorum(writes, volume_replicas, dead
     pairs = [volume_replica.split(":") for volume_replica in volume_replicas.split()]
     told = tuple(VolumeReplicaStatus(node, role, None if node == "away" else has) for node, role in pairs)
     ask = AsyncMock(return_value=VolumeStatus(b"", writes, "a", has.position, told))
-    call = SimpleNamespace(core=SimpleNamespace(node_name=str, display_name=str), ask=ask)
+    call = SimpleNamespace(core=SimpleNamespace(node_name=str, display_name=str), submit=ask)
     said = FailureForecastInfo("wiki", candidate_nodes=("b", "c", "d")) if dead == "a" else None
     found = await volumes.forecast_volume_failover(call, SimpleNamespace(id=b""), dead, said)
     assert (

@@ -193,11 +193,15 @@ async def open_socket() -> AsyncIterator[Any]:
             contribution=contribution or Contribution(),
         )
         replicas: Any = SimpleNamespace(
-            image_dir=directory,
+            directory=directory,
             find_by_token=lambda token: (ReplicaId(b"r"), ServiceId(b"s")) if token == "right" else None,
         )
         listener = EgressServer(
-            lambda: core, replicas, connect_service, tuple, SimpleNamespace(volume=lambda service: False)
+            lambda: core,
+            replicas,
+            connect_service,
+            tuple,
+            SimpleNamespace(has_hosted_replica=lambda service: False),
         )
         listeners.append(listener)
         await listener.open()

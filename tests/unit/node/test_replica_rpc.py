@@ -95,7 +95,7 @@ class FakeCluster:
         )
         links: Any = SimpleNamespace(open_stream=lambda node, kind: self.open_stream(me, node))
         replicas: Any = SimpleNamespace(
-            get=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
+            list_for_service=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
         self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace)
 

@@ -19,7 +19,7 @@ OWN, OTHER = ServiceId(b"\1" * 16), ServiceId(b"\2" * 16)
 
 
 def make_api(core: Any = None, replicas: Any = None) -> WorkloadApiServer:
-    unused: Any = SimpleNamespace(ask=None, volume=lambda service: False)
+    unused: Any = SimpleNamespace(submit=None, has_hosted_replica=lambda service: False)
     return WorkloadApiServer(lambda: core, replicas, unused, unused, unused, unused, unused)
 
 
@@ -32,7 +32,7 @@ class FakeNames:
                 path = f".services/{service.hex()}/{name}"
                 named = SimpleNamespace(object=b"\3" * 32, size_bytes=1) if name != "c.txt" else None
                 if path.startswith(prefix):
-                    yield SimpleNamespace(path=path, current=SimpleNamespace(named=named, written_at_s=1.0))
+                    yield SimpleNamespace(path=path, current=SimpleNamespace(binding=named, written_s=1.0))
 
 
 @pytest.mark.parametrize("page", [1, 2, 3, 4, 100])

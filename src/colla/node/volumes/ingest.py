@@ -329,7 +329,7 @@ class ChangeIngest:
             # that it replaces is deleted.
             allowed = max(bytes_max, head.totals.size_bytes) * (2 if isinstance(batch[-1], FileChange) else 1)
             if bytes_max and tally.size_bytes > allowed:
-                raise MalformedMessageError("it is more than `size` in [volume] allows")
+                raise MalformedMessageError("the data exceeds the `size` limit in [volume]")
             if isinstance(batch[-1], FileChange):
                 return head
             if tally == head.totals:

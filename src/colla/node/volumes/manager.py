@@ -628,7 +628,9 @@ def _find_branch(volume_replica: VolumeReplica, name: str) -> VolumeVersion:
         if branch.name == name:
             return version
     raise CollaError(
-        "no_such_branch", f"This node has no branch named {name!r}.", "`colla volume inspect` lists them."
+        "no_such_branch",
+        f"This node has no branch named {name!r}.",
+        "Run `colla volume inspect` to list the branches.",
     )
 
 

@@ -169,7 +169,9 @@ class VolumeReplica:
         """The open store, for use inside `run`. Raises `CollaError` (`no_data`) if there is none."""
         if self._store is None:
             raise CollaError(
-                "no_data", "This node has no replica of the volume.", "`colla volume inspect` shows who has."
+                "no_data",
+                "This node has no replica of the volume.",
+                "Run `colla volume inspect` to see which nodes have one.",
             )
         return self._store
 

@@ -143,7 +143,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
         outline = msgspec.msgpack.decode(plain, type=_IndexOutline)
         blocks_max = len(outline.entries) + max(volume_bytes_max, VolumeSpec().max_size_bytes) // BLOCK_BYTES
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
-            raise bad_data_error("they are more than `size` in [volume] allows")
+            raise bad_data_error("it exceeds the `size` limit in [volume]")
         if len(outline.secrets) > SECRETS_BYTES_MAX:
             raise bad_data_error("the snapshot's secrets are too large")
         entries = tuple(IndexedFile(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
