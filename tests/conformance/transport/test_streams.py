@@ -8,6 +8,7 @@ from hashlib import blake2b
 import pytest
 
 from colla.node.links import LinkError
+from colla.node.links.link import STREAMS_IN_MAX
 
 BULK_BYTES = 64 * 1024 * 1024
 
@@ -157,3 +158,27 @@ async def test_aborted_streams_free_their_slots(pair) -> None:
         _, _, theirs = await opened(b)
         await mine.abort()
         await theirs.abort()
+
+
+@pytest.mark.parametrize("loop_steps", [1, 2, 3])
+async def test_canceled_opens_do_not_use_up_the_streams_of_a_link(pair, loop_steps: int) -> None:
+    """An overloaded gateway cancels many requests while they are still opening their stream."""
+    a, b = pair
+
+    async def abort_incoming() -> None:
+        while True:
+            await (await opened(b))[2].abort()
+
+    aborting = asyncio.create_task(abort_incoming())
+    try:
+        for _ in range(2 * STREAMS_IN_MAX):
+            opening = asyncio.create_task(a.links.open_stream(b.id, "object"))
+            for _ in range(loop_steps):
+                await asyncio.sleep(0)
+            if opening.cancel():
+                await asyncio.wait([opening])
+            else:
+                await opening.result().abort()
+        await (await a.links.open_stream(b.id, "object")).abort()
+    finally:
+        aborting.cancel()

@@ -459,10 +459,13 @@ class IrohLink:
         try:
             async with asyncio.timeout(OPEN_STREAM_TIMEOUT_S):
                 await self._take_slot()
+                # iroh's bindings leak the result of a call that is canceled after it has completed. A leaked
+                # stream never closes and counts against the peer's limit forever, so opening is not canceled.
+                opening = asyncio.create_task(self._open_in_slot(header))
                 try:
-                    return await self._open(header)
-                except BaseException:
-                    self._slots.release()
+                    return await asyncio.shield(opening)
+                except asyncio.CancelledError:
+                    self._background.spawn(self._abort_when_open(opening))
                     raise
         except TimeoutError:
             raise LinkError("timed out waiting for a free stream to this peer") from None
@@ -478,6 +481,19 @@ class IrohLink:
             await self._slots.acquire()
         finally:
             self._waiters -= 1
+
+    async def _open_in_slot(self, header: bytes) -> IrohStream:
+        """Open a stream in a slot that is already taken, and release the slot on failure."""
+        try:
+            return await self._open(header)
+        except BaseException:
+            self._slots.release()
+            raise
+
+    async def _abort_when_open(self, opening: asyncio.Task[IrohStream]) -> None:
+        """Abort a stream whose caller gave up while it was opening. If opening fails, nothing is left."""
+        with contextlib.suppress(LinkError, iroh.IrohError):
+            await (await opening).abort()
 
     async def _open(self, header: bytes) -> IrohStream:
         if self.closed:
