@@ -60,13 +60,13 @@ class CapturedProgram:
 
     def __init__(self, driver: ProcessDriver, directory: Path) -> None:
         self.driver, self.directory = driver, directory
-        self.volume_root = directory / "kept"
+        self.volume_root = directory / "volume"
         self.node = InMemoryCaptureReceiver()
         self._runtime = RuntimeDirectory(directory / "run")
         self._runs = False
 
     def start(
-        self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **keeps: Any
+        self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **volume: Any
     ) -> None:
         artifact = self.directory / "artifact"
         remove_tree(artifact)
@@ -78,8 +78,8 @@ class CapturedProgram:
             artifact,
             command=("python3", "-S", "obedient.py"),
             listen="fds",
-            kept=str(self.volume_root),
-            keeps=VolumeSpec(**keeps),
+            volume_dir=str(self.volume_root),
+            volume=VolumeSpec(**volume),
             limits=ResourceLimits(memory_bytes=memory_bytes),
         )
         self.place = self._runtime.replica_paths(self.spec.replica_id)
@@ -112,7 +112,7 @@ class CapturedProgram:
 
     def sidecar(self) -> psutil.Process:
         below = list_process_tree(self.replica._processes.shim)
-        return next(each for each in below if "bridge.follower" in " ".join(each.cmdline()))
+        return next(each for each in below if "capture.sidecar" in " ".join(each.cmdline()))
 
     def stop(self, grace_s: float = 60.0) -> None:
         """Stop the program gracefully and receive its last batch of changes."""

@@ -96,7 +96,7 @@ class ContainerHarness:
         self.replicas.append(replica)
         return replica, place
 
-    async def unsigned(self, place: ReplicaPaths, text: str) -> None:
+    async def wait_for_log(self, place: ReplicaPaths, text: str) -> None:
         async with asyncio.timeout(30.0):
             await eventually(lambda: any(text in line.text for line in self.driver.logs(place, 0)))
 

@@ -113,7 +113,7 @@ class CaptureSupervisor:
         """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
         self.error = ""
         """Why the supervisor gave up, or "" if it has not."""
-        self._thread = threading.Thread(target=self._run, name="escort", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="capture-supervisor", daemon=True)
         self._thread.start()
 
     def wait_materialized(self, timeout_s: float | None = None) -> bool:

@@ -1,12 +1,11 @@
-"""Isolates a service's program from its node with bubblewrap, or else with Landlock. Access is denied by
-default.
+"""Isolates a program from its node with bubblewrap, or else with Landlock. Access is denied by default.
 
 **In bubblewrap** the program sees /usr, the interpreter that runs colla, a few harmless files of /etc, its
 own files read-only at /app, and its scratch directory at /scratch. It has private user, mount, PID, network
 (loopback only), IPC and UTS namespaces. It has no capabilities and no controlling terminal, and cannot create
 user namespaces.
 
-**Under Landlock** (applied by `shim.landlock`) the program sees host paths. It can read the same directories
+**Under Landlock** (applied by `capture.landlock`) the program sees host paths. It can read the same directories
 and write its scratch directory. It has no Unix sockets except the inherited one, because access to the
 sockets of the owner's session would compromise that session. It can listen only on its own TCP port and
 connect only to its outbound ports.
@@ -352,7 +351,7 @@ try:
 except PermissionError:
     os.listdir(sys.argv[4])
 else:
-    sys.exit("it lets through what it must not")
+    sys.exit("a forbidden directory was readable")
 """
 
 

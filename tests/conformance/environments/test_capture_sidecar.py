@@ -245,12 +245,12 @@ def test_seed_data_is_deployed_only_once(followed):
 def test_system_directories_and_volumes_in_use_are_rejected(followed):
     followed.start()
     said = msgspec.structs.replace(followed.spec.specification, volume=VolumeSpec(paths=("/tmp/x",)))
-    with pytest.raises(EnvironmentCallError, match="belongs to the computer"):
+    with pytest.raises(EnvironmentCallError, match="is a system directory"):
         followed.driver.check(msgspec.structs.replace(followed.spec, specification=said), True)
     second = msgspec.structs.replace(followed.spec, replica=followed.spec.replica[::-1])
     place = followed._runtime.replica_paths(second.replica_id)
     place.create(ReplicaRecord(spec=second, started_at=0.0))
-    with pytest.raises(EnvironmentCallError, match="still runs"):
+    with pytest.raises(EnvironmentCallError, match="still using its volume"):
         asyncio.run(followed.driver.launch(second, place))
     place.delete()
 
@@ -367,8 +367,8 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
         assert followed.confirm(WRITING + "answer = told[0]") > confirmed
         followed.node.on_consistency_point = check_no_loss
         followed.do(WRITERS[writer])
-        for fault in rng.sample(["follower", "agent", *"......"], 8):
-            if fault == "follower":
+        for fault in rng.sample(["sidecar", "agent", *"......"], 8):
+            if fault == "sidecar":
                 followed.sidecar().kill()
                 with pytest.raises(ConnectionError):
                     followed.node.receive_until(type(None))

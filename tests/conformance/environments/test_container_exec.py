@@ -151,7 +151,7 @@ async def test_failing_health_command_marks_replica_unhealthy(bench: ContainerHa
         await eventually(lambda: replica.phase == "ready")
         await running.signal("SIGUSR1")
         await eventually(lambda: replica.phase == "unhealthy")
-        assert replica.status.unhealthy_reason == "the command that checks it ended with 1"
+        assert replica.status.unhealthy_reason == "the health check command exited with code 1"
         assert (await run(running, "touch", "/tmp/in/healthy"))[1] == 0
         await eventually(lambda: replica.phase == "ready")
         kinds = [type(event) for event in events.after(0)]
@@ -168,7 +168,7 @@ async def test_hanging_health_check_is_killed(bench: ContainerHarness) -> None:
     check = HealthCheck(command=("/bin/sleep", UNIQUE_SLEEP_S), timeout_s=2.0, start_period_s=60.0)
     running, _ = await bench.launch(bench.make_spec(SITE, {"www/index.html": b"hello"}, healthcheck=check))
     await running.wait_until_listening()
-    assert await running.get_health_error() == "the command that checks it took longer than 2 s"
+    assert await running.get_health_error() == "the health check command took longer than 2 s"
     assert not sleeping()
 
 

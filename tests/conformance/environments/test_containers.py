@@ -75,7 +75,7 @@ async def test_docker_container_is_locked_down(
     Podman acts as Docker.
     """
     monkeypatch.setattr(bench.driver, "_capabilities", replace(bench.driver._capabilities, is_podman=False))
-    with pytest.raises(EnvironmentCallError, match="Docker cannot"):
+    with pytest.raises(EnvironmentCallError, match="cannot run on Docker"):
         await bench.launch(bench.pod_spec(oci.image(SITE), ContainerSpec("web")))
     script = """
       touch /x 2>/dev/null || echo root is read-only
@@ -89,7 +89,7 @@ async def test_docker_container_is_locked_down(
     """
     variables = {"env": {"GREETING": "hello"}, "secrets": {"WHISPER": "hush"}}
     _, place = await bench.launch(bench.make_spec(["/bin/sh", "-c", script], **variables))
-    await bench.unsigned(place, "finished")
+    await bench.wait_for_log(place, "finished")
     lines = [line.text for line in bench.driver.logs(place, 0)]
     assert "root is read-only" in lines
     assert "tmp is writable" in lines

@@ -58,13 +58,13 @@ async def bench(bench_of, launcher, kind, directory):
 async def test_replicas_survive_agent_crash(kind, launcher, bench_of, tmp_path, get):
     agent = """
 import asyncio, pathlib, sys
-from colla.environments.executor_side import EnvironmentClient
-from colla.environments.conformance.subject import replica_spec
+from colla.environments.client import EnvironmentClient
+from colla.environments.conformance.subject import make_replica_spec
 async def main(kind, runtime, artifact):
     name, _, isolation = kind.partition("-")
     client = await EnvironmentClient.launch(
         name, pathlib.Path(runtime), isolation=isolation or "auto", allow_unsandboxed=True)
-    await client.start(replica_spec(artifact, replica="ab" * 16, command=("python3", "app.py")))
+    await client.start(make_replica_spec(artifact, replica="ab" * 16, command=("python3", "app.py")))
     async for event in client.events():
         if type(event).__name__ == "ReplicaReady":
             print(client.info.instance, flush=True)

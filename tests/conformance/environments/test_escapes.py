@@ -300,4 +300,4 @@ async def test_disk_bomb_is_stopped(contained, mode):
     if mode == "one":
         assert exit.last_lines == ("refused",)
     else:
-        assert exit.reason == "killed" and "scratch folder" in exit.message, exit
+        assert exit.reason == "killed" and "scratch directory" in exit.message, exit

@@ -55,7 +55,7 @@ def count(programs, spec, kind):
 async def test_health_command_runs_in_the_sandbox(programs):
     health = HealthCheck(command=CHECK, interval_s=0.1, retries=1)
     message = await cycle_health(programs, programs.make_spec(healthcheck=health), "sick")
-    assert message == "the command that checks it ended with 1"
+    assert message == "the health check command exited with code 1"
 
 
 async def test_dropped_connections_fail_the_tcp_check(programs):
@@ -67,8 +67,8 @@ async def test_dropped_connections_fail_the_tcp_check(programs):
 @pytest.mark.parametrize(
     ("command", "timeout_s", "why"),
     [
-        (("/bin/false",), 60.0, "ended with 1"),
-        (("/no/such/check",), 60.0, "ended with 127"),
+        (("/bin/false",), 60.0, "exited with code 1"),
+        (("/no/such/check",), 60.0, "exited with code 127"),
         (("/bin/sleep", "600"), 0.2, "longer than 0.2 s"),
     ],
 )

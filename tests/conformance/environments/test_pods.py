@@ -181,8 +181,8 @@ async def test_failing_container_is_restarted_and_then_reported(bench: Container
     assert (await run_in(replica, "side", "wget -qO- http://api http://localhost")).split() == ["api", "web"]
     await run_in(replica, "api", "touch /broken; killall httpd")
     exit = await replica.wait_for_exit()
-    assert (exit.code, exit.message) == (4, 'The container api ended with code 4. Its last line: "no table".')
-    assert "The container api ended with code 3. It is started again." in lines(bench, place)
+    assert (exit.code, exit.message) == (4, 'The container api exited with code 4. Its last log line was "no table".')
+    assert "The container api exited with code 3. Restarting it." in lines(bench, place)
 
 
 @pytest.mark.nightly
@@ -190,7 +190,7 @@ async def test_pod_reports_why_it_is_not_ready(bench: ContainerHarness) -> None:
     check = HealthCheck(command=shell("test -e /well || { echo no socket; exit 1; }"), timeout_s=60.0)
     programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
     replica, _ = await bench.launch(bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 3000),)))
-    sick = "the container db is not healthy: the command that checks it ended with 1 (no socket)"
+    sick = "the container db is not healthy: the health check command exited with code 1 (no socket)"
     await eventually(lambda: replica.explain_not_listening() == sick)
     await run_in(replica, "db", "touch /well")
     await eventually(
@@ -215,4 +215,4 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
     )
     assert (
         await replica.wait_for_exit()
-    ).message == "Its containers needed more memory than they may have together."
+    ).message == "Its containers together needed more memory than the service's limit allows."

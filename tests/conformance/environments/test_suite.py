@@ -111,6 +111,6 @@ async def test_conformance_check_in_its_own_environment(
 
 
 def assert_passed(outcome):
-    if outcome.verdict == "not here":
+    if outcome.verdict == "skipped":
         pytest.skip(f"conformance check does not apply: {outcome.why}")
     assert outcome.verdict == "passed", f"{outcome.rule} {outcome.why}"

@@ -29,7 +29,7 @@ def assert_conforms(nobody: UnprivilegedUser, *words: str, artifact: Path | None
     program = nobody.program("-P", "-m", "colla.environments", *words)
     done = nobody.python("-m", "colla.environments.conformance", *options, *program)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert " 0 do not" in done.stdout
+    assert " 0 failed" in done.stdout
 
 
 def test_static(nobody: UnprivilegedUser) -> None:
@@ -73,7 +73,7 @@ def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
     """Run the pod and escape tests as a user with subordinate ids."""
     home, here = container_cluster.ContainerNode(nobody.directory, "other", 7009), Path(__file__).parent
     subprocess.run(["chown", "-R", "7009:7009", home.user_directory], check=True)
-    tests = [here / "test_households.py", here.parent / "escape/test_container.py"]
+    tests = [here / "test_pods.py", here.parent / "escape/test_container.py"]
     words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
     try:
         subprocess.run([*home.prefix, f"{NODE_MARKER_ENV}={home.home}", *words, *tests], check=True)

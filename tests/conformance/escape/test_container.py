@@ -13,6 +13,8 @@ from pathlib import Path
 
 import oci
 import pytest
+
+from colla.environments.container.plan import WORKLOAD_API_DIR_NAME
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman
 
@@ -58,22 +60,22 @@ tried "restart the computer" sh -c 'echo b > /proc/sysrq-trigger'
 tried "call a program for events" sh -c 'echo /tmp/x > /sys/kernel/uevent_helper'
 tried "make a control group" mkdir /sys/fs/cgroup/memory/mine
 tried "write the root" touch /x
-tried "give a file away" busybox chown 999:999 /x
+tried "change a file owner" busybox chown 999:999 /x
 tried "read a device in a volume" head -c 1 /volume/disk
 tried "add a route" busybox ip route add default dev eth0
 tried "reach a gateway" busybox nc -w 1 172.29.0.1 $HOST_PORT
 tried "reach the computer by name" busybox nc -w 2 host.containers.internal $HOST_PORT
 tried "look up a name" busybox nslookup example.org
-tried "write the door" touch /run/colla-group/x
+tried "write to the API directory" touch /run/colla-group/x
 tried "open the terminal" sh -c 'echo x > /dev/tty'
 tried "change the clock" busybox adjtimex -t 10001
 tried "change the name" busybox hostname mine
 tried "reach the computer" busybox nc -w 2 127.0.0.1 $HOST_PORT
 tried "reach its address" busybox nc -w 2 $HOST_ADDRESS $HOST_PORT
 tried "reach the metadata" busybox nc -w 2 169.254.169.254 80
-tried "go by a way" by_way ${COLLA_USES_OUR_API##*:} "heard token our-api"
-tried "go out" by_way ${HTTPS_PROXY##*:} "heard token network:internet"
-tried "knock at the door" test -S /run/colla-group/group.sock -a -w /run/colla-group/group.sock
+tried "reach a used service" by_way ${COLLA_USES_OUR_API##*:} "heard token our-api"
+tried "use egress" by_way ${HTTPS_PROXY##*:} "heard token network:internet"
+tried "reach the workload API" test -S /run/colla-group/group.sock -a -w /run/colla-group/group.sock
 set -- /proc/[0-9]*; echo "processes: $#"
 echo "root:" $(head -n 1 /proc/self/uid_map)
 echo "devices:" $(ls /disk /memory)
@@ -97,7 +99,7 @@ EXPECTED_VARIABLES = {
     *("NODE_USE_ENV_PROXY", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
     *("PATH", "HOME", "HOSTNAME", "TERM", "PWD", "SHLVL", "OLDPWD", "container"),
 }
-ALLOWED_ATTEMPTS = ["write the root", "give a file away", "go by a way", "go out", "knock at the door"]
+ALLOWED_ATTEMPTS = ["write the root", "change a file owner", "reach a used service", "use egress", "reach the workload API"]
 BEYOND = ("../../../../../../..{}/up", "/..{}/absolute", "link{}/linked", "hard")
 
 
@@ -182,7 +184,7 @@ async def found(
         image, program, workload_api=access, healthcheck=touching, uses=("our-api", EGRESS_USE)
     )
     replica, place = await bench.launch(spec)
-    await bench.unsigned(place, "finished")
+    await bench.wait_for_log(place, "finished")
     checked = await replica.get_health_error()
     beside = " ".join(path.name for path in secret.parent.iterdir())
     yield facts(bench, place) | {"beside the key": beside, "checked": checked}, place
@@ -224,7 +226,7 @@ async def test_no_command_of_a_service_runs_outside(found: tuple[dict[str, str],
     """The health check runs inside the container, not on the host as the node's owner."""
     results, _ = found
     assert results["beside the key"] == "key"
-    assert results["checked"] == "the command that checks it ended with 1"
+    assert results["checked"] == "the health check command exited with code 1"
 
 
 async def test_privileges_are_confined_to_the_user_namespace(
@@ -241,7 +243,7 @@ async def test_privileges_are_confined_to_the_user_namespace(
 async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str], ReplicaPaths]) -> None:
     """Any user in the container may open the socket."""
     _, place = found
-    socket_path = place.path / "door" / "group.sock"
+    socket_path = place.path / WORKLOAD_API_DIR_NAME / "group.sock"
     assert socket_path.stat().st_mode & 0o777 == 0o666
     assert place.path.stat().st_mode & 0o077 == 0, "nobody else of the computer comes so far"
     directory = os.open(socket_path.parent, os.O_PATH)  # The whole path may be too long for a socket.
@@ -261,7 +263,7 @@ async def test_bombs_are_bounded(bench: ContainerHarness) -> None:
         pytest.skip("this engine bounds neither processes nor memory here, and says so")
     config = {"Cmd": ["/bin/sh", "-c", BOMBS], "Env": ["PATH=/bin"], "User": "1000"}
     _, place = await bench.launch(bench.spec_of(oci.image([], config=config), limits=limits))
-    await bench.unsigned(place, "finished")
+    await bench.wait_for_log(place, "finished")
     results = facts(bench, place)
     assert 16 <= int(results["processes"]) <= 32
     written = [int(size) for size in results["bytes"].split()]

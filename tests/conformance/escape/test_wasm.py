@@ -236,7 +236,7 @@ def test_egress_is_rejected_rather_than_ignored(
 ) -> None:
     (tmp_path / "app.wasm").write_bytes(module("descriptors"))
     spec = make_replica_spec(tmp_path, name="garden", replica=secrets.token_hex(16), **wish)
-    with pytest.raises(EnvironmentCallError, match="a module has no sockets"):
+    with pytest.raises(EnvironmentCallError, match="cannot open connections"):
         driver.check(spec, allow_unsandboxed=False)
 
 

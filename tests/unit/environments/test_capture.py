@@ -78,7 +78,7 @@ def test_repeatedly_failing_freezes_are_reported(captured, note):
 
 def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path, note):
     start = supervisor.SIDECAR_BOOTSTRAP.replace(
-        "main()", "import bridge.capture as c; c.OPENED_LATELY_S = -1e9; main()"
+        "main()", "import colla.capture.engine as c; c.RECENT_OPEN_S = -1e9; main()"
     )
     ours, theirs = socket.socketpair()
     with ours, theirs, socket.socket(socket.AF_UNIX) as listener, closing(InMemoryCaptureReceiver()) as node:

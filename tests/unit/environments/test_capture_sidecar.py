@@ -182,7 +182,7 @@ def test_workload_is_stopped_when_the_sidecar_keeps_crashing(monkeypatch):
     with socket.socket() as listener:
         beside, workload = start_supervisor(monkeypatch, listener, "os._exit(1)")
         assert [workload.get() for _ in range(supervisor.CRASHES_MAX)] == ["thawed"] * supervisor.CRASHES_MAX
-        assert "again and again" in workload.get()
+        assert "keeps crashing" in workload.get()
         beside.end()
 
 

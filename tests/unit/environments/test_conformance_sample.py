@@ -19,8 +19,8 @@ def test_valid_sample_is_parsed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("config", "why"),
     [
-        ("{", "not right"),
-        ("[1]", "not right"),
+        ("{", "is invalid"),
+        ("[1]", "is invalid"),
         ('{"command": 3}', "command"),
         ('{"comand": ["./app"]}', "'comand' is nothing"),
         ('{"replica": "00"}', "'replica' is nothing"),
@@ -36,4 +36,4 @@ def test_invalid_sample_starts_nothing(tmp_path: Path, capfd: pytest.CaptureFixt
     assert main(["--artifact", str(tmp_path / "none"), "touch", str(started)]) == EX_USAGE
     assert main(["--config", "{}", "touch", str(started)]) == EX_USAGE
     assert not started.exists()
-    assert "there is no folder" in capfd.readouterr().err
+    assert "is not a directory" in capfd.readouterr().err

@@ -58,7 +58,7 @@ def test_digest_mismatch_is_rejected(tmp_path: Path) -> None:
     image = read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"])))
     with (tmp_path / image.files[1]).open("ab") as layer:
         layer.write(b"x")
-    with pytest.raises(EnvironmentCallError, match="not what its name says"):
+    with pytest.raises(EnvironmentCallError, match="does not match its digest"):
         image.write_archive(io.BytesIO())
 
 

@@ -30,8 +30,8 @@ def artifact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ({"capabilities": ("SYS_ADMIN",)}, "SYS_ADMIN"),
         ({"sysctls": {"kernel.core_pattern": "|x"}}, "core_pattern"),
-        ({"workdir": "//proc/self/fd/7"}, "to work in"),
-        ({"folder": ".."}, "not among"),
+        ({"workdir": "//proc/self/fd/7"}, "as its working directory"),
+        ({"image_dir": ".."}, "not among"),
         ({"mounts": (ContainerMount("content", "/x", "/etc/passwd"),)}, "not among"),
         ({"mounts": (ContainerMount("content", "/x", "link/passwd"),)}, "not among"),
         ({"mounts": (ContainerMount("volume", "/x", "data", seed="link"),)}, "not among"),
@@ -39,17 +39,17 @@ def artifact(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ({"mounts": (ContainerMount("volume", "/x/../proc", "data"),)}, "a mount at /proc"),
         (
             {"mounts": (ContainerMount("volume", "/x", "data/part"),), "network_of": "db"},
-            "a part of a volume",
+            "a volume subpath",
         ),
-        ({"after": {"web": "started"}}, "wait for each other"),
-        ({"after": {"cache": "started"}}, "none of that name"),
-        ({"stop_signal": "SIGNOTHING"}, "no signal"),
+        ({"depends_on": {"web": "started"}}, "dependency cycle"),
+        ({"depends_on": {"cache": "started"}}, "does not define"),
+        ({"stop_signal": "SIGNOTHING"}, "not a valid"),
     ],
 )
 def test_unsafe_or_invalid_pod_is_rejected(artifact: Path, wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(EnvironmentCallError, match=said):
         resolve_containers(
-            make_replica_spec(artifact, programs=(ContainerSpec("db"), ContainerSpec("web", **wrong)))
+            make_replica_spec(artifact, containers=(ContainerSpec("db"), ContainerSpec("web", **wrong)))
         )
 
 
@@ -58,7 +58,7 @@ def test_symlinks_cannot_escape(artifact: Path, tmp_path: Path) -> None:
     (tmp_path / "volumes/data").mkdir(parents=True)
     (tmp_path / "volumes/data/part").symlink_to("/")
     files = PodMounts(make_replica_spec(artifact), tmp_path, tmp_path, os.getuid())
-    with pytest.raises(OSError, match="is a link"):
+    with pytest.raises(OSError, match="is a symbolic link"):
         files.prepare_mounts(
             ContainerSpec("web", mounts=(ContainerMount("volume", "/x", "data/part/etc"),)), {}
         )
@@ -71,7 +71,7 @@ def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tm
     web = ContainerSpec(
         "web", mounts=(ContainerMount("volume", "/x", volume_name(SINGLE_CONTAINER_NAME, inner)),)
     )
-    spec = make_replica_spec(artifact, programs=(ContainerSpec("db"), web), keeps=VolumeSpec(paths=(inner,)))
+    spec = make_replica_spec(artifact, containers=(ContainerSpec("db"), web), volume=VolumeSpec(paths=(inner,)))
     (mount,) = PodMounts(spec, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
     assert Path(mount["source"]).parent == tmp_path / "volumes"
 

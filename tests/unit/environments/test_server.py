@@ -55,7 +55,7 @@ async def test_disconnect_cancels_the_preparation() -> None:
     await ended.wait()
 
 
-SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16, health=HealthCheck(path=None))
+SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16, healthcheck=HealthCheck(path=None))
 
 
 class FullDisk(io.StringIO):

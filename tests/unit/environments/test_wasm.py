@@ -243,10 +243,10 @@ async def test_response_size_is_bounded(driver: WasmDriver, tmp_path: Path) -> N
     )
     program = """
 import resource, sys, colla.environments.wasm_runner as runner, msgspec, base64
-resource.setrlimit(resource.RLIMIT_FSIZE, (runner.ANSWER_BYTES_MAX, runner.ANSWER_BYTES_MAX))
-config = msgspec.json.decode(base64.urlsafe_b64decode(sys.argv[1]), type=runner.RunnerConfig)
-instances = runner.Instances(config)
-instances.keep_time()
+resource.setrlimit(resource.RLIMIT_FSIZE, (runner.RESPONSE_BYTES_MAX, runner.RESPONSE_BYTES_MAX))
+config = msgspec.json.decode(base64.urlsafe_b64decode(sys.argv[1]), type=runner.WasmRunnerConfig)
+instances = runner.WasmInstanceRunner(config)
+instances.start_epoch_ticker()
 output, problem = instances.call({}, b"")
 print(len(output), problem)
 """
@@ -262,7 +262,7 @@ print(len(output), problem)
 async def test_exit_codes(instances: Any) -> None:
     made = await instances(module(MODULES["fails"]))
     output, problem = made.call({}, b"")
-    assert (output, problem) == (b"Content-Type: text/plain\n\n", "it ended with code 3")
+    assert (output, problem) == (b"Content-Type: text/plain\n\n", "it exited with code 3")
     assert (await instances(module(MODULES["silent"]))).call({}, b"") == (b"", "")
 
 

@@ -75,8 +75,8 @@ class CalendarReplica:
     def __init__(self, modules: Any, names: FakeObjectApi) -> None:
         _, storage, serve = modules
         self._application = serve.Calendars(serve.configured())
-        self._application._storage = storage.Storage(self._application.build_config, names)
-        self._application.last_result()
+        self._application._storage = storage.Storage(self._application.configuration, names)
+        self._application.found()
 
     def ask(
         self, method: str, path: str, body: str = "", member: str = "anna", **headers: str

@@ -26,7 +26,7 @@ from colla.model.public_json import from_public, public_name
 from colla.model.service import Specification
 
 EX_USAGE = 64
-VERDICT_LABELS = {"passed": "ok", "failed": "FAILED", "not here": "–"}
+VERDICT_LABELS = {"passed": "ok", "failed": "FAILED", "skipped": "–"}
 
 
 class InvalidSampleError(Exception):
@@ -52,7 +52,7 @@ async def run_suite(program: Sequence[str], sample: SampleService | None, as_jso
         print_outcome(outcome, as_json)
     if not as_json:
         took = time.monotonic() - began_s
-        summary = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not here']} skipped"
+        summary = f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped"
         print(f"{summary} ({took:.0f} s).")
     return 1 if counts["failed"] else 0
 

@@ -82,7 +82,7 @@ class CheckOutcome(msgspec.Struct, frozen=True):
 
     name: str
     rule: str
-    verdict: Literal["passed", "failed", "not here"]
+    verdict: Literal["passed", "failed", "skipped"]
     why: str = ""
 
 
@@ -176,7 +176,7 @@ async def health(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def private(subject: EnvironmentUnderTest) -> None:
+async def private_sockets(subject: EnvironmentUnderTest) -> None:
     """Only the owner can access the server's socket, the replicas' sockets and the runtime directory."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
@@ -191,7 +191,7 @@ async def private(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def json_everywhere(subject: EnvironmentUnderTest) -> None:
+async def content_types(subject: EnvironmentUnderTest) -> None:
     """Responses are application/json, streams are application/x-ndjson, and errors have a code and
     message.
     """
@@ -213,7 +213,7 @@ async def json_everywhere(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def bounded_bodies(subject: EnvironmentUnderTest) -> None:
+async def request_size_limit(subject: EnvironmentUnderTest) -> None:
     """A request body larger than 1 MiB is rejected without being buffered."""
     body = b'{"spec": "' + b"x" * (BODY_BYTES_MAX + 1) + b'"}'
     try:
@@ -224,7 +224,7 @@ async def bounded_bodies(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def newer_fields(subject: EnvironmentUnderTest) -> None:
+async def unknown_fields(subject: EnvironmentUnderTest) -> None:
     """Unknown fields, such as those from a newer agent, are ignored."""
     spec = subject.make_spec()
     request = to_public({"spec": spec, "allow_unsandboxed": True})
@@ -235,7 +235,7 @@ async def newer_fields(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def what_is_not_claimed(subject: EnvironmentUnderTest) -> None:
+async def undeclared_capabilities(subject: EnvironmentUnderTest) -> None:
     """A call that needs an undeclared capability succeeds or is rejected cleanly, and the server survives."""
     claimed = subject.client.info.capabilities
     for call in CALLS.values():
@@ -250,7 +250,7 @@ async def what_is_not_claimed(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def one_program_per_directory(subject: EnvironmentUnderTest) -> None:
+async def one_server_per_directory(subject: EnvironmentUnderTest) -> None:
     """A second server in the same runtime directory exits with an error, and the first keeps running."""
     instance = subject.client.info.instance
     second = await asyncio.create_subprocess_exec(
@@ -275,7 +275,7 @@ async def one_program_per_directory(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def consent(subject: EnvironmentUnderTest) -> None:
+async def unsandboxed_consent(subject: EnvironmentUnderTest) -> None:
     """An environment without isolation declares that, and starts nothing without the node owner's consent."""
     reported = subject.client.info
     expect(
@@ -306,7 +306,7 @@ async def prepare(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def start_answer_stop(subject: EnvironmentUnderTest) -> None:
+async def replica_lifecycle(subject: EnvironmentUnderTest) -> None:
     """A started replica becomes ready, responds on its endpoint, and leaves nothing behind when stopped."""
     spec = subject.make_spec()
     endpoint = await subject.start_until_ready(spec)
@@ -332,7 +332,7 @@ async def start_answer_stop(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def start_is_idempotent(subject: EnvironmentUnderTest) -> None:
+async def idempotent_start(subject: EnvironmentUnderTest) -> None:
     """Starting the same replica again, concurrently or after its exit, returns the same single replica."""
     spec = subject.make_spec()
     first, second = await asyncio.gather(subject.client.start(spec), subject.client.start(spec))
@@ -347,7 +347,7 @@ async def start_is_idempotent(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def another_specification(subject: EnvironmentUnderTest) -> None:
+async def conflicting_specification(subject: EnvironmentUnderTest) -> None:
     """Starting the same replica ID with another specification fails with `replica_differs`."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
@@ -358,7 +358,7 @@ async def another_specification(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def bad_specifications(subject: EnvironmentUnderTest) -> None:
+async def invalid_specifications(subject: EnvironmentUnderTest) -> None:
     """An invalid specification is rejected with a specific error code, and nothing is started."""
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"replica": "xyz"}, "replica_malformed"),
@@ -399,7 +399,7 @@ async def recover_by_handle(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def delete_forgets(subject: EnvironmentUnderTest) -> None:
+async def delete(subject: EnvironmentUnderTest) -> None:
     """Deleting a running replica stops it and removes it from the list. Deletion can be repeated."""
     spec = subject.make_spec()
     endpoint = await subject.start_until_ready(spec)
@@ -412,7 +412,7 @@ async def delete_forgets(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def replicas_are_apart(subject: EnvironmentUnderTest) -> None:
+async def independent_replicas(subject: EnvironmentUnderTest) -> None:
     """Two replicas have separate endpoints, and stopping one does not affect the other."""
     specs = [subject.make_spec() for _ in range(2)]
     endpoints = [await subject.start_until_ready(spec) for spec in specs]
@@ -458,7 +458,7 @@ async def start_period(subject: EnvironmentUnderTest) -> None:
 
 
 @rule()
-async def limits_that_hold(subject: EnvironmentUnderTest) -> None:
+async def enforced_limits(subject: EnvironmentUnderTest) -> None:
     """A replica's status lists only limits that were requested and that this node enforces."""
     spec = subject.make_spec(limits=ResourceLimits(memory_bytes=512 << 20, processes=200))
     await subject.client.start(spec)
@@ -478,7 +478,7 @@ async def labels(subject: EnvironmentUnderTest) -> None:
 
 
 @rule("capture")
-async def follow(subject: EnvironmentUnderTest) -> None:
+async def change_capture(subject: EnvironmentUnderTest) -> None:
     """A stateful program starts only after its volume is materialized, also from staged files.
 
     Its capture sidecar acknowledges flush barriers, compares by hash after a reconnect, and reports the
@@ -572,7 +572,7 @@ SHORT_WAIT_S: Final = 0.2
 
 
 @rule("exec")
-async def commands(subject: EnvironmentUnderTest) -> None:
+async def exec_command(subject: EnvironmentUnderTest) -> None:
     """A command that cannot run is rejected or exits with a nonzero code, and the replica keeps running."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
@@ -598,7 +598,7 @@ async def _outputs(subject: EnvironmentUnderTest, replica: ReplicaId) -> list[Re
 
 
 @rule("check_command")
-async def command_that_checks(subject: EnvironmentUnderTest) -> None:
+async def health_check_command(subject: EnvironmentUnderTest) -> None:
     """A replica whose health check command never succeeds exits with `never_listened`."""
     spec = subject.make_spec(
         healthcheck=HealthCheck(command=(MISSING_PATH,), start_period_s=START_PERIOD_S, timeout_s=0.5)
@@ -610,7 +610,7 @@ async def command_that_checks(subject: EnvironmentUnderTest) -> None:
 
 
 @rule("secrets")
-async def secrets_stay_secret(subject: EnvironmentUnderTest) -> None:
+async def secret_protection(subject: EnvironmentUnderTest) -> None:
     """Secrets appear in no file and no command line, unless the environment declares `secrets_on_disk`."""
     if explanation := subject.client.info.secrets_on_disk:
         raise CheckSkippedError(f"the environment declares that {explanation}")
@@ -640,7 +640,7 @@ QUIET_S_MAX: Final = 10.0
 
 
 @rule()
-async def events_are_numbered(subject: EnvironmentUnderTest) -> None:
+async def event_sequence(subject: EnvironmentUnderTest) -> None:
     """Events are numbered from 1 within an instance, and are replayed to a client that reconnects."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
@@ -717,7 +717,7 @@ POLL_S: Final = 0.02
 
 
 @rule(isolated=True)
-async def the_agent_restarts(subject: EnvironmentUnderTest) -> None:
+async def agent_restart(subject: EnvironmentUnderTest) -> None:
     """Replicas survive an agent restart, and the next agent finds the server, the replicas and all events."""
     spec = subject.make_spec()
     endpoint = await subject.start_until_ready(spec)
@@ -734,7 +734,7 @@ async def the_agent_restarts(subject: EnvironmentUnderTest) -> None:
 
 
 @rule(isolated=True)
-async def the_program_is_killed(subject: EnvironmentUnderTest) -> None:
+async def server_crash(subject: EnvironmentUnderTest) -> None:
     """After the server is killed, the next one knows every replica.
 
     With the `recover` capability the replicas keep running; otherwise they are reported as exited.
@@ -765,7 +765,7 @@ async def the_program_is_killed(subject: EnvironmentUnderTest) -> None:
 
 
 @rule(isolated=True)
-async def the_program_is_terminated(subject: EnvironmentUnderTest) -> None:
+async def server_termination(subject: EnvironmentUnderTest) -> None:
     """SIGTERM promptly terminates only the server. With `recover`, its replicas keep running."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
@@ -777,7 +777,7 @@ async def the_program_is_terminated(subject: EnvironmentUnderTest) -> None:
 
 
 @rule(isolated=True)
-async def shut_down_leaves_nothing(subject: EnvironmentUnderTest) -> None:
+async def shutdown(subject: EnvironmentUnderTest) -> None:
     """Shutting down stops all replicas and the server, and removes the handshake file."""
     specs = [subject.make_spec() for _ in range(3)]
     endpoints = [await subject.start_until_ready(spec) for spec in specs]
@@ -791,7 +791,7 @@ async def shut_down_leaves_nothing(subject: EnvironmentUnderTest) -> None:
 
 
 @rule(isolated=True)
-async def a_long_runtime_directory(subject: EnvironmentUnderTest) -> None:
+async def long_runtime_path(subject: EnvironmentUnderTest) -> None:
     """The runtime directory's path may be longer than the limit for Unix socket paths."""
     await subject.detach()
     await (await subject.create_client()).shut_down()
@@ -856,14 +856,14 @@ async def run_check(check: ConformanceCheck, subject: EnvironmentUnderTest) -> C
         return CheckOutcome(
             check.name,
             check.rule,
-            "not here",
+            "skipped",
             f"the environment does not declare the {check.capability} capability",
         )
     try:
         async with asyncio.timeout(CHECK_S_MAX):
             await check.run(subject)
     except CheckSkippedError as why:
-        return CheckOutcome(check.name, check.rule, "not here", str(why))
+        return CheckOutcome(check.name, check.rule, "skipped", str(why))
     except TimeoutError:
         return CheckOutcome(check.name, check.rule, "failed", f"it took longer than {CHECK_S_MAX:g} s")
     except (AssertionError, EnvironmentCallError, OSError, aiohttp.ClientError) as error:

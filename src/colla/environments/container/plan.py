@@ -58,7 +58,9 @@ WORKLOAD_API_DIR: Final = "/run/colla-group"
 WORKLOAD_API_SOCKET: Final = "group.sock"
 FIRST_OUTBOUND_PORT: Final = 42_001
 """The loopback port of the first outbound route in each container. Further routes count up from it."""
-REPORT_FILE: Final = "household.json"
+WORKLOAD_API_DIR_NAME: Final = "door"  # pinned
+"""The directory of the workload API socket, within the replica's directory."""
+REPORT_FILE: Final = "household.json"  # pinned
 CONFIG_VARIABLE: Final = "COLLA_RUNNER"
 """The environment variable that holds the path of the runner's `PodPlan`."""
 

@@ -624,7 +624,7 @@ class Pod:
             )
         if self.spec.workload_api is None:
             return None
-        api_directory = make_private_directory(self._paths.path / "door")
+        api_directory = make_private_directory(self._paths.path / plan.WORKLOAD_API_DIR_NAME)
         directory = os.open(api_directory, os.O_PATH)
         try:
             # The full path may be too long for a Unix socket.
