@@ -1,6 +1,4 @@
-"""A pinboard: notes that every replica shows, as an ASGI application. What it keeps lies in the group, as
-named objects.
-"""
+"""A pinboard as an ASGI application. Notes are the service's named objects, so all replicas share them."""
 
 from __future__ import annotations
 
@@ -23,81 +21,83 @@ NOTE_CHARS_MAX = 2000
 
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[dict[str, Any]]:
-    """The group's door, for as long as the replica lives."""
-    door = httpx.AsyncClient(
+    """Keep a client for the workload API open while the replica runs."""
+    client = httpx.AsyncClient(
         transport=httpx.AsyncHTTPTransport(uds=os.environ["COLLA_GROUP_SOCKET"]),
         base_url="http://group/v1/group/",
         headers={"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]},
         timeout=30,
     )
-    async with door:
-        yield {"door": door}
+    async with client:
+        yield {"client": client}
 
 
-async def ask(request: Request, method: str, path: str, **more: Any) -> httpx.Response:
-    """One call of the group; what it refuses becomes our answer."""
-    answer: httpx.Response = await request.state.door.request(method, path, **more)
-    if answer.status_code == 404:
+async def call_workload_api(request: Request, method: str, path: str, **options: Any) -> httpx.Response:
+    """Call the workload API, and turn its errors into HTTP errors of this application."""
+    response: httpx.Response = await request.state.client.request(method, path, **options)
+    if response.status_code == 404:
         raise HTTPException(404, "There is no such note.")
-    if answer.is_error:
-        raise HTTPException(503, f"The group cannot do it now: {answer.text}")
-    return answer
+    if response.is_error:
+        raise HTTPException(503, f"The workload API failed: {response.text}")
+    return response
 
 
-async def listed(request: Request) -> Response:
-    """The names of all notes."""
+async def list_notes(request: Request) -> Response:
+    """Return the paths of all notes."""
     names: list[str] = []
     more = True
     while more:
         params = {"prefix": "notes/", "start_after": names[-1] if names else ""}
-        page = (await ask(request, "GET", "keys", params=params)).json()
-        names += [one["key"] for one in page["keys"]]
+        page = (await call_workload_api(request, "GET", "keys", params=params)).json()
+        names += [entry["key"] for entry in page["keys"]]
         more = page.get("more", False)
     return JSONResponse({"notes": [f"/{name}" for name in names]})
 
 
-async def pinned(request: Request) -> Response:
-    """Pin a note: the text is the body, its author the member who asks."""
+async def create_note(request: Request) -> Response:
+    """Create a note from the request body. Its author is the member who sent the request."""
     text = (await request.body()).decode(errors="replace")
     if not 1 <= len(text) <= NOTE_CHARS_MAX:
-        raise HTTPException(400, f"A note has 1 to {NOTE_CHARS_MAX} characters.")
+        raise HTTPException(400, f"A note must have 1 to {NOTE_CHARS_MAX} characters.")
     note = {"text": text, "by": request.headers.get("X-Colla-Member", "somebody")}
     name = f"notes/{secrets.token_hex(8)}"
-    await ask(request, "PUT", f"keys/{name}", content=JSONResponse(note).body, headers={"If-None-Match": "*"})
+    await call_workload_api(
+        request, "PUT", f"keys/{name}", content=JSONResponse(note).body, headers={"If-None-Match": "*"}
+    )
     return JSONResponse(note, 201, {"Location": f"/{name}"})
 
 
-async def shown(request: Request) -> Response:
-    """One note."""
-    answer = await ask(request, "GET", f"keys/notes/{quote(request.path_params['note'])}")
-    return Response(answer.content, media_type="application/json", headers={"ETag": answer.headers["ETag"]})
+async def get_note(request: Request) -> Response:
+    """Return one note."""
+    response = await call_workload_api(request, "GET", f"keys/notes/{quote(request.path_params['note'])}")
+    return Response(
+        response.content, media_type="application/json", headers={"ETag": response.headers["ETag"]}
+    )
 
 
-async def taken_down(request: Request) -> Response:
-    """Take a note down. Done twice it is as well: a gateway may ask a second replica when the first one is
-    slow.
-    """
+async def delete_note(request: Request) -> Response:
+    """Delete a note. This is idempotent, because a gateway may retry a slow request on another replica."""
     try:
-        await ask(request, "DELETE", f"keys/notes/{quote(request.path_params['note'])}")
+        await call_workload_api(request, "DELETE", f"keys/notes/{quote(request.path_params['note'])}")
     except HTTPException as error:
         if error.status_code != 404:
             raise
     return Response(status_code=204)
 
 
-async def refused(request: Request, error: Exception) -> Response:
-    """Errors as JSON, like everything else."""
+async def handle_error(request: Request, error: Exception) -> Response:
+    """Return an HTTP error as JSON."""
     assert isinstance(error, HTTPException)
     return JSONResponse({"error": error.detail}, error.status_code)
 
 
 app = Starlette(
     lifespan=lifespan,
-    exception_handlers={HTTPException: refused},
+    exception_handlers={HTTPException: handle_error},
     routes=[
-        Route("/", listed),
-        Route("/notes", pinned, methods=["POST"]),
-        Route("/notes/{note}", shown),
-        Route("/notes/{note}", taken_down, methods=["DELETE"]),
+        Route("/", list_notes),
+        Route("/notes", create_note, methods=["POST"]),
+        Route("/notes/{note}", get_note),
+        Route("/notes/{note}", delete_note, methods=["DELETE"]),
     ],
 )

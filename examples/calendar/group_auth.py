@@ -1,8 +1,8 @@
-"""Who asks: a member of the group, as the node that runs this replica says. No password anywhere.
+"""Authenticates members of the group by the `X-Colla-Member` header, without passwords.
 
-Replicas are reached through their node only; it strips the header from what comes in, and sets it to whom the
-link proves.
-All members share the calendars of one user, so that every client finds them by itself.
+A replica is reachable only through its node, which removes that header from incoming requests and sets it to
+the authenticated member. All members share one Radicale user, so that every client discovers the same
+calendars.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ EVERYONE = "everyone"
 
 
 class Auth(BaseAuth):
-    """See the module."""
+    """Radicale's authentication plug-in, which maps every member to the user `EVERYONE`."""
 
     def get_external_login(self, environ: dict[str, Any]) -> tuple[str, str]:
         return (EVERYONE if environ.get("HTTP_X_COLLA_MEMBER") else "", "")

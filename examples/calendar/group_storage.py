@@ -1,20 +1,14 @@
-"""Radicale's storage, kept as the service's named objects, so that all replicas have the same calendars.
+"""A Radicale storage plug-in that uses the service's named objects, so all replicas share the calendars.
 
-A collection `everyone/calendar` is the name `everyone/calendar/.props` (its properties, as JSON); its items
-are the
-names beside it, `everyone/calendar/lunch.ics`. Nothing is kept in the replica but copies of immutable
-objects.
+The collection `everyone/calendar` stores its properties as JSON under the name `everyone/calendar/.props`,
+and its items under names such as `everyone/calendar/lunch.ics`. A replica only caches immutable objects.
 
-- Every request works on one look at the names, taken when Radicale takes the storage's lock. An item's ETag
-is a hash
-  of its text, the sync token one over names and objects: alike at every replica.
-- A write says what that look showed (compare-and-set). If another replica was faster, `ChangedMeanwhile`
-leaves here
-  and the client gets 412, as for an ETag that no longer holds.
-- Two replicas that write before they have heard of each other both succeed. The group orders the two records
-by stamp,
-  the same way on every computer: within a moment all replicas show the later one. The other is kept as a
-  conflict.
+- Each request uses one listing of the names, taken when Radicale acquires the storage lock. An item's ETag is
+  a hash of its text, and the sync token is a hash of names and object IDs, so all replicas agree on both.
+- A write is a compare-and-set against that listing. If another replica wrote first, `WriteConflictError` is
+  raised and the client gets 412, as for a stale ETag.
+- If two replicas write before either has received the other's write, both succeed. Every node orders the two
+  records by timestamp, so all replicas converge on the later one. The other is retained as a conflict.
 """
 
 from __future__ import annotations
@@ -31,28 +25,26 @@ from hashlib import sha256
 from typing import Any
 from urllib.parse import quote, unquote
 
-from door import NOTHING, ChangedMeanwhile, Door, Name
 from radicale import item as radicale_item
 from radicale import pathutils
 from radicale.storage import BaseCollection, BaseStorage, ComponentNotFoundError
+from workload_api import NOTHING, Name, WorkloadApiClient, WriteConflictError
 
 PROPS = ".props"
-"""No item can be called so: Radicale refuses names that begin with a dot."""
-KEPT_ITEMS_MAX = 20_000
-"""Items that are kept parsed; the least recently used one goes."""
-KEPT_PROPS_MAX = 1_000
-KEPT_TOKENS_MAX = 200
-"""Sync tokens whose state is known here; with an older one the client looks at everything again (RFC 6578,
-3.6).
-"""
+"""No item can have this name, because Radicale rejects names that begin with a dot."""
+CACHED_ITEMS_MAX = 20_000
+"""The size of the LRU cache of parsed items."""
+CACHED_PROPS_MAX = 1_000
+CACHED_TOKENS_MAX = 200
+"""The number of sync tokens to remember. An older token forces a full sync (RFC 6578, 3.6)."""
 TOKEN = "http://radicale.org/ns/sync/"
 SAFE = " !$&'()+,;=@~"
-"""Characters beside letters and digits that stand in names as they are."""
+"""The characters, besides letters and digits, that are not percent-encoded in names."""
 
 
 @dataclass(frozen=True)
-class Parsed:
-    """What Radicale asks of an item again and again, so that it is parsed once."""
+class ParsedItem:
+    """The fields of an item that Radicale reads repeatedly, cached to avoid parsing it again."""
 
     text: str
     etag: str
@@ -62,14 +54,14 @@ class Parsed:
     time_range: tuple[int, int]
 
 
-class Look:
-    """The names as one request sees them: those of the group, and what the request itself changed."""
+class RequestView:
+    """The names that one request sees: the initial listing plus the request's own changes."""
 
     def __init__(self, names: Iterable[Name]) -> None:
         self.names = {one.name: one for one in names}
 
     def collection(self, path: str) -> dict[str, Name]:
-        """The items of a collection by their encoded hrefs."""
+        """Return the items of a collection by their encoded hrefs."""
         prefix = f"{_encoded(path)}/"
         found = {
             name.removeprefix(prefix): one for name, one in self.names.items() if name.startswith(prefix)
@@ -77,11 +69,11 @@ class Look:
         return {href: one for href, one in found.items() if "/" not in href and href != PROPS}
 
     def has(self, path: str) -> bool:
-        """Whether there is such a collection. The root always is."""
+        """Return whether the collection exists. The root always exists."""
         return not path or _props(path) in self.names
 
     def children(self, path: str) -> list[str]:
-        """The paths of the collections right inside."""
+        """Return the paths of the direct child collections."""
         prefix = f"{_encoded(path)}/" if path else ""
         inside = (name.removeprefix(prefix) for name in self.names if name.startswith(prefix))
         parts = (name.split("/") for name in inside)
@@ -89,7 +81,7 @@ class Look:
 
 
 class Collection(BaseCollection):
-    """A calendar, an address book, or the folder of one person's."""
+    """A calendar, an address book, or a user's top-level collection."""
 
     def __init__(self, storage: Storage, path: str) -> None:
         self._storage = storage
@@ -100,7 +92,7 @@ class Collection(BaseCollection):
         return self._path
 
     def get_all(self) -> Iterator[radicale_item.Item]:
-        for href in self._storage.look.collection(self._path):
+        for href in self._storage.view.collection(self._path):
             item = self.get(unquote(href))
             if item is not None:
                 yield item
@@ -110,8 +102,8 @@ class Collection(BaseCollection):
             yield href, self.get(href)
 
     def get(self, href: str) -> radicale_item.Item | None:
-        """The item called so; None when there is none."""
-        name = self._storage.look.names.get(self._name(href)) if _is_plain(href) else None
+        """Return the item with this href, or None if it does not exist."""
+        name = self._storage.view.names.get(self._name(href)) if _is_plain(href) else None
         parsed = self._storage.parsed(name, self) if name is not None else None
         if name is None or parsed is None:
             return None
@@ -140,13 +132,13 @@ class Collection(BaseCollection):
 
     def delete(self, href: str | None = None) -> None:
         if href is not None:
-            if self._name(href) not in self._storage.look.names:
+            if self._name(href) not in self._storage.view.names:
                 raise ComponentNotFoundError(href)
             self._storage.remove(self._name(href))
             return
         prefix = f"{_encoded(self._path)}/"
-        inside = [name for name in self._storage.look.names if name.startswith(prefix)]
-        # Its properties last: as long as something is left, the collection can be seen and removed again.
+        inside = [name for name in self._storage.view.names if name.startswith(prefix)]
+        # Delete the properties last, so that a partly deleted collection can be found and deleted again.
         for name in sorted(inside, key=lambda name: name == _props(self._path)):
             self._storage.remove(name)
 
@@ -159,12 +151,12 @@ class Collection(BaseCollection):
 
     @property
     def last_modified(self) -> str:
-        names = [*self._storage.look.collection(self._path).values()]
-        names += [self._storage.look.names[_props(self._path)]] if self._path else []
+        names = [*self._storage.view.collection(self._path).values()]
+        names += [self._storage.view.names[_props(self._path)]] if self._path else []
         return formatdate(max((one.written_at for one in names), default=0.0), usegmt=True)
 
     def sync(self, old_token: str = "") -> tuple[str, Iterable[str]]:
-        state = {href: one.object for href, one in self._storage.look.collection(self._path).items()}
+        state = {href: one.object for href, one in self._storage.view.collection(self._path).items()}
         digest = sha256("\n".join(f"{href} {state[href]}" for href in sorted(state)).encode()).hexdigest()
         changed = self._storage.changes(self._path, state, digest, old_token.removeprefix(TOKEN))
         return TOKEN + digest, [unquote(href) for href in changed]
@@ -174,50 +166,48 @@ class Collection(BaseCollection):
 
 
 class Storage(BaseStorage):
-    """See the module. One per replica; its threads share the parsed items, each request has its own look."""
+    """One replica's storage. Its threads share the caches, and each request has its own `RequestView`."""
 
     _is_collision_free = True
     _supports_unicode = True
     _supports_trailing_whitespace = True
     _supports_problematic_chars = True
 
-    def __init__(self, configuration: Any, door: Door | None = None) -> None:
+    def __init__(self, configuration: Any, client: WorkloadApiClient | None = None) -> None:
         super().__init__(configuration)
-        self._door = door or Door.of_replica()
-        self._writing = threading.Lock()
+        self._client = client or WorkloadApiClient.from_environment()
+        self._write_lock = threading.Lock()
         self._thread = threading.local()
-        self._keeping = threading.Lock()
-        self._kept: OrderedDict[str, Parsed] = OrderedDict()
-        self._kept_props: OrderedDict[str, dict[str, str]] = OrderedDict()
+        self._cache_lock = threading.Lock()
+        self._cached_items: OrderedDict[str, ParsedItem] = OrderedDict()
+        self._cached_props: OrderedDict[str, dict[str, str]] = OrderedDict()
         self._tokens: OrderedDict[tuple[str, str], dict[str, str]] = OrderedDict()
 
     @property
-    def look(self) -> Look:
-        """What this request sees."""
-        look: Look = self._thread.look
-        return look
+    def view(self) -> RequestView:
+        """The names that the current request sees."""
+        view: RequestView = self._thread.view
+        return view
 
     @contextmanager
     def acquire_lock(self, mode: str, user: str = "", *args: object, **kwargs: object) -> Iterator[None]:
-        """Requests that write come one after the other at this replica; for the others there is
-        compare-and-set.
-        """
+        """Serialize this replica's writes. Compare-and-set protects against writes on other replicas."""
         if mode == "w":
-            self._writing.acquire()
+            self._write_lock.acquire()
         try:
-            self._thread.look = Look(self._door.names())
+            self._thread.view = RequestView(self._client.names())
             yield
         finally:
             if mode == "w":
-                self._writing.release()
+                self._write_lock.release()
 
     def discover(
         self, path: str, depth: str = "0", child_context_manager: Any = None, user_groups: Any = ()
     ) -> Iterator[Collection | radicale_item.Item]:
         path = pathutils.strip_path(path)
-        if not self.look.has(path):
+        if not self.view.has(path):
             parent, _, href = path.rpartition("/")
-            item = Collection(self, parent).get(href) if parent and self.look.has(parent) else None
+            item = Collection(self, parent).get(href) if parent and self.view.has(parent) else None
             if item is not None:
                 yield item
             return
@@ -226,7 +216,7 @@ class Storage(BaseStorage):
         if depth == "0":
             return
         yield from collection.get_all()
-        for child in self.look.children(path):
+        for child in self.view.children(path):
             yield Collection(self, child)
 
     def create_collection(
@@ -238,9 +228,9 @@ class Storage(BaseStorage):
         path = pathutils.strip_path(href)
         collection = Collection(self, path)
         if not props:
-            self.found(path, {})
+            self.ensure_collection(path, {})
             return collection, {}, []
-        before = {unquote(one) for one in self.look.collection(path)}
+        before = {unquote(one) for one in self.view.collection(path)}
         replaced, created = {}, []
         collection.set_meta(props)
         suffix = {"VCALENDAR": ".ics", "VADDRESSBOOK": ".vcf"}.get(props.get("tag", ""))
@@ -257,96 +247,96 @@ class Storage(BaseStorage):
             collection.delete(gone)
         return collection, replaced, created
 
-    def found(self, path: str, props: Mapping[str, str]) -> None:
-        """Create a collection unless there is one. Replicas that do so at once agree."""
-        if not self.look.has(path):
+    def ensure_collection(self, path: str, props: Mapping[str, str]) -> None:
+        """Create a collection unless it exists. Several replicas may do so concurrently."""
+        if not self.view.has(path):
             try:
                 Collection(self, path).set_meta(props)
-            except ChangedMeanwhile:
-                self._thread.look = Look(self._door.names())
+            except WriteConflictError:
+                self._thread.view = RequestView(self._client.names())
 
     def move(self, item: radicale_item.Item, to_collection: BaseCollection, to_href: str) -> None:
         assert item.collection is not None and item.href is not None
-        # In this order a failure in between leaves the item twice rather than not at all.
+        # Upload first, so that a failure in between duplicates the item instead of losing it.
         to_collection.upload(to_href, item)
         if (item.collection.path, item.href) != (to_collection.path, to_href):
             item.collection.delete(item.href)
 
     def verify(self) -> bool:
-        """Whether everything can be read."""
+        """Return whether every object can be read."""
         with self.acquire_lock("r"):
-            return all(self._door.read(name)[0] for name in self.look.names)
+            return all(self._client.read(name)[0] for name in self.view.names)
 
-    # -- what collections ask --------------------------------------------------------------------------------
+    # -- methods for collections
+    # --------------------------------------------------------------------------------
 
-    def parsed(self, name: Name, collection: Collection) -> Parsed | None:
-        """The item that a name leads to; None when it was removed since this request looked."""
-        with self._keeping:
-            if name.object in self._kept:
-                self._kept.move_to_end(name.object)
-                return self._kept[name.object]
+    def parsed(self, name: Name, collection: Collection) -> ParsedItem | None:
+        """Return the parsed item for a name, or None if it was deleted since the request began."""
+        with self._cache_lock:
+            if name.object in self._cached_items:
+                self._cached_items.move_to_end(name.object)
+                return self._cached_items[name.object]
         try:
-            object_id, content = self._door.read(name.name)
+            object_id, content = self._client.read(name.name)
         except KeyError:
             return None
-        # It may lead elsewhere since this request looked: then that is what it sees, and what a write
-        # compares with.
-        self.look.names[name.name] = replace(name, object=object_id)
+        # The name may have changed since the listing. A later write must compare with what was read.
+        self.view.names[name.name] = replace(name, object=object_id)
         item = radicale_item.Item(collection=collection, text=content.decode())
-        parsed = Parsed(
+        parsed = ParsedItem(
             item.serialize(), item.etag, item.uid, item.name, item.component_name, item.time_range
         )
-        with self._keeping:
-            self._kept[object_id] = parsed
-            if len(self._kept) > KEPT_ITEMS_MAX:
-                self._kept.popitem(last=False)
+        with self._cache_lock:
+            self._cached_items[object_id] = parsed
+            if len(self._cached_items) > CACHED_ITEMS_MAX:
+                self._cached_items.popitem(last=False)
         return parsed
 
     def props(self, path: str) -> dict[str, str]:
-        """The properties of a collection, empty for what is none."""
-        name = self.look.names.get(_props(path))
+        """Return a collection's properties, which are empty if it does not exist."""
+        name = self.view.names.get(_props(path))
         if name is None:
             return {}
-        with self._keeping:
-            if name.object in self._kept_props:
-                return self._kept_props[name.object]
+        with self._cache_lock:
+            if name.object in self._cached_props:
+                return self._cached_props[name.object]
         try:
-            object_id, content = self._door.read(name.name)
+            object_id, content = self._client.read(name.name)
         except KeyError:
             return {}
-        self.look.names[name.name] = replace(name, object=object_id)
+        self.view.names[name.name] = replace(name, object=object_id)
         props: dict[str, str] = radicale_item.check_and_sanitize_props(json.loads(content))
-        with self._keeping:
-            self._kept_props[object_id] = props
-            if len(self._kept_props) > KEPT_PROPS_MAX:
-                self._kept_props.popitem(last=False)
+        with self._cache_lock:
+            self._cached_props[object_id] = props
+            if len(self._cached_props) > CACHED_PROPS_MAX:
+                self._cached_props.popitem(last=False)
         return props
 
     def changes(self, path: str, state: dict[str, str], token: str, old_token: str) -> list[str]:
-        """What differs between the states of two sync tokens; `state` is that of `token`. Raises
-        `ValueError`.
+        """Return the hrefs that changed between `old_token` and `token`, whose state is `state`.
+
+        Raises:
+            ValueError: This replica does not know `old_token`.
         """
-        with self._keeping:
+        with self._cache_lock:
             old = self._tokens.get((path, old_token)) if old_token else {}
             self._tokens[path, token] = state
-            if len(self._tokens) > KEPT_TOKENS_MAX:
+            if len(self._tokens) > CACHED_TOKENS_MAX:
                 self._tokens.popitem(last=False)
         if old is None:
             raise ValueError("this replica does not know that sync token")
         return [href for href in sorted({**old, **state}) if old.get(href) != state.get(href)]
 
     def write(self, name: str, text: str) -> None:
-        """Let a name lead to this text, if it still leads where this request saw it. Raises
-        `ChangedMeanwhile`.
-        """
-        seen = self.look.names.get(name)
-        object_id = self._door.write(name, text.encode(), seen.object if seen is not None else NOTHING)
-        self.look.names[name] = Name(name, object_id, time.time())
+        """Store the text if the name is unchanged since the listing. Raises `WriteConflictError` if not."""
+        seen = self.view.names.get(name)
+        object_id = self._client.write(name, text.encode(), seen.object if seen is not None else NOTHING)
+        self.view.names[name] = Name(name, object_id, time.time())
 
     def remove(self, name: str) -> None:
-        """Let a name lead nowhere, if it still leads where this request saw it. Raises `ChangedMeanwhile`."""
-        self._door.remove(name, self.look.names[name].object)
-        del self.look.names[name]
+        """Delete the name if it is unchanged since the listing. Raises `WriteConflictError` if not."""
+        self._client.remove(name, self.view.names[name].object)
+        del self.view.names[name]
 
 
 def _is_plain(href: str) -> bool:

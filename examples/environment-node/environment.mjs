@@ -1,29 +1,29 @@
-// A small execution environment for colla: services are folders with a `handler.mjs` that exports a function.
+// A small execution environment for colla: services are directories with a `handler.mjs` that exports a function.
 //
 //     node environment.mjs --runtime DIR
 //
 // It prints one handshake and serves the environment protocol (docs/reference/environment-protocol.md) on a Unix
-// socket. Each replica is a process of its own, without isolation: the owner of the computer has to agree.
+// socket. Each replica is a separate process without isolation, so the node's owner must consent.
 import crypto from "node:crypto";
 import fs from "node:fs";
 import http from "node:http";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
-import { Events, Refusal, Replica, now } from "./replicas.mjs";
+import { Events, CallError, Replica, now } from "./replicas.mjs";
 
 const KIND = "node-functions";
 const BODY_BYTES_MAX = 1 << 20;
 const SOCKET_PATH_BYTES_MAX = 100;
-const QUIET_MS = 2000;
+const KEEP_ALIVE_MS = 2000;
 const WAIT_S_MAX = 600;
-const ENDED_KEPT_MAX = 64;
+const EXITED_REPLICAS_MAX = 64;
 const ID = /^[0-9a-f]{32}$/;
 
 process.umask(0o077);
 const runtime = path.resolve(process.argv[process.argv.indexOf("--runtime") + 1]);
 const handshakeFile = path.join(runtime, "program.json");
-const sockets = socketFolder();
+const sockets = createSocketDirectory();
 const events = new Events();
 const replicas = new Map();
 
@@ -38,7 +38,7 @@ const info = {
   network_modes: ["shared"],
   limits_enforced: [],
   capabilities: ["prepare", "logs", "signal"],
-  needs_consent: "functions would run with all rights of this program",
+  needs_consent: "functions would run with all privileges of the environment server",
 };
 
 // --- the calls -----------------------------------------------------------------------------------------------
@@ -66,38 +66,38 @@ function prepare({ body, lines }) {
     checkArtifact(body.artifact);
     const files = fs.readdirSync(body.artifact, { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
     const sizes = files.map((file) => fs.lstatSync(path.join(file.path, file.name)).size);
-    lines.say({ done: true, files: files.length, size_bytes: sizes.reduce((sum, size) => sum + size, 0) });
+    lines.send({ done: true, files: files.length, size_bytes: sizes.reduce((sum, size) => sum + size, 0) });
   } catch (error) {
-    lines.say({ problem: problemOf(error) });
+    lines.send({ problem: problemOf(error) });
   }
   lines.end();
 }
 
 function start({ body: { spec, allow_unsandboxed } }) {
-  if (typeof spec !== "object" || spec === null) throw new Refusal("body_malformed", "The body says nothing of a replica.");
+  if (typeof spec !== "object" || spec === null) throw new CallError("body_malformed", "The request body has no replica specification.");
   const known = replicas.get(spec.replica);
   if (known) {
     if (canonical(known.record.spec) !== canonical(spec)) {
-      throw new Refusal("replica_differs", `Replica ${spec.replica} was started with another specification.`, { status: 409 });
+      throw new CallError("replica_differs", `Replica ${spec.replica} was started with another specification.`, { status: 409 });
     }
-    return startedAnswer(known);
+    return startResponse(known);
   }
   checkSpec(spec);
-  if (!allow_unsandboxed) throw new Refusal("consent_needed", `The owner of this computer has not agreed that ${info.needs_consent}.`);
-  forgetOldest();
-  const folder = path.join(runtime, "replicas", spec.replica);
-  fs.mkdirSync(folder, { recursive: true });
+  if (!allow_unsandboxed) throw new CallError("consent_needed", `This node's owner has not agreed that ${info.needs_consent}.`);
+  pruneExited();
+  const directory = path.join(runtime, "replicas", spec.replica);
+  fs.mkdirSync(directory, { recursive: true });
   const record = { spec, handle: crypto.randomBytes(8).toString("hex"), started_at: now(), ready_at: null, exit: null };
-  const replica = new Replica(record, folder, endpointOf(spec.replica), events);
+  const replica = new Replica(record, directory, endpointOf(spec.replica), events);
   replicas.set(spec.replica, replica);
   replica.launch();
-  return startedAnswer(replica);
+  return startResponse(replica);
 }
 
 function recover({ body }) {
   const replica = find(body.replica);
   if (replica.record.handle !== body.handle) throw unknown(body.replica);
-  return startedAnswer(replica);
+  return startResponse(replica);
 }
 
 async function stop({ replica, body }) {
@@ -119,24 +119,24 @@ async function wait({ replica, query }) {
 async function remove({ replica }) {
   const found = find(replica);
   await found.stop("SIGKILL", 0);
-  forget(replica, found);
+  deleteReplica(replica, found);
   return {};
 }
 
 function logs({ replica, query, lines }) {
   const found = find(replica);
   lines.begin();
-  for (const line of found.lines) if (line.number > Number(query.get("after") ?? 0)) lines.say(line);
+  for (const line of found.lines) if (line.number > Number(query.get("after") ?? 0)) lines.send(line);
   if (query.get("follow") !== "1" || found.record.exit) return lines.end();
-  found.followers.add(lines.say);
-  lines.onEnd(() => found.followers.delete(lines.say));
+  found.logListeners.add(lines.send);
+  lines.onEnd(() => found.logListeners.delete(lines.send));
   found.ended.then(lines.end);
 }
 
 function follow({ query, lines }) {
   lines.begin();
   const mine = (query.get("instance") ?? events.instance) === events.instance;
-  lines.onEnd(events.follow(mine ? Number(query.get("after") ?? 0) : 0, lines.say));
+  lines.onEnd(events.follow(mine ? Number(query.get("after") ?? 0) : 0, lines.send));
 }
 
 async function shutDown({ body }) {
@@ -145,7 +145,7 @@ async function shutDown({ body }) {
   return {};
 }
 
-// --- what they share -----------------------------------------------------------------------------------------
+// --- helpers -------------------------------------------------------------------------------------------------
 
 function find(name) {
   const replica = replicas.get(name);
@@ -154,42 +154,42 @@ function find(name) {
 }
 
 function unknown(name) {
-  return new Refusal("replica_unknown", `There is no replica ${name} here.`, { status: 404 });
+  return new CallError("replica_unknown", `Replica ${name} is unknown to this environment.`, { status: 404 });
 }
 
-function startedAnswer(replica) {
+function startResponse(replica) {
   const { replica: id, handle, endpoint } = replica.status;
   return { replica: id, handle, endpoint };
 }
 
-function forget(name, replica) {
+function deleteReplica(name, replica) {
   replicas.delete(name);
-  fs.rmSync(replica.folder, { recursive: true, force: true });
+  fs.rmSync(replica.directory, { recursive: true, force: true });
 }
 
-function forgetOldest() {
+function pruneExited() {
   const ended = [...replicas].filter(([, one]) => one.record.exit);
-  for (const [name, one] of ended.slice(0, Math.max(0, ended.length - ENDED_KEPT_MAX + 1))) forget(name, one);
+  for (const [name, one] of ended.slice(0, Math.max(0, ended.length - EXITED_REPLICAS_MAX + 1))) deleteReplica(name, one);
 }
 
 function checkSpec(spec) {
-  if (!ID.test(spec.replica)) throw new Refusal("replica_malformed", `${spec.replica} is no id of a replica.`);
+  if (!ID.test(spec.replica)) throw new CallError("replica_malformed", `${spec.replica} is not a valid replica ID.`);
   const { healthcheck: health, limits } = spec.specification;
-  if (health.path && !/^\/[!-~]{0,2000}$/.test(health.path)) throw new Refusal("health_path_malformed", `${health.path} is no path to ask for.`);
-  if ([health.interval_s, health.timeout_s, health.start_period_s].some((seconds) => !(seconds > 0))) throw new Refusal("health_check_malformed", "The numbers of a health check are above zero.");
-  if (!(limits.memory_bytes > 0 && limits.processes > 0)) throw new Refusal("limits_malformed", "Limits are above zero.");
+  if (health.path && !/^\/[!-~]{0,2000}$/.test(health.path)) throw new CallError("health_path_malformed", `${health.path} is not a valid health check path.`);
+  if ([health.interval_s, health.timeout_s, health.start_period_s].some((seconds) => !(seconds > 0))) throw new CallError("health_check_malformed", "The durations of a health check must be greater than zero.");
+  if (!(limits.memory_bytes > 0 && limits.processes > 0)) throw new CallError("limits_malformed", "Limits must be greater than zero.");
   checkArtifact(spec.artifact);
   if (!fs.existsSync(path.join(spec.artifact, "handler.mjs"))) {
-    throw new Refusal("handler_missing", "The service has no handler.mjs.", { hint: "Export a function (request, response) from it." });
+    throw new CallError("handler_missing", "The service has no handler.mjs.", { hint: "Export a function (request, response) from it." });
   }
 }
 
 function checkArtifact(artifact) {
-  if (typeof artifact !== "string" || !path.isAbsolute(artifact)) throw new Refusal("artifact_relative", `${artifact} is no absolute path.`);
-  if (!fs.statSync(artifact, { throwIfNoEntry: false })?.isDirectory()) throw new Refusal("artifact_missing", `There is no folder ${artifact}.`);
+  if (typeof artifact !== "string" || !path.isAbsolute(artifact)) throw new CallError("artifact_relative", `${artifact} is not an absolute path.`);
+  if (!fs.statSync(artifact, { throwIfNoEntry: false })?.isDirectory()) throw new CallError("artifact_missing", `${artifact} is not a directory.`);
 }
 
-/** JSON with sorted keys, so that equal specifications are equal texts. */
+/** Return JSON with sorted keys, so that specifications can be compared as strings. */
 function canonical(value) {
   return JSON.stringify(value, (_, part) =>
     part && typeof part === "object" && !Array.isArray(part) ? Object.fromEntries(Object.entries(part).sort()) : part,
@@ -197,26 +197,26 @@ function canonical(value) {
 }
 
 function problemOf(error) {
-  const { code, message, hint = "", retryable = false } = error instanceof Refusal ? error : { code: "internal", message: String(error) };
+  const { code, message, hint = "", retryable = false } = error instanceof CallError ? error : { code: "internal", message: String(error) };
   return { code, message, hint, retryable };
 }
 
 // --- HTTP ----------------------------------------------------------------------------------------------------
 
-async function answer(request, response) {
+async function handleRequest(request, response) {
   try {
     const url = new URL(request.url, "http://environment");
     const found = routes
       .map(([method, pattern, handler]) => [method, url.pathname.match(`^${pattern.replace("{replica}", "([^/]+)")}$`), handler])
       .find(([method, match]) => match && method === request.method);
-    if (!found) throw new Refusal("call_unknown", "There is no such call.", { status: 404 });
+    if (!found) throw new CallError("call_unknown", "There is no such call.", { status: 404 });
     const [, match, handler] = found;
     const call = { replica: match[1], query: url.searchParams, lines: streamOf(response) };
     if (request.method === "POST") call.body = await bodyOf(request);
     const value = await handler(call);
     if (!response.headersSent) reply(response, 200, value);
   } catch (error) {
-    if (!response.headersSent) reply(response, error.status ?? (error instanceof Refusal ? 400 : 500), problemOf(error));
+    if (!response.headersSent) reply(response, error.status ?? (error instanceof CallError ? 400 : 500), problemOf(error));
   }
 }
 
@@ -232,27 +232,27 @@ async function bodyOf(request) {
     size += chunk.length;
     if (size <= BODY_BYTES_MAX) chunks.push(chunk);
   }
-  if (size > BODY_BYTES_MAX) throw new Refusal("body_too_long", `A body has at most ${BODY_BYTES_MAX} bytes.`, { status: 413 });
+  if (size > BODY_BYTES_MAX) throw new CallError("body_too_long", `A request body may have at most ${BODY_BYTES_MAX} bytes.`, { status: 413 });
   try {
     const value = JSON.parse(Buffer.concat(chunks).toString() || "{}");
-    if (typeof value !== "object" || Array.isArray(value) || value === null) throw new Error("it is no object");
+    if (typeof value !== "object" || Array.isArray(value) || value === null) throw new Error("it has another type");
     return value;
   } catch (error) {
-    throw new Refusal("body_malformed", `The body is no JSON object: ${error.message}.`);
+    throw new CallError("body_malformed", `The body is not a JSON object: ${error.message}.`);
   }
 }
 
-/** One value per line; an empty line when there was nothing to say for a while. A reader that is too slow is let go. */
+/** Return an NDJSON stream that sends empty lines as keep-alives and disconnects slow readers. */
 function streamOf(response) {
-  let quiet;
+  let keepAlive;
   const lines = {
     begin() {
       response.writeHead(200, { "Content-Type": "application/x-ndjson" });
       response.flushHeaders();
-      quiet = setInterval(() => response.write("\n"), QUIET_MS);
-      response.on("close", () => clearInterval(quiet));
+      keepAlive = setInterval(() => response.write("\n"), KEEP_ALIVE_MS);
+      response.on("close", () => clearInterval(keepAlive));
     },
-    say(value) {
+    send(value) {
       if (response.writableLength > BODY_BYTES_MAX) response.destroy();
       else response.write(`${JSON.stringify(value)}\n`);
     },
@@ -262,16 +262,16 @@ function streamOf(response) {
   return lines;
 }
 
-// --- the program ---------------------------------------------------------------------------------------------
+// --- the server ----------------------------------------------------------------------------------------------
 
-/** Sockets live in the runtime folder, or, when their paths would be too long, in a short folder of their own. */
-function socketFolder() {
+/** Create the socket directory: in the runtime directory, or in the temporary one if paths get too long. */
+function createSocketDirectory() {
   const here = path.join(runtime, "sockets");
   const name = `colla-node-${crypto.createHash("sha256").update(runtime).digest("hex").slice(0, 12)}`;
   const chosen = Buffer.byteLength(here) + 22 <= SOCKET_PATH_BYTES_MAX ? here : path.join(os.tmpdir(), name);
   fs.mkdirSync(chosen, { recursive: true });
   const found = fs.lstatSync(chosen);
-  if (!found.isDirectory() || found.uid !== process.getuid()) throw new Error(`${chosen} belongs to somebody else`);
+  if (!found.isDirectory() || found.uid !== process.getuid()) throw new Error(`${chosen} is owned by another user`);
   fs.chmodSync(chosen, 0o700);
   return chosen;
 }
@@ -280,12 +280,12 @@ function endpointOf(replica) {
   return path.join(sockets, `${replica.slice(0, 16)}.sock`);
 }
 
-/** What an earlier program ran ended with it: its replicas are remembered as lost. */
-function remember() {
-  const folder = path.join(runtime, "replicas");
-  fs.mkdirSync(folder, { recursive: true });
-  for (const name of fs.readdirSync(folder).filter((entry) => ID.test(entry))) {
-    const own = path.join(folder, name);
+/** Load the replicas of an earlier server. They exited with it, so they are marked as lost. */
+function loadReplicas() {
+  const directory = path.join(runtime, "replicas");
+  fs.mkdirSync(directory, { recursive: true });
+  for (const name of fs.readdirSync(directory).filter((entry) => ID.test(entry))) {
+    const own = path.join(directory, name);
     let record;
     try {
       record = JSON.parse(fs.readFileSync(path.join(own, "record.json")));
@@ -293,15 +293,15 @@ function remember() {
       fs.rmSync(own, { recursive: true, force: true });
       continue;
     }
-    record.exit ??= { reason: "lost", message: "Its environment ended, and it with it." };
+    record.exit ??= { reason: "lost", message: "It exited together with its environment server." };
     fs.rmSync(endpointOf(name), { force: true });
     const replica = new Replica(record, own, endpointOf(name), events);
-    replica.remember();
+    replica.save();
     replicas.set(name, replica);
   }
 }
 
-function somebodyAnswers(socket) {
+function isListening(socket) {
   return new Promise((resolve) => {
     const connection = net.connect(socket, () => (connection.destroy(), resolve(true)));
     connection.on("error", () => resolve(false));
@@ -316,13 +316,13 @@ function end() {
 }
 
 const control = path.join(sockets, "control.sock");
-if (await somebodyAnswers(control)) {
-  console.error(`another environment program runs in ${runtime}`);
+if (await isListening(control)) {
+  console.error(`Another environment server is already running in ${runtime}`);
   process.exit(75);
 }
-remember();
+loadReplicas();
 fs.rmSync(control, { force: true });
-const server = http.createServer({ keepAliveTimeout: 0 }, answer);
+const server = http.createServer({ keepAliveTimeout: 0 }, handleRequest);
 server.listen(control, () => {
   const line = JSON.stringify({ colla_environment: 3, kind: KIND, socket: control, pid: process.pid });
   fs.writeFileSync(`${handshakeFile}.new`, line);

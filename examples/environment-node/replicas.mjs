@@ -1,4 +1,4 @@
-// The replicas of one environment program: their life, their log lines, and what is told about them.
+// The replicas of one environment server: their lifecycle, logs and events.
 import { fork } from "node:child_process";
 import crypto from "node:crypto";
 import fs from "node:fs";
@@ -8,36 +8,36 @@ import path from "node:path";
 import { fileURLToPath } from "node:url";
 
 const RUNNER = fileURLToPath(new URL("./runner.mjs", import.meta.url));
-const EVENTS_KEPT_MAX = 1024;
-const LINES_KEPT_MAX = 1000;
+const EVENTS_MAX = 1024;
+const LOG_LINES_MAX = 1000;
 const LINE_CHARS_MAX = 1000;
 const EXIT_LINES_MAX = 20;
 const RETRY_MS = 20;
 
-export class Refusal extends Error {
+export class CallError extends Error {
   constructor(code, message, { hint = "", status = 400, retryable = false } = {}) {
     super(message);
     Object.assign(this, { code, hint, status, retryable });
   }
 }
 
-/** The newest events, numbered from 1 within this program's life. */
+/** The most recent events, numbered from 1 for each server process. */
 export class Events {
   instance = crypto.randomBytes(8).toString("hex");
-  kept = [];
+  recent = [];
   #number = 0;
   #listeners = new Set();
 
-  tell(type, replica, facts = {}) {
+  emit(type, replica, facts = {}) {
     const event = { type, replica, instance: this.instance, number: ++this.#number, at: now(), ...facts };
-    this.kept.push(event);
-    if (this.kept.length > EVENTS_KEPT_MAX) this.kept.shift();
+    this.recent.push(event);
+    if (this.recent.length > EVENTS_MAX) this.recent.shift();
     for (const listener of this.#listeners) listener(event);
   }
 
-  /** Calls `listener` for every event after `number`, past ones first. Returns how to stop. */
+  /** Calls `listener` for every event after `number`, past ones first. Returns an unsubscribe function. */
   follow(number, listener) {
-    for (const event of this.kept) if (event.number > number) listener(event);
+    for (const event of this.recent) if (event.number > number) listener(event);
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
@@ -45,18 +45,18 @@ export class Events {
 
 export class Replica {
   lines = [];
-  followers = new Set();
+  logListeners = new Set();
   #lineNumber = 0;
   #child = null;
   #stopping = false;
   #unhealthy = "";
-  #because = null;
+  #exitCause = null;
   #timer = null;
 
-  constructor(record, folder, endpoint, events) {
-    Object.assign(this, { record, folder, endpoint, events });
-    this.ended = new Promise((resolve) => (this.tellEnd = resolve));
-    if (record.exit) this.tellEnd();
+  constructor(record, directory, endpoint, events) {
+    Object.assign(this, { record, directory, endpoint, events });
+    this.ended = new Promise((resolve) => (this.resolveEnded = resolve));
+    if (record.exit) this.resolveEnded();
   }
 
   launch() {
@@ -67,10 +67,10 @@ export class Replica {
       env: { PATH: process.env.PATH, LANG: "C.UTF-8", ...spec.specification.env, COLLA_SERVICE: spec.specification.name, COLLA_REPLICA: spec.replica },
       stdio: ["ignore", "pipe", "pipe", "ipc"],
     });
-    for (const stream of ["stdout", "stderr"]) this.#keepLines(stream);
+    for (const stream of ["stdout", "stderr"]) this.#collectLog(stream);
     this.#child.on("close", (code, signal) => this.#end(code, signal));
-    this.remember();
-    this.events.tell("started", spec.replica);
+    this.save();
+    this.events.emit("started", spec.replica);
     this.#awaitReady(spec.specification.healthcheck);
   }
 
@@ -85,8 +85,8 @@ export class Replica {
     };
   }
 
-  remember() {
-    const file = path.join(this.folder, "record.json");
+  save() {
+    const file = path.join(this.directory, "record.json");
     fs.writeFileSync(`${file}.new`, JSON.stringify(this.record));
     fs.renameSync(`${file}.new`, file);
   }
@@ -95,27 +95,27 @@ export class Replica {
     this.#child?.kill(name);
   }
 
-  /** Signal, grace, then force. Resolves when nothing of it runs. */
+  /** Send the signal, and SIGKILL after the grace period. Resolves when the process has exited. */
   async stop(signal, graceS) {
     if (this.record.exit) return;
     this.#stopping = true;
-    this.#because ??= { reason: "stopped" };
+    this.#exitCause ??= { reason: "stopped" };
     this.signal(signal);
     const force = setTimeout(() => this.signal("SIGKILL"), graceS * 1000);
     await this.ended;
     clearTimeout(force);
   }
 
-  #keepLines(stream) {
+  #collectLog(stream) {
     let rest = "";
     this.#child[stream].setEncoding("utf8").on("data", (text) => {
       const lines = (rest + text).split("\n");
       rest = lines.pop().slice(-LINE_CHARS_MAX);
       for (const line of lines) {
-        const kept = { number: ++this.#lineNumber, at: now(), stream, text: line.slice(0, LINE_CHARS_MAX) };
-        this.lines.push(kept);
-        if (this.lines.length > LINES_KEPT_MAX) this.lines.shift();
-        for (const follower of this.followers) follower(kept);
+        const entry = { number: ++this.#lineNumber, at: now(), stream, text: line.slice(0, LINE_CHARS_MAX) };
+        this.lines.push(entry);
+        if (this.lines.length > LOG_LINES_MAX) this.lines.shift();
+        for (const listener of this.logListeners) listener(entry);
       }
     });
   }
@@ -123,14 +123,14 @@ export class Replica {
   #end(code, signal) {
     clearTimeout(this.#timer);
     const number = signal ? os.constants.signals[signal] : null;
-    const told = signal ? `It was ended by ${signal}.` : `It ended with code ${code}.`;
-    const because = this.#because ?? { reason: signal ? "killed" : "exited", message: told };
+    const message = signal ? `It was killed by ${signal}.` : `It exited with code ${code}.`;
+    const exitCause = this.#exitCause ?? { reason: signal ? "killed" : "exited", message };
     const last_lines = this.lines.slice(-EXIT_LINES_MAX).map((line) => line.text);
-    this.record.exit = { code, signal: number, message: "", ...because, last_lines };
+    this.record.exit = { code, signal: number, message: "", ...exitCause, last_lines };
     fs.rmSync(this.endpoint, { force: true });
-    this.remember();
-    this.events.tell("exited", this.record.spec.replica, { exit: this.record.exit });
-    this.tellEnd();
+    this.save();
+    this.events.emit("exited", this.record.spec.replica, { exit: this.record.exit });
+    this.resolveEnded();
   }
 
   async #awaitReady(check) {
@@ -140,7 +140,7 @@ export class Replica {
       problem = await this.#problem(check.path ?? "/", check.timeout_s, check.path === null);
       if (!problem) break;
       if (now() > until) {
-        this.#because = { reason: "never_listened", message: `It was not ready within ${check.start_period_s} s: ${problem}.` };
+        this.#exitCause = { reason: "never_listened", message: `It was not ready within ${check.start_period_s} s: ${problem}.` };
         this.signal("SIGKILL");
         return;
       }
@@ -148,8 +148,8 @@ export class Replica {
     }
     if (this.record.exit) return;
     this.record.ready_at = now();
-    this.remember();
-    this.#tellReady();
+    this.save();
+    this.#emitReady();
     if (check.path !== null) this.#keepChecking(check, 0);
   }
 
@@ -160,28 +160,28 @@ export class Replica {
       failures = problem ? failures + 1 : 0;
       if (failures === check.retries) {
         this.#unhealthy = problem;
-        this.events.tell("unhealthy", this.record.spec.replica, { message: problem });
+        this.events.emit("unhealthy", this.record.spec.replica, { message: problem });
       } else if (!problem && this.#unhealthy) {
         this.#unhealthy = "";
-        this.#tellReady();
+        this.#emitReady();
       }
       this.#keepChecking(check, failures);
     }, check.interval_s * 1000);
   }
 
-  #tellReady() {
+  #emitReady() {
     const start_to_ready_s = this.record.ready_at - this.record.started_at;
-    this.events.tell("ready", this.record.spec.replica, { start_to_ready_s });
+    this.events.emit("ready", this.record.spec.replica, { start_to_ready_s });
   }
 
-  /** Empty when it is healthy, otherwise what is wrong. With `any`, every answer is good. */
+  /** Resolves to "" if the replica is healthy, or else to the error. With `any`, every status is healthy. */
   #problem(path, timeoutS, any = false) {
     return new Promise((resolve) => {
       const options = { socketPath: this.endpoint, path, agent: false, signal: AbortSignal.timeout(timeoutS * 1000) };
       const request = http.get(options, (response) => {
         response.resume();
         const bad = !any && response.statusCode >= 400;
-        resolve(bad ? `GET ${path} was answered with ${response.statusCode}` : "");
+        resolve(bad ? `GET ${path} returned status ${response.statusCode}` : "");
       });
       request.on("error", (error) => resolve(`GET ${path} failed: ${error.message}`));
     });

@@ -1,4 +1,4 @@
-// One replica: loads the service's handler.mjs and serves it on a Unix socket until its environment goes away.
+// One replica: loads the service's handler.mjs and serves it on a Unix socket until its environment exits.
 import http from "node:http";
 import path from "node:path";
 import { pathToFileURL } from "node:url";
@@ -8,7 +8,7 @@ const { default: handler } = await import(pathToFileURL(path.join(artifact, "han
 const server = http.createServer(handler);
 process.umask(0o077);
 server.listen(socket);
-// The channel to the environment closes when that ends, however it ends: a replica never outlives it.
+// The IPC channel closes whenever the environment server exits, so a replica never outlives the server.
 process.on("disconnect", () => process.exit(0));
 process.on("SIGTERM", () => {
   server.close(() => process.exit(0));

@@ -1,12 +1,10 @@
-"""Makes the folder that is deployed: the page, the player, and the video as HLS (RFC 8216).
+"""Builds the directory to deploy: the page, the player, and the video as HLS (RFC 8216).
 
     python3 make.py [VIDEO]
 
-Without a video a moving test picture of a minute is made. The whole stream is one fragmented MP4 file; the
-playlist says
-which range of its bytes is which two seconds of it, and the player asks for one range after the other. So
-every
-request is small, may be answered by another replica than the one before, and can be repeated.
+Without a video, it generates a test pattern of one minute. The stream is one fragmented MP4 file, and the
+playlist maps each two-second segment to a byte range. Every request is therefore small, can be served by any
+replica, and can be retried.
 """
 
 from __future__ import annotations
@@ -22,9 +20,9 @@ PLAYER = HERE / "node_modules" / "hls.js"
 SEGMENT_S = 2
 FRAMES_PER_SECOND = 25
 CODECS = {
-    # What every browser and every phone plays.
+    # All browsers and phones play this.
     "h264": ["-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-c:a", "aac"],
-    # Without patents; Safari before 17 does not play it.
+    # This is royalty-free, but Safari plays it only from version 17.
     "vp9": [
         "-c:v",
         "libvpx-vp9",
@@ -41,16 +39,14 @@ CODECS = {
 
 
 def test_picture(seconds: int) -> list[str]:
-    """ffmpeg's inputs for a picture with a running clock, and a tone."""
+    """Return ffmpeg's input options for a test pattern with a clock and a tone."""
     picture = f"testsrc2=size=640x360:rate={FRAMES_PER_SECOND}:duration={seconds}"
     tone = f"sine=frequency=440:beep_factor=4:duration={seconds}"
     return ["-f", "lavfi", "-i", picture, "-f", "lavfi", "-i", tone]
 
 
-def encode(inputs: list[str], folder: Path, codec: str) -> None:
-    """Write `video.m3u8` and `video.mp4`. Every segment begins with a picture of its own, so that it stands
-    alone.
-    """
+def encode(inputs: list[str], directory: Path, codec: str) -> None:
+    """Write `video.m3u8` and `video.mp4`. Each segment starts with a keyframe, so it decodes on its own."""
     every = str(SEGMENT_S * FRAMES_PER_SECOND)
     pictures = [
         "-r",
@@ -67,23 +63,23 @@ def encode(inputs: list[str], folder: Path, codec: str) -> None:
     hls = ["-f", "hls", "-hls_time", str(SEGMENT_S), "-hls_playlist_type", "vod"]
     hls += ["-hls_segment_type", "fmp4", "-hls_flags", "single_file", "-hls_segment_filename", "video.mp4"]
     command = ["ffmpeg", "-hide_banner", "-loglevel", "error", "-y", *inputs, *CODECS[codec], *pictures, *hls]
-    subprocess.run([*command, "video.m3u8"], cwd=folder, check=True)
+    subprocess.run([*command, "video.m3u8"], cwd=directory, check=True)
 
 
 def main() -> None:
-    """See the module."""
-    parser = argparse.ArgumentParser(description="Make the folder that is deployed.")
+    """Parse the command line and build the directory."""
+    parser = argparse.ArgumentParser(description="Build the directory to deploy.")
     parser.add_argument(
-        "video", nargs="?", type=Path, help="any file that ffmpeg reads; a test picture without"
+        "video", nargs="?", type=Path, help="any file that ffmpeg reads; default: a test pattern"
     )
     parser.add_argument("--codec", choices=CODECS, default="h264")
-    parser.add_argument("--seconds", type=int, default=60, help="of the test picture")
+    parser.add_argument("--seconds", type=int, default=60, help="length of the test pattern")
     parser.add_argument("--into", type=Path, default=HERE / "public")
     options = parser.parse_args()
     if shutil.which("ffmpeg") is None:
         sys.exit("ffmpeg is missing. Install it: apt install ffmpeg")
     if not PLAYER.is_dir():
-        sys.exit(f"The player is missing. In {HERE}: npm install")
+        sys.exit(f"The player is missing. Run `npm install` in {HERE}.")
     shutil.rmtree(options.into, ignore_errors=True)
     shutil.copytree(HERE / "page", options.into)
     shutil.copyfile(PLAYER / "dist" / "hls.light.min.js", options.into / "hls.js")

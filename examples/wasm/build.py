@@ -1,9 +1,8 @@
-"""Builds the modules: `python3 build.py` both, `python3 build.py mandelbrot` one of them.
+"""Builds the modules. `python3 build.py` builds both, and `python3 build.py mandelbrot` builds one.
 
-C needs clang, lld and wasi-libc (`apt install clang lld wasi-libc libclang-rt-dev-wasm32`), or Zig, which
-brings all of it. Zig comes
-from PyPI: `pip install ziglang==0.15.2`. The same compiler makes the same bytes; those here are clang 14's
-and Zig 0.15.2's.
+The C module needs either clang (`apt install clang lld wasi-libc libclang-rt-dev-wasm32`) or Zig (`pip
+install ziglang==0.15.2`). Builds are reproducible. The checked-in modules were built with clang 14 and Zig
+0.15.2.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ C = ["-Os", "-Wall", "-Wextra", "-Wl,--strip-all"]
 
 
 def has_zig() -> bool:
-    """Whether this Python has Zig."""
+    """Return whether the `ziglang` package is installed."""
     return importlib.util.find_spec("ziglang") is not None
 
 
 def command(name: str, into: Path) -> list[str]:
-    """What compiles the module; empty when the compiler is missing."""
+    """Return the command that compiles the module, or an empty list if the compiler is missing."""
     target = str(into / f"{name}.wasm")
     if name == "words":
         zig = [
@@ -46,7 +45,7 @@ def command(name: str, into: Path) -> list[str]:
 
 
 def build(name: str, into: Path = HERE) -> bool:
-    """Compile one module; False when its compiler is missing."""
+    """Compile one module, and return False if its compiler is missing."""
     line = command(name, into)
     if line:
         subprocess.run(line, cwd=HERE, check=True)

@@ -2,7 +2,7 @@
  *
  *     /?x=-0.7436&y=0.1318&zoom=300
  *
- * By the CGI convention (RFC 3875): what is asked is in QUERY_STRING, what is printed is the answer, headers first.
+ * It follows CGI (RFC 3875): it reads QUERY_STRING and prints the response, headers first.
  */
 #include <stdint.h>
 #include <stdio.h>
@@ -11,7 +11,7 @@
 
 enum { WIDTH = 480, HEIGHT = 320, STEPS_MAX = 300, HEAD = 54 };
 
-/* The number that the query gives to this name, within bounds; else `otherwise`. */
+/* Return the query parameter with this name if it is within bounds, or else `otherwise`. */
 static double asked(const char *name, double least, double most, double otherwise) {
   const char *query = getenv("QUERY_STRING");
   size_t length = strlen(name);
@@ -19,7 +19,7 @@ static double asked(const char *name, double least, double most, double otherwis
     if (!strncmp(query, name, length) && query[length] == '=') {
       char *end;
       double value = strtod(query + length + 1, &end);
-      /* Not a number is not at least anything, so that it is refused too. */
+      /* Every comparison with NaN is false, so NaN is rejected too. */
       if (end != query + length + 1 && value >= least && value <= most) return value;
       return otherwise;
     }
@@ -29,7 +29,7 @@ static double asked(const char *name, double least, double most, double otherwis
   return otherwise;
 }
 
-/* How many steps a point takes to get away; STEPS_MAX for one that does not. */
+/* Return the number of iterations until the point escapes, or STEPS_MAX if it does not. */
 static int steps(double x, double y) {
   double re = 0, im = 0;
   int step = 0;

@@ -1,8 +1,8 @@
-//! Counts the words of a text that is sent, as JSON:
+//! Counts the words of the request body, and responds with JSON:
 //!
 //!     curl --data-binary @letter.txt http://words.localhost:8642/
 //!
-//! By the CGI convention (RFC 3875): the text comes on standard input, what is printed is the answer, headers first.
+//! It follows CGI (RFC 3875): it reads the body from standard input and prints the response, headers first.
 const std = @import("std");
 
 const bytes_max = 4 << 20;
@@ -12,7 +12,7 @@ const html =
     \\
 ;
 
-/// What a text consists of. A word is what stands between white space.
+/// The counts for one text. Words are separated by white space.
 const Counts = struct {
     words: usize = 0,
     lines: usize = 0,
@@ -26,7 +26,7 @@ const Counts = struct {
             if (between and !white) counts.words += 1;
             between = white;
             if (byte == '\n') counts.lines += 1;
-            // The bytes of a character in UTF-8 but its first begin with 10.
+            // UTF-8 continuation bytes begin with the bits 10.
             if (byte & 0xc0 != 0x80) counts.characters += 1;
         }
         if (text.len > 0 and text[text.len - 1] != '\n') counts.lines += 1;

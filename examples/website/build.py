@@ -1,13 +1,10 @@
-"""Makes a web site of the project's own documentation: every page as HTML, in a folder that `colla deploy`
-takes.
+"""Renders colla's documentation as a static website, in a directory for `colla deploy`.
 
     python3 build.py [INTO]
 
-The pages keep their places, so that links between them hold: `docs/how-to/index.md` becomes
-`docs/how-to/index.html`. What a page
-links to that is no page (the licence, an API's document) is copied along as text. Markdown is read by
-markdown-it-py, which is there wherever
-colla is.
+Pages keep their paths, so links between them still work: `docs/how-to/index.md` becomes `docs/how-
+to/index.html`. Linked files that are not pages, such as the license, are copied as text. Markdown is rendered
+with markdown-it-py, which is installed with colla.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ ROOT = HERE.parents[1]
 TOP = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")
 SECTIONS = {"docs/tutorial": "Tutorial", "docs/how-to": "How-to guides", "docs/reference": "Reference"}
 SECTIONS |= {"docs/explanation": "Explanation", "docs/decisions": "Decisions", "examples": "Examples"}
-ELSEWHERE = re.compile(r"[a-z]+:|//|#")
+EXTERNAL_LINK = re.compile(r"[a-z]+:|//|#")
 PAGE = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -44,7 +41,7 @@ PAGE = """<!doctype html>
 
 
 def pages() -> list[Path]:
-    """All pages, relative to the root of the project."""
+    """Return the paths of all pages, relative to the project root."""
     found = [ROOT / name for name in TOP]
     found += [
         *(ROOT / "docs").rglob("*.md"),
@@ -54,35 +51,35 @@ def pages() -> list[Path]:
     return sorted({page.relative_to(ROOT) for page in found if page.exists()})
 
 
-def place(page: Path) -> Path:
-    """Where a page comes to stand. A README is the index of its folder."""
+def output_path(page: Path) -> Path:
+    """Return a page's output path. A README becomes the index of its directory."""
     return page.with_name("index.html") if page.name == "README.md" else page.with_suffix(".html")
 
 
 def slug(text: str, taken: dict[str, int]) -> str:
-    """The anchor of a heading, as links in Markdown take it: GitHub's way."""
+    """Return a heading's anchor, following GitHub's rules."""
     found = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
     taken[found] = taken.get(found, -1) + 1
     return f"{found}-{taken[found]}" if taken[found] else found
 
 
 class Site:
-    """The folder as it grows."""
+    """Builds the website in an output directory."""
 
     def __init__(self, into: Path) -> None:
         self._into = into
         self._markdown = MarkdownIt("commonmark", {"html": True}).enable("table")
-        self._places = {page: place(page) for page in pages()}
+        self._output_paths = {page: output_path(page) for page in pages()}
 
     def build(self) -> None:
-        """Write all of it."""
+        """Replace the output directory with a fresh build."""
         shutil.rmtree(self._into, ignore_errors=True)
-        for page, target in self._places.items():
+        for page, target in self._output_paths.items():
             (self._into / target).parent.mkdir(parents=True, exist_ok=True)
             (self._into / target).write_text(self._render(page), "utf-8")
         shutil.copyfile(HERE / "style.css", self._into / "style.css")
-        missing = self._frame(Path("404.html"), "Nothing here", "<h1>There is no such page.</h1>\n")
-        # It is shown at every depth, so that its own links begin at the top.
+        missing = self._frame(Path("404.html"), "Not found", "<h1>There is no such page.</h1>\n")
+        # This page is served at any path, so its links must be absolute.
         (self._into / "404.html").write_text(re.sub(r'href="(?!/)', 'href="/', missing), "utf-8")
 
     def _render(self, page: Path) -> str:
@@ -90,34 +87,34 @@ class Site:
         headings = list(_headings(tokens))
         for token in _all(tokens):
             href = token.attrs.get("href")
-            if token.type == "link_open" and isinstance(href, str) and not ELSEWHERE.match(href):
+            if token.type == "link_open" and isinstance(href, str) and not EXTERNAL_LINK.match(href):
                 token.attrs["href"] = self._link(page, href)
         content = self._markdown.renderer.render(tokens, self._markdown.options, {})
-        return self._frame(self._places[page], headings[0] if headings else page.stem, content)
+        return self._frame(self._output_paths[page], headings[0] if headings else page.stem, content)
 
     def _link(self, page: Path, href: str) -> str:
-        """The link as it is in the site."""
+        """Translate a link in a Markdown page to the corresponding link in the website."""
         path, _, anchor = href.partition("#")
         wanted = Path(os.path.normpath(page.parent / path))
         if (ROOT / wanted).is_dir():
             wanted /= "README.md"
-        target = self._places.get(wanted)
+        target = self._output_paths.get(wanted)
         if target is None:
             if not (ROOT / wanted).is_file():
-                sys.exit(f"{page}: {href} leads nowhere.")
+                sys.exit(f"{page}: the link target {href} does not exist.")
             target = wanted.with_name(f"{wanted.name}.txt")
             (self._into / target).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(ROOT / wanted, self._into / target)
-        relative = os.path.relpath(target, self._places[page].parent)
+        relative = os.path.relpath(target, self._output_paths[page].parent)
         return f"{relative}#{anchor}" if anchor else relative
 
     def _frame(self, target: Path, title: str, content: str) -> str:
         up = "../" * len(target.parent.parts)
-        known = self._places.values()
+        known = self._output_paths.values()
         sections = "".join(
-            f'<a href="{up}{folder}/index.html">{name}</a>'
-            for folder, name in SECTIONS.items()
-            if Path(folder, "index.html") in known
+            f'<a href="{up}{directory}/index.html">{name}</a>'
+            for directory, name in SECTIONS.items()
+            if Path(directory, "index.html") in known
         )
         return PAGE.format(title=html.escape(title), up=up, sections=sections, content=content)
 
@@ -129,7 +126,7 @@ def _all(tokens: Iterable[Token]) -> Iterable[Token]:
 
 
 def _headings(tokens: list[Token]) -> Iterable[str]:
-    """Give every heading its anchor; their texts."""
+    """Add an anchor to every heading, and yield the headings' texts."""
     taken: dict[str, int] = {}
     for opening, inline in pairwise(tokens):
         if opening.type == "heading_open":

@@ -1,4 +1,4 @@
-// A service for the environment: a function that answers requests.
+// A service for the environment: a function that handles requests.
 export default function hello(request, response) {
   if (new URL(request.url, "http://service").pathname !== "/") {
     response.writeHead(404).end("There is no such page.\n");

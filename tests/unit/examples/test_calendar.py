@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 DIRECTORY = Path(__file__).parents[3] / "examples" / "calendar"
-MODULES = ("door", "group_auth", "group_storage", "serve")
+MODULES = ("workload_api", "group_auth", "group_storage", "serve")
 EVENT = (
     "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:test\r\nBEGIN:VEVENT\r\nUID:{uid}\r\n"
     "DTSTAMP:20261122T120000Z\r\n"
@@ -26,11 +26,11 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in MODULES:
         monkeypatch.delitem(sys.modules, name, raising=False)
     monkeypatch.syspath_prepend(str(DIRECTORY))
-    import door
     import group_storage
     import serve
+    import workload_api
 
-    yield door, group_storage, serve
+    yield workload_api, group_storage, serve
     for name in MODULES:
         sys.modules.pop(name, None)
 
@@ -38,8 +38,8 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
 class FakeObjectApi:
     """Named objects shared by both replicas. `before_write` runs once, just before the next write."""
 
-    def __init__(self, door: Any) -> None:
-        self._door = door
+    def __init__(self, workload_api: Any) -> None:
+        self._workload_api = workload_api
         self.content: dict[str, bytes] = {}
         self.before_write: Any = None
 
@@ -47,7 +47,7 @@ class FakeObjectApi:
         return sha256(self.content[name]).hexdigest() if name in self.content else ""
 
     def names(self) -> list[Any]:
-        return [self._door.Name(name, self.object(name), 1e9) for name in sorted(self.content)]
+        return [self._workload_api.Name(name, self.object(name), 1e9) for name in sorted(self.content)]
 
     def read(self, name: str) -> tuple[str, bytes]:
         return self.object(name), self.content[name]
@@ -66,7 +66,7 @@ class FakeObjectApi:
         if happens is not None:
             happens()
         if expected is not None and self.object(name) != expected:
-            raise self._door.ChangedMeanwhile(name)
+            raise self._workload_api.WriteConflictError(name)
 
 
 class CalendarReplica:
@@ -74,11 +74,11 @@ class CalendarReplica:
 
     def __init__(self, modules: Any, names: FakeObjectApi) -> None:
         _, storage, serve = modules
-        self._application = serve.Calendars(serve.configured())
+        self._application = serve.Calendars(serve.build_configuration())
         self._application._storage = storage.Storage(self._application.configuration, names)
-        self._application.found()
+        self._application.create_default_calendar()
 
-    def ask(
+    def request(
         self, method: str, path: str, body: str = "", member: str = "anna", **headers: str
     ) -> tuple[int, str, Any]:
         raw = body.encode()
@@ -95,15 +95,17 @@ class CalendarReplica:
         }
         environ |= {f"HTTP_{name.upper()}": value for name, value in headers.items()}
         environ |= {"HTTP_X_COLLA_MEMBER": member} if member else {}
-        told: list[Any] = []
+        responses: list[Any] = []
         answer = b"".join(
-            self._application(environ, lambda status, heads: told.append((status, dict(heads))))
+            self._application(
+                environ, lambda status, response_headers: responses.append((status, dict(response_headers)))
+            )
         )
-        ((status, heads),) = told
-        return int(status.split()[0]), answer.decode(), heads
+        ((status, response_headers),) = responses
+        return int(status.split()[0]), answer.decode(), response_headers
 
     def put(self, summary: str, href: str = HREF, uid: str = "lunch", **headers: str) -> int:
-        return self.ask("PUT", href, EVENT.format(uid=uid, summary=summary), **headers)[0]
+        return self.request("PUT", href, EVENT.format(uid=uid, summary=summary), **headers)[0]
 
 
 @pytest.fixture
@@ -125,25 +127,31 @@ def test_write_on_one_replica_is_visible_on_other(
 ) -> None:
     one, two = replicas
     assert one.put("Lunch", If_None_Match="*") == 201
-    status, text, heads = two.ask("GET", HREF)
-    assert status == 200 and "SUMMARY:Lunch" in text and heads["ETag"] == one.ask("GET", HREF)[2]["ETag"]
-    assert two.put("Late lunch", If_Match=heads["ETag"]) == 204
-    assert "SUMMARY:Late lunch" in one.ask("GET", HREF)[1]
-    assert one.put("Lunch", If_Match=heads["ETag"]) == 412
+    status, text, response_headers = two.request("GET", HREF)
+    assert (
+        status == 200
+        and "SUMMARY:Lunch" in text
+        and response_headers["ETag"] == one.request("GET", HREF)[2]["ETag"]
+    )
+    assert two.put("Late lunch", If_Match=response_headers["ETag"]) == 204
+    assert "SUMMARY:Late lunch" in one.request("GET", HREF)[1]
+    assert one.put("Lunch", If_Match=response_headers["ETag"]) == 412
     # A UID is unique within a calendar (RFC 4791, 5.3.2.1), whichever replica wrote it.
     assert one.put("Other", "/everyone/calendar/other.ics") == 409
     assert (
-        two.ask("MOVE", HREF, Destination="http://calendar.localhost/everyone/calendar/M%C3%BCsli%20x.ics")[0]
+        two.request(
+            "MOVE", HREF, Destination="http://calendar.localhost/everyone/calendar/M%C3%BCsli%20x.ics"
+        )[0]
         == 201
     )
-    assert one.ask("GET", HREF)[0] == 404
+    assert one.request("GET", HREF)[0] == 404
     assert sorted(names.content) == [
         "everyone/.props",
         "everyone/calendar/.props",
         "everyone/calendar/M%C3%BCsli x.ics",
     ]
-    assert one.ask("DELETE", "/everyone/calendar/")[0] == 200
-    assert two.ask("GET", "/everyone/calendar/")[0] == 404
+    assert one.request("DELETE", "/everyone/calendar/")[0] == 200
+    assert two.request("GET", "/everyone/calendar/")[0] == 404
     assert sorted(names.content) == ["everyone/.props"]
 
 
@@ -154,17 +162,17 @@ def test_write_that_loses_race_is_rejected(
     one.put("Lunch")
     names.before_write = lambda: two.put("Ben was faster")
     assert one.put("Lunch with Anna") == 412
-    assert "Ben was faster" in one.ask("GET", HREF)[1]
+    assert "Ben was faster" in one.request("GET", HREF)[1]
     names.before_write = lambda: two.put("Ben was faster again")
-    assert one.ask("DELETE", HREF)[0] == 412
-    assert "again" in one.ask("GET", HREF)[1]
+    assert one.request("DELETE", HREF)[0] == 412
+    assert "again" in one.request("GET", HREF)[1]
 
 
 def test_only_members_have_access(replicas: tuple[CalendarReplica, CalendarReplica]) -> None:
     one, _ = replicas
     one.put("Lunch")
-    assert one.ask("GET", HREF, member="")[0] == 403
-    assert one.ask("GET", HREF, member="", Authorization="Basic ZXZlcnlvbmU6eA==")[0] == 403
+    assert one.request("GET", HREF, member="")[0] == 403
+    assert one.request("GET", HREF, member="", Authorization="Basic ZXZlcnlvbmU6eA==")[0] == 403
     assert one.put("Lunch by nobody", member="") == 403
 
 
@@ -176,7 +184,7 @@ def test_sync_token_is_valid_on_replicas_that_issued_it(
             '<sync-collection xmlns="DAV:"><sync-level>1</sync-level><prop><getetag/></prop>'
             f"<sync-token>{token}</sync-token></sync-collection>"
         )
-        status, text, _ = replica.ask("REPORT", "/everyone/calendar/", body)
+        status, text, _ = replica.request("REPORT", "/everyone/calendar/", body)
         new = text.partition("<sync-token>")[2].partition("</sync-token>")[0]
         return status, new, text
 
@@ -185,7 +193,7 @@ def test_sync_token_is_valid_on_replicas_that_issued_it(
     _, token, text = sync(one, "")
     assert "lunch.ics" in text and sync(two, "")[1] == token
     one.put("Dinner", "/everyone/calendar/dinner.ics", "dinner")
-    one.ask("DELETE", HREF)
+    one.request("DELETE", HREF)
     status, later, text = sync(two, token)
     assert status == 207 and later != token and "dinner.ics" in text and "404 Not Found" in text
     assert sync(one, later)[0] == 403  # This replica never issued the token, so the client does a full sync.
