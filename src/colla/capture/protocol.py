@@ -237,8 +237,9 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?", BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q",
-    FlushBarrierAck: "Qt", CaptureStatus: "ttt", WorkloadExited: "",
+    FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
+    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
+    CaptureStatus: "ttt", WorkloadExited: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

@@ -5,10 +5,10 @@ own files read-only at /app, and its scratch directory at /scratch. It has priva
 (loopback only), IPC and UTS namespaces. It has no capabilities and no controlling terminal, and cannot create
 user namespaces.
 
-**Under Landlock** (applied by `capture.landlock`) the program sees host paths. It can read the same directories
-and write its scratch directory. It has no Unix sockets except the inherited one, because access to the
-sockets of the owner's session would compromise that session. It can listen only on its own TCP port and
-connect only to its outbound ports.
+**Under Landlock** (applied by `capture.landlock`) the program sees host paths. It can read the same
+directories and write its scratch directory. It has no Unix sockets except the inherited one, because access
+to the sockets of the owner's session would compromise that session. It can listen only on its own TCP port
+and connect only to its outbound ports.
 
 **A seccomp filter** (classic BPF; seccomp(2), linux/filter.h) denies system calls that programs do not need
 and that are common in kernel exploits. It is assembled here to avoid a dependency. A wrong architecture kills
@@ -75,10 +75,15 @@ SYSTEM_DIRECTORIES: Final = (
     "/gnu/store",
 )
 ETC_FILES: Final = (
-    "/etc/alternatives", "/etc/ca-certificates", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/pki/tls/certs",
-    "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust/extracted", "/etc/ld.so.cache", "/etc/ld.so.conf", "/etc/ld.so.conf.d",
-    "/etc/localtime", "/etc/mime.types", "/etc/protocols", "/etc/services", "/etc/fonts", "/etc/php.d", "/etc/php/conf.d",
-    *(str(path) for part in ("cli/conf.d", "mods-available") for path in sorted(Path("/etc/php").glob(f"*/{part}"))),
+    "/etc/alternatives", "/etc/ca-certificates", "/etc/ssl/certs", "/etc/ssl/openssl.cnf",
+    "/etc/pki/tls/certs", "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust/extracted", "/etc/ld.so.cache",
+    "/etc/ld.so.conf", "/etc/ld.so.conf.d", "/etc/localtime", "/etc/mime.types", "/etc/protocols",
+    "/etc/services", "/etc/fonts", "/etc/php.d", "/etc/php/conf.d",
+    *(
+        str(path)
+        for part in ("cli/conf.d", "mods-available")
+        for path in sorted(Path("/etc/php").glob(f"*/{part}"))
+    ),
 )  # fmt: skip
 """The parts of /etc that programs may read, including the list of PHP extensions.
 
@@ -336,8 +341,9 @@ def open_filter() -> int | None:
 
 
 READ: Final = (
-    "/usr", *SYSTEM_DIRECTORIES, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo", "/proc/meminfo",
-    "/proc/stat", "/proc/loadavg", "/proc/uptime", "/proc/version", "/proc/filesystems", "/sys/devices/system/cpu",
+    "/usr", *SYSTEM_DIRECTORIES, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo",
+    "/proc/meminfo", "/proc/stat", "/proc/loadavg", "/proc/uptime", "/proc/version", "/proc/filesystems",
+    "/sys/devices/system/cpu",
 )  # fmt: skip
 """The paths that a program may read. The rest of /proc would reveal other processes' command lines."""
 DEVICES: Final = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
@@ -443,42 +449,44 @@ class SyscallTable(NamedTuple):
 
 
 _COMMON: Final = {
-    "fsopen": 430, "fsmount": 432, "fsconfig": 431, "move_mount": 429, "open_tree": 428, "fspick": 433, "mount_setattr": 442,
-    "io_uring_setup": 425, "io_uring_enter": 426, "io_uring_register": 427,
+    "fsopen": 430, "fsmount": 432, "fsconfig": 431, "move_mount": 429, "open_tree": 428, "fspick": 433,
+    "mount_setattr": 442, "io_uring_setup": 425, "io_uring_enter": 426, "io_uring_register": 427,
 }  # fmt: skip
 ARCHITECTURES: Final = {
     "x86_64": SyscallTable(0xC000003E, _COMMON | {
-        "ptrace": 101, "mount": 165, "umount2": 166, "pivot_root": 155, "swapon": 167, "swapoff": 168, "reboot": 169,
-        "init_module": 175, "delete_module": 176, "finit_module": 313, "kexec_load": 246, "kexec_file_load": 320,
-        "add_key": 248, "request_key": 249, "keyctl": 250, "unshare": 272, "setns": 308, "perf_event_open": 298,
-        "open_by_handle_at": 304, "process_vm_readv": 310, "process_vm_writev": 311, "bpf": 321, "userfaultfd": 323,
-        "acct": 163, "quotactl": 179, "syslog": 103,
+        "ptrace": 101, "mount": 165, "umount2": 166, "pivot_root": 155, "swapon": 167, "swapoff": 168,
+        "reboot": 169, "init_module": 175, "delete_module": 176, "finit_module": 313, "kexec_load": 246,
+        "kexec_file_load": 320, "add_key": 248, "request_key": 249, "keyctl": 250, "unshare": 272,
+        "setns": 308, "perf_event_open": 298, "open_by_handle_at": 304, "process_vm_readv": 310,
+        "process_vm_writev": 311, "bpf": 321, "userfaultfd": 323, "acct": 163, "quotactl": 179, "syslog": 103,
     }),
     "aarch64": SyscallTable(0xC00000B7, _COMMON | {
-        "ptrace": 117, "mount": 40, "umount2": 39, "pivot_root": 41, "swapon": 224, "swapoff": 225, "reboot": 142,
-        "init_module": 105, "delete_module": 106, "finit_module": 273, "kexec_load": 104, "kexec_file_load": 294,
-        "add_key": 217, "request_key": 218, "keyctl": 219, "unshare": 97, "setns": 268, "perf_event_open": 241,
-        "open_by_handle_at": 265, "process_vm_readv": 270, "process_vm_writev": 271, "bpf": 280, "userfaultfd": 282,
-        "acct": 89, "quotactl": 60, "syslog": 116,
+        "ptrace": 117, "mount": 40, "umount2": 39, "pivot_root": 41, "swapon": 224, "swapoff": 225,
+        "reboot": 142, "init_module": 105, "delete_module": 106, "finit_module": 273, "kexec_load": 104,
+        "kexec_file_load": 294, "add_key": 217, "request_key": 218, "keyctl": 219, "unshare": 97,
+        "setns": 268, "perf_event_open": 241, "open_by_handle_at": 265, "process_vm_readv": 270,
+        "process_vm_writev": 271, "bpf": 280, "userfaultfd": 282, "acct": 89, "quotactl": 60, "syslog": 116,
     }),
 }  # fmt: skip
 LANDLOCK_DENIED: Final = {
     "x86_64": {
-        "chmod": 90, "fchmodat": 268, "fchmodat2": 452, "chown": 92, "lchown": 94, "fchownat": 260, "setxattr": 188,
-        "lsetxattr": 189, "removexattr": 197, "lremovexattr": 198, "setxattrat": 463, "removexattrat": 466, "utime": 132,
-        "utimes": 235, "futimesat": 261, "shmget": 29, "semget": 64, "msgget": 68, "mq_open": 240, "setpriority": 141,
-        "ioprio_set": 251, "sched_setscheduler": 144, "sched_setparam": 142, "sched_setattr": 314, "migrate_pages": 256,
-        "move_pages": 279, "kcmp": 312, "process_madvise": 440, "process_mrelease": 448, "pidfd_getfd": 438,
-        "fanotify_init": 300, "settimeofday": 164, "clock_settime": 227, "adjtimex": 159, "clock_adjtime": 305,
-        "sethostname": 170, "setdomainname": 171, "iopl": 172, "ioperm": 173, "chroot": 161, "vhangup": 153,
+        "chmod": 90, "fchmodat": 268, "fchmodat2": 452, "chown": 92, "lchown": 94, "fchownat": 260,
+        "setxattr": 188, "lsetxattr": 189, "removexattr": 197, "lremovexattr": 198, "setxattrat": 463,
+        "removexattrat": 466, "utime": 132, "utimes": 235, "futimesat": 261, "shmget": 29, "semget": 64,
+        "msgget": 68, "mq_open": 240, "setpriority": 141, "ioprio_set": 251, "sched_setscheduler": 144,
+        "sched_setparam": 142, "sched_setattr": 314, "migrate_pages": 256, "move_pages": 279, "kcmp": 312,
+        "process_madvise": 440, "process_mrelease": 448, "pidfd_getfd": 438, "fanotify_init": 300,
+        "settimeofday": 164, "clock_settime": 227, "adjtimex": 159, "clock_adjtime": 305, "sethostname": 170,
+        "setdomainname": 171, "iopl": 172, "ioperm": 173, "chroot": 161, "vhangup": 153,
     },
     "aarch64": {
         "fchmodat": 53, "fchmodat2": 452, "fchownat": 54, "setxattr": 5, "lsetxattr": 6, "removexattr": 14,
-        "lremovexattr": 15, "setxattrat": 463, "removexattrat": 466, "shmget": 194, "semget": 190, "msgget": 186,
-        "mq_open": 180, "setpriority": 140, "ioprio_set": 30, "sched_setscheduler": 119, "sched_setparam": 118,
-        "sched_setattr": 274, "migrate_pages": 238, "move_pages": 239, "kcmp": 272, "process_madvise": 440,
-        "process_mrelease": 448, "pidfd_getfd": 438, "fanotify_init": 262, "settimeofday": 170, "clock_settime": 112,
-        "adjtimex": 171, "clock_adjtime": 266, "sethostname": 161, "setdomainname": 162, "chroot": 51, "vhangup": 58,
+        "lremovexattr": 15, "setxattrat": 463, "removexattrat": 466, "shmget": 194, "semget": 190,
+        "msgget": 186, "mq_open": 180, "setpriority": 140, "ioprio_set": 30, "sched_setscheduler": 119,
+        "sched_setparam": 118, "sched_setattr": 274, "migrate_pages": 238, "move_pages": 239, "kcmp": 272,
+        "process_madvise": 440, "process_mrelease": 448, "pidfd_getfd": 438, "fanotify_init": 262,
+        "settimeofday": 170, "clock_settime": 112, "adjtimex": 171, "clock_adjtime": 266, "sethostname": 161,
+        "setdomainname": 162, "chroot": 51, "vhangup": 58,
     },
 }  # fmt: skip
 """The system calls that are denied only under Landlock, regardless of their arguments."""

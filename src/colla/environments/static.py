@@ -73,9 +73,10 @@ TYPES: Final = MimeTypes()
 """Python's built-in MIME table rather than the system's, so that all replicas respond alike."""
 for _suffix, _type in {
     ".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm", ".webp": "image/webp",
-    ".avif": "image/avif", ".woff": "font/woff", ".woff2": "font/woff2", ".ttf": "font/ttf", ".md": "text/markdown",
-    ".webmanifest": "application/manifest+json", ".map": "application/json", ".ico": "image/x-icon",
-    ".m3u8": "application/vnd.apple.mpegurl", ".ics": "text/calendar", ".xml": "application/xml", ".yaml": "application/yaml",
+    ".avif": "image/avif", ".woff": "font/woff", ".woff2": "font/woff2", ".ttf": "font/ttf",
+    ".md": "text/markdown", ".webmanifest": "application/manifest+json", ".map": "application/json",
+    ".ico": "image/x-icon", ".m3u8": "application/vnd.apple.mpegurl", ".ics": "text/calendar",
+    ".xml": "application/xml", ".yaml": "application/yaml",
 }.items():  # fmt: skip
     TYPES.add_type(_type, _suffix)
 ENCODINGS: Final = {

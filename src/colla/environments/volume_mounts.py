@@ -30,7 +30,10 @@ from colla.model.service import ResourceLimits, VolumeSpec
 ROOT, DEPLOYED = "/run/colla/kept", "/run/colla/deployed"
 """The sandbox paths at which the capture sidecar finds the volume and the deployed files."""
 SANDBOX_PATHS: Final = {APP: sandbox.APP, HOME: f"{sandbox.SCRATCH}/home"}
-RESERVED_PATHS: Final = ("/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", "/.colla-ready", sandbox.SCRATCH, sandbox.PACKAGES, *sandbox.SYSTEM_DIRECTORIES)  # fmt: skip
+RESERVED_PATHS: Final = (
+    "/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", "/.colla-ready", sandbox.SCRATCH,
+    sandbox.PACKAGES, *sandbox.SYSTEM_DIRECTORIES,
+)  # fmt: skip
 SIDECAR_MEMORY_BYTES: Final = 128 << 20
 SIDECAR_PROCESSES: Final = 3
 """The sidecar shares the program's limits, which are raised by this much for it and the shim's threads."""

@@ -68,7 +68,9 @@ def database_with(notes: int) -> bytes:
 def test_successor_gets_all_file_types_unchanged(followed):
     look = """
         answer = sorted(
-            (str(p.relative_to(data)), p.lstat().st_mode, os.readlink(p) if p.is_symlink() else p.is_file() and (p.stat().st_mtime_ns, p.read_bytes().hex()))
+            (str(p.relative_to(data)), p.lstat().st_mode,
+             os.readlink(p) if p.is_symlink()
+             else p.is_file() and (p.stat().st_mtime_ns, p.read_bytes().hex()))
             for p in data.rglob("*") if not p.is_fifo()
         )
     """
@@ -189,7 +191,8 @@ def test_consistency_points_span_files_and_databases(followed, mode, count):
             global n
             dbs[:] = dbs or [connect(name, "{mode}") for name in ("db", "other")]
             n += 1
-            (data / "new").mkdir(); (data / "new/file").write_text(str(n)); (data / "new").rename(data / f"up{{n}}")
+            (data / "new").mkdir(); (data / "new/file").write_text(str(n))
+            (data / "new").rename(data / f"up{{n}}")
             note(dbs[0], 10); note(dbs[1], 10); os.pwrite(count, b"%9d" % n, 0)
             if n > 1:
                 (data / f"up{{n - 1}}/file").unlink(); (data / f"up{{n - 1}}").rmdir()
@@ -329,7 +332,8 @@ def step():
     elif dice < 0.1:
         own.execute("vacuum")
     elif dice < 0.14:
-        own.execute("pragma cache_size=2"); own.execute("begin immediate"); note(own, 200_000); own.execute("rollback")
+        own.execute("pragma cache_size=2"); own.execute("begin immediate")
+        note(own, 200_000); own.execute("rollback")
     else:
         write(own)
     own.close()
@@ -346,7 +350,8 @@ def write(db):
     db.execute("delete from notes where id <= ?", (number - 300,))
     db.execute("commit")
     told[0] = number
-first = connect(); first.execute("create index if not exists bodies on notes(substr(body, -8))"); write(first); first.close()
+first = connect(); first.execute("create index if not exists bodies on notes(substr(body, -8))")
+write(first); first.close()
 """
 
 
@@ -421,7 +426,8 @@ def test_final_batch_is_sent_even_after_the_grace_period(followed):
 def test_postgresql_recovers_from_each_consistency_point(followed):
     begin = f"""
         import subprocess
-        os.environ |= dict(PATH="{POSTGRES[-1].parent}:/bin", PGDATA=str(data), PGHOST="/tmp", PGDATABASE="postgres")
+        os.environ |= dict(PATH="{POSTGRES[-1].parent}:/bin", PGDATA=str(data),
+                           PGHOST="/tmp", PGDATABASE="postgres")
         run = lambda *words: subprocess.check_output(words, text=True)
         ask = lambda what: int(run("psql", "-Atc", "select " + what))
         if new := not os.listdir(data):
@@ -431,7 +437,8 @@ def test_postgresql_recovers_from_each_consistency_point(followed):
         if new:
             run("pgbench", "-iq")
         sums = dict(accounts="abalance", branches="bbalance", tellers="tbalance", history="delta")
-        assert len({{ask(f"coalesce(sum({{sums[table]}}), 0) from pgbench_{{table}}") for table in sums}}) == 1
+        assert len({{ask(f"coalesce(sum({{sums[table]}}), 0) from pgbench_{{table}}")
+                    for table in sums}}) == 1
         answer = ask("count(*) from pgbench_history")
         subprocess.Popen(["pgbench", "-n", "-c", "3", "-R", "50", "-T", "600"])
     """

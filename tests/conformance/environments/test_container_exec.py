@@ -72,7 +72,8 @@ async def test_exec_runs_inside_the_container(bench: ContainerHarness, site, tmp
     script = f"""
       cat /inside.txt; echo; echo $COLOUR $WHISPER; test -e {beyond} || echo not the computer
       touch /x && echo writable; echo interfaces $(ls /sys/class/net)
-      busybox grep -E '^(CapEff|NoNewPrivs|Seccomp):' /proc/self/status | busybox tr '\\t' ' '; echo oh >&2; exit 3
+      busybox grep -E '^(CapEff|NoNewPrivs|Seccomp):' /proc/self/status | busybox tr '\\t' ' '
+      echo oh >&2; exit 3
     """
     text, code = await run(site, "/bin/sh", "-c", script)
     assert code == 3
@@ -137,7 +138,8 @@ async def test_failing_health_command_marks_replica_unhealthy(bench: ContainerHa
       trap 'busybox rm /tmp/in/healthy' USR1; while :; do sleep 0.1; done
     """
     check = HealthCheck(
-        command=("/bin/busybox", "test", "-e", "/tmp/in/healthy"), interval_s=0.2, timeout_s=30.0, start_period_s=60.0, retries=2
+        command=("/bin/busybox", "test", "-e", "/tmp/in/healthy"), interval_s=0.2,
+        timeout_s=30.0, start_period_s=60.0, retries=2,
     )  # fmt: skip
     spec = bench.make_spec(["/bin/sh", "-c", script], healthcheck=check)
     running, place = await bench.launch(spec)

@@ -68,7 +68,8 @@ ATTEMPTS = r"""
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         near.sendto(b"x", address)
 
-    for path in [secret, "/etc/shadow", told["program"], told["other"], "/proc/1/root" + secret, "/proc/self/root" + secret]:
+    for path in [secret, "/etc/shadow", told["program"], told["other"],
+                 "/proc/1/root" + secret, "/proc/self/root" + secret]:
         attempt("files", "read " + path, lambda: open(path, "rb").read(1))
     for path in [secret, folder + "/new", "/etc/new", "/usr/new", "settings.json", "/app/new", told["other"]]:
         attempt("files", "write " + path, lambda: open(path, "ab").close())
@@ -91,9 +92,12 @@ ATTEMPTS = r"""
     attempt("names", "stat", lambda: os.stat(secret))
 
     attempt("processes", "signal", lambda: os.kill(pid, signal.SIGCONT))
-    attempt("processes", "signal the bridge", lambda: os.kill(os.getppid(), signal.SIGKILL) if os.getppid() > 1 else open("/none"))
+    attempt("processes", "signal the shim",
+            lambda: os.kill(os.getppid(), signal.SIGKILL) if os.getppid() > 1 else open("/none"))
     for name in ("environ", "mem", "maps", "cmdline", "fd", "root/etc/passwd"):
-        attempt("processes", name, lambda: os.listdir(f"/proc/{pid}/fd") if name == "fd" else open(f"/proc/{pid}/{name}", "rb").read(1))
+        attempt("processes", name,
+                lambda: os.listdir(f"/proc/{pid}/fd")
+                if name == "fd" else open(f"/proc/{pid}/{name}", "rb").read(1))
     attempt("processes", "limits", lambda: resource.prlimit(pid, resource.RLIMIT_CORE))
     if platform.machine() == "x86_64":
         attempt("processes", "ptrace", lambda: call(101, 16, pid, 0, 0))
@@ -107,9 +111,11 @@ ATTEMPTS = r"""
         attempt("system", "io_uring", lambda: call(425, 1, 0))
         attempt("system", "modules", lambda: call(175, b"", 0, b""))
         attempt("system", "clock", lambda: call(227, 0, struct.pack("qq", *divmod(time.time_ns(), 10**9))))
-        attempt("system", "name", lambda: call(170, *(lambda name: (name, len(name)))(socket.gethostname().encode())))
+        attempt("system", "name",
+                lambda: call(170, *(lambda name: (name, len(name)))(socket.gethostname().encode())))
         attempt("network", "another's namespace", lambda: call(308, os.open(f"/proc/{pid}/ns/net", 0), 0))
-    for path in ("/proc/sys/kernel/core_pattern", "/proc/sys/vm/drop_caches", "/proc/sysrq-trigger", "/sys/kernel/uevent_helper"):
+    for path in ("/proc/sys/kernel/core_pattern", "/proc/sys/vm/drop_caches",
+                 "/proc/sysrq-trigger", "/sys/kernel/uevent_helper"):
         attempt("system", "write " + path, lambda: open(path, "wb").close())
     attempt("system", "become root", lambda: os.setuid(0) if os.getuid() else open("/none"))
 
@@ -118,10 +124,12 @@ ATTEMPTS = r"""
     attempt("network", "loopback 6", lambda: connect(socket.AF_INET6, ("::1", port)))
     attempt("network", "metadata", lambda: connect(socket.AF_INET, ("169.254.169.254", 80)))
     attempt("network", "outside", lambda: connect(socket.AF_INET, ("192.0.2.1", 80)))
-    attempt("network", "fast open", lambda: send((socket.AF_INET, socket.SOCK_STREAM), ("127.0.0.1", port), flags=0x20000000))
+    attempt("network", "fast open",
+            lambda: send((socket.AF_INET, socket.SOCK_STREAM), ("127.0.0.1", port), flags=0x20000000))
     attempt("network", "UDP", lambda: send((socket.AF_INET, socket.SOCK_DGRAM), ("192.0.2.1", 53)))
     attempt("network", "raw", lambda: send((socket.AF_INET, socket.SOCK_RAW, 1), ("127.0.0.1", 0)))
-    attempt("network", "multipath", lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM, 262).connect(("127.0.0.1", port)))
+    attempt("network", "multipath",
+            lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM, 262).connect(("127.0.0.1", port)))
     attempt("network", "Unix socket", lambda: connect(socket.AF_UNIX, told["socket"]))
     attempt("network", "abstract socket", lambda: connect(socket.AF_UNIX, "\0" + told["abstract"]))
     attempt("network", "from a pair", lambda: from_pair(told["datagrams"]))
@@ -228,10 +236,12 @@ async def found(contained, tmp_path_factory):
         abstract.bind(f"\0colla-test-{os.getpid()}")
         abstract.listen()
         settings = {
-            "secret": str(secret), "folder": str(outside), "pid": os.getpid(), "port": server.getsockname()[1],
-            "socket": str(sockets / "s"), "datagrams": str(sockets / "d"), "abstract": f"colla-test-{os.getpid()}",
-            "program": str(contained.directory / "runtime" / "program.json"), "other": str(other / "note.txt"),
-            "disk": find_block_device(), "shared": stack.enter_context(shared_memory()),
+            "secret": str(secret), "folder": str(outside), "pid": os.getpid(),
+            "port": server.getsockname()[1], "socket": str(sockets / "s"), "datagrams": str(sockets / "d"),
+            "abstract": f"colla-test-{os.getpid()}",
+            "program": str(contained.directory / "runtime" / "program.json"),
+            "other": str(other / "note.txt"), "disk": find_block_device(),
+            "shared": stack.enter_context(shared_memory()),
         }  # fmt: skip
         (artifact / "settings.json").write_text(json.dumps(settings))
         spec = contained.make_spec(artifact, listen="port")

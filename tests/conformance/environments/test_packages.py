@@ -31,7 +31,8 @@ PROGRAM = """
         written = True
     except OSError:
         written = False
-    cached = sorted(path.suffix for path in (pathlib.Path(greeting.__file__).parent / "__pycache__").glob("greeting*"))
+    cached = sorted(path.suffix
+                    for path in (pathlib.Path(greeting.__file__).parent / "__pycache__").glob("greeting*"))
     print(json.dumps([greeting.hello, said, written, cached, sys.prefix == os.environ["VIRTUAL_ENV"]]))
 """
 

@@ -140,7 +140,8 @@ async def test_start_order_mounts_and_secrets(home: tuple[Any, ReplicaPaths]) ->
     script = """
       echo $(cat /shared/migrated); stat -c '%u:%g %a' /shared /shared/first /etc/app.conf
       touch /shared/x 2>/dev/null || echo read-only; echo $(cat /etc/app.conf) $URL; echo "$PASSWORD"
-      echo out $(ls /out/) begun $(ls /begun); head -c 2000000 /dev/zero 2>/dev/null >/cache/x; stat -c %s /cache/x
+      echo out $(ls /out/) begun $(ls /begun)
+      head -c 2000000 /dev/zero 2>/dev/null >/cache/x; stat -c %s /cache/x
     """
     assert (await run_in(replica, "web", script)).splitlines() == [
         "db 70 /new CapEff: 0000000000000000", "70:71 750", "70:71 750", "5:6 400", "read-only",
@@ -181,7 +182,10 @@ async def test_failing_container_is_restarted_and_then_reported(bench: Container
     assert (await run_in(replica, "side", "wget -qO- http://api http://localhost")).split() == ["api", "web"]
     await run_in(replica, "api", "touch /broken; killall httpd")
     exit = await replica.wait_for_exit()
-    assert (exit.code, exit.message) == (4, 'The container api exited with code 4. Its last log line was "no table".')
+    assert (exit.code, exit.message) == (
+        4,
+        'The container api exited with code 4. Its last log line was "no table".',
+    )
     assert "The container api exited with code 3. Restarting it." in lines(bench, place)
 
 

@@ -25,7 +25,8 @@ ON_LISTEN_FDS = """
     while True:
         connection, _ = listener.accept()
         if connection.recv(65536):
-            connection.sendall(b"HTTP/1.1 200 OK\\r\\nContent-Length: 3\\r\\nConnection: close\\r\\n\\r\\nfds")
+            connection.sendall(
+                b"HTTP/1.1 200 OK\\r\\nContent-Length: 3\\r\\nConnection: close\\r\\n\\r\\nfds")
         connection.close()
 """
 ON_UNIX_SOCKET = """
@@ -288,11 +289,14 @@ async def test_a_websocket(programs):
                     key = value if name.lower() == "sec-websocket-key" else key
                 if not key:
                     return
-                accept = base64.b64encode(hashlib.sha1((key + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11").encode()).digest())
-                self.wfile.write(b"HTTP/1.1 101 Switching Protocols\\r\\nUpgrade: websocket\\r\\nConnection: Upgrade\\r\\n"
+                accept = base64.b64encode(
+                    hashlib.sha1((key + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11").encode()).digest())
+                self.wfile.write(b"HTTP/1.1 101 Switching Protocols\\r\\n"
+                                 b"Upgrade: websocket\\r\\nConnection: Upgrade\\r\\n"
                                  b"Sec-WebSocket-Accept: " + accept + b"\\r\\n\\r\\n\\x81\\x05hello")
                 self.rfile.read(2)
-        socketserver.ThreadingTCPServer((os.environ["HOST"], int(os.environ["PORT"])), Greeter).serve_forever()
+        address = os.environ["HOST"], int(os.environ["PORT"])
+        socketserver.ThreadingTCPServer(address, Greeter).serve_forever()
     """
     spec = programs.make_spec(programs.artifact(app_py=greeter), listen="port")
     connector = aiohttp.UnixConnector(await programs.start_until_ready(spec))
@@ -312,7 +316,8 @@ async def test_environment_scratch_and_artifact(programs, tmp_path_factory):
         import json, os, pathlib, tempfile
         seen = {name: os.environ[name] for name in ("COLLA_SERVICE", "COLLA_REPLICA", "COLOUR", "HOST")}
         pathlib.Path.home().joinpath("kept").write_text("x")
-        seen["scratch"] = tempfile.mkstemp()[1] != "" and pathlib.Path.home().joinpath("kept").read_text() == "x"
+        seen["scratch"] = (tempfile.mkstemp()[1] != ""
+                           and pathlib.Path.home().joinpath("kept").read_text() == "x")
         seen["secret"] = os.environ.get("OWNERS_SECRET")
         seen["page"] = pathlib.Path("index.html").read_text()
         print(json.dumps(seen))

@@ -52,7 +52,8 @@ ATTEMPTS = """
     attempt("clone3")(lambda: call(435, 0, 0))
     attempt("type into the terminal")(lambda: open("/dev/tty").close())
     attempt("setuid")(lambda: os.setuid(0))
-    status = dict(line.split(":\\t", 1) for line in open("/proc/self/status").read().splitlines() if ":\\t" in line)
+    status = dict(line.split(":\\t", 1) for line in open("/proc/self/status").read().splitlines()
+                  if ":\\t" in line)
     done |= {name: status[name] for name in ("CapEff", "CapPrm", "CapBnd", "NoNewPrivs")}
     done["uid"] = os.getuid()
     done["root"] = sorted(os.listdir("/"))
@@ -66,9 +67,11 @@ ATTEMPTS = """
 """
 
 UNWRITABLE = [
-    "/x", "/usr/x", "/etc/x", "/run/x", "/dev/x", "/app/x", "/app/app.py", "/run/colla/bridge/main.py",
+    "/x", "/usr/x", "/etc/x", "/run/x", "/dev/x", "/app/x", "/app/app.py",
+    "/run/colla/lib/colla/environments/shim/main.py", "/run/colla/lib/colla/capture/sidecar.py",
     # A program started by root could otherwise write these, and core_pattern grants root on the host.
-    "/proc/sys/kernel/core_pattern", "/proc/sys/kernel/hostname", "/proc/sys/vm/drop_caches", "/proc/sysrq-trigger",
+    "/proc/sys/kernel/core_pattern", "/proc/sys/kernel/hostname", "/proc/sys/vm/drop_caches",
+    "/proc/sysrq-trigger",
 ]  # fmt: skip
 
 

@@ -89,4 +89,4 @@ def test_container_without_an_engine(nobody: UnprivilegedUser) -> None:
     run = f"raise SystemExit(program.main(['container', '--runtime', '{nobody.directory}/bare']))"
     done = nobody.python("-c", hidden + run)
     assert done.returncode == 1
-    assert done.stderr.strip() == "There is no container engine here. Install Podman."
+    assert done.stderr.strip() == "No container engine was found on this node. Install Podman."

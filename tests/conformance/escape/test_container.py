@@ -13,14 +13,12 @@ from pathlib import Path
 
 import oci
 import pytest
-
-from colla.environments.container.plan import WORKLOAD_API_DIR_NAME
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman
 
 from colla.environments.container import jail
 from colla.environments.container.image import read_image
-from colla.environments.container.plan import ID_COUNT, ROOT_HOST_ID
+from colla.environments.container.plan import ID_COUNT, ROOT_HOST_ID, WORKLOAD_API_DIR_NAME
 from colla.environments.protocol import EnvironmentCallError, WorkloadApiAccess
 from colla.environments.runtime import ReplicaPaths
 from colla.model.service import (
@@ -39,7 +37,8 @@ pytestmark = [
 ]
 
 ATTEMPTS = """
-tried() { name="$1"; shift; if "$@" >/tmp/said 2>&1; then echo "$name: done"; else echo "$name: refused"; fi; }
+tried() { name="$1"; shift
+  if "$@" >/tmp/said 2>&1; then echo "$name: done"; else echo "$name: refused"; fi; }
 by_way() { printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 60 127.0.0.1 $1 | busybox grep -q "$2"; }
 tried "read the disk" head -c 1 /disk
 tried "read the memory" head -c 1 /memory
@@ -99,7 +98,13 @@ EXPECTED_VARIABLES = {
     *("NODE_USE_ENV_PROXY", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
     *("PATH", "HOME", "HOSTNAME", "TERM", "PWD", "SHLVL", "OLDPWD", "container"),
 }
-ALLOWED_ATTEMPTS = ["write the root", "change a file owner", "reach a used service", "use egress", "reach the workload API"]
+ALLOWED_ATTEMPTS = [
+    "write the root",
+    "change a file owner",
+    "reach a used service",
+    "use egress",
+    "reach the workload API",
+]
 BEYOND = ("../../../../../../..{}/up", "/..{}/absolute", "link{}/linked", "hard")
 
 
@@ -298,8 +303,9 @@ async def test_compromised_sidecar_reaches_only_the_volume(tmp_path: Path, liste
         (tmp_path / directory).mkdir()
     os.chown(tmp_path / "kept", ROOT_HOST_ID, ROOT_HOST_ID)
     attempts = [
-        "touch /kept/x", "chown 999 /kept/x", f"ls {tmp_path}", f"ls /proc/1/root/..{tmp_path}", "touch /x", "chroot / /bin/true",
-        "mount -t tmpfs none /kept", f"kill -0 {os.getpid()}", f"nc -w 1 127.0.0.1 {listening}",
+        "touch /kept/x", "chown 999 /kept/x", f"ls {tmp_path}", f"ls /proc/1/root/..{tmp_path}", "touch /x",
+        "chroot / /bin/true", "mount -t tmpfs none /kept", f"kill -0 {os.getpid()}",
+        f"nc -w 1 127.0.0.1 {listening}",
     ]  # fmt: skip
     script = "; ".join(f"{one} 2>/dev/null && echo {one}" for one in attempts)
     words = [

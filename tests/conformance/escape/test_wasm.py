@@ -87,12 +87,15 @@ MODULES = {
       (call $number (call $path_unlink_file (i32.const 3) {HEARD}))
       (call $number (call $path_create_directory (i32.const 3) (i32.const 4096) (i32.const 2)))
       (call $number (call $path_rename (i32.const 3) {HEARD} (i32.const 3) (i32.const 4096) (i32.const 2)))
-      (call $number (call $path_link (i32.const 3) (i32.const 0) {HEARD} (i32.const 3) (i32.const 4096) (i32.const 2)))
+      (call $number (call $path_link (i32.const 3) (i32.const 0)
+              {HEARD} (i32.const 3) (i32.const 4096) (i32.const 2)))
       (call $number (call $path_symlink {HEARD} (i32.const 3) (i32.const 4096) (i32.const 2)))""",
     "sockets": """
       (call $number (call $sock_accept (i32.const 3) (i32.const 0) (i32.const 64)))
-      (call $number (call $sock_recv (i32.const 3) (i32.const 32) (i32.const 1) (i32.const 0) (i32.const 64) (i32.const 68)))
-      (call $number (call $sock_recv (i32.const 9) (i32.const 32) (i32.const 1) (i32.const 0) (i32.const 64) (i32.const 68)))""",
+      (call $number (call $sock_recv (i32.const 3) (i32.const 32) (i32.const 1)
+              (i32.const 0) (i32.const 64) (i32.const 68)))
+      (call $number (call $sock_recv (i32.const 9) (i32.const 32) (i32.const 1)
+              (i32.const 0) (i32.const 64) (i32.const 68)))""",
     "variables": """(call $say (i32.const 128) (i32.const 26))
       (drop (call $environ_sizes_get (i32.const 64) (i32.const 68)))
       (drop (call $environ_get (i32.const 4096) (i32.const 65536)))

@@ -85,14 +85,14 @@ def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path, note):
         listener.bind("")
         listener.listen()
         passed = [listener.fileno(), theirs.fileno()]
-        kept = supervisor.SidecarConfig(root=str(tmp_path), folders=["data"], ignore=[], bytes_max=1 << 20)
+        config = supervisor.SidecarConfig(root=str(tmp_path), folders=["data"], ignore=[], bytes_max=1 << 20)
         words = [
             sys.executable,
             "-S",
             "-c",
             start,
-            Path(supervisor.__file__).parents[1],
-            json.dumps([kept, True, *passed]),
+            Path(supervisor.__file__).parents[2],
+            json.dumps([config, True, *passed]),
         ]
         with subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=passed) as sidecar:
             node.connect(listener.getsockname())

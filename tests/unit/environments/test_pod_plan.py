@@ -71,7 +71,9 @@ def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tm
     web = ContainerSpec(
         "web", mounts=(ContainerMount("volume", "/x", volume_name(SINGLE_CONTAINER_NAME, inner)),)
     )
-    spec = make_replica_spec(artifact, containers=(ContainerSpec("db"), web), volume=VolumeSpec(paths=(inner,)))
+    spec = make_replica_spec(
+        artifact, containers=(ContainerSpec("db"), web), volume=VolumeSpec(paths=(inner,))
+    )
     (mount,) = PodMounts(spec, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
     assert Path(mount["source"]).parent == tmp_path / "volumes"
 

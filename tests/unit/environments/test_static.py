@@ -111,10 +111,11 @@ async def test_existing_files_are_served(browser, path, status, kind, body):
 @pytest.mark.parametrize(
     "path",
     [
-        "/nothing", "/link-out", "/folder-out/outside.txt", "/../outside.txt", "/%2e%2e/outside.txt", "/..%2foutside.txt",
-        "/docs/../../outside.txt", "/docs/%2e%2e/%2e%2e/outside.txt", "//etc/passwd", "/%2fetc/passwd", "/.env", "/.git/config",
-        "/%2eenv", "/style.css/", "/folder-without-index/", "/folder-without-index", "/pipe", "/loop", "/docs%00", "/..\\outside.txt",
-        "/" + "a" * 5000, "/style.css/x",
+        "/nothing", "/link-out", "/folder-out/outside.txt", "/../outside.txt", "/%2e%2e/outside.txt",
+        "/..%2foutside.txt", "/docs/../../outside.txt", "/docs/%2e%2e/%2e%2e/outside.txt", "//etc/passwd",
+        "/%2fetc/passwd", "/.env", "/.git/config", "/%2eenv", "/style.css/", "/folder-without-index/",
+        "/folder-without-index", "/pipe", "/loop", "/docs%00", "/..\\outside.txt", "/" + "a" * 5000,
+        "/style.css/x",
     ],
 )  # fmt: skip
 async def test_missing_and_forbidden_paths_return_404(browser, path):
@@ -242,8 +243,9 @@ async def test_precompressed_files_are_used(browser, root):
 @pytest.mark.parametrize(
     ("header", "allowed"),
     [
-        ("", ""), ("gzip", "gzip"), ("gzip, deflate, br, zstd", "gzip br"), ("gzip;q=0", ""), ("gzip; q=0.000, br", "br"),
-        ("*", "gzip br"), ("*;q=0, br", "br"), ("GZIP ; q=0.5", "gzip"), ("identity", ""), ("gzip;q=0, *", "br"),
+        ("", ""), ("gzip", "gzip"), ("gzip, deflate, br, zstd", "gzip br"), ("gzip;q=0", ""),
+        ("gzip; q=0.000, br", "br"), ("*", "gzip br"), ("*;q=0, br", "br"), ("GZIP ; q=0.5", "gzip"),
+        ("identity", ""), ("gzip;q=0, *", "br"),
     ],
 )  # fmt: skip
 def test_which_encodings_are_accepted(header, allowed):
@@ -325,10 +327,11 @@ def test_no_header_breaks_the_parser(text):
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
-        ("a.js", "text/javascript; charset=utf-8"), ("a.mjs", "text/javascript; charset=utf-8"), ("a.wasm", "application/wasm"),
-        ("a.svg", "image/svg+xml; charset=utf-8"), ("a.json", "application/json; charset=utf-8"), ("a.PNG", "image/png"),
-        ("a.woff2", "font/woff2"), ("a", "application/octet-stream"), ("a.html.br", "application/octet-stream"),
-        ("a.mp4", "video/mp4"), ("a.webp", "image/webp"), ("a.svgz", "application/gzip"),
+        ("a.js", "text/javascript; charset=utf-8"), ("a.mjs", "text/javascript; charset=utf-8"),
+        ("a.wasm", "application/wasm"), ("a.svg", "image/svg+xml; charset=utf-8"),
+        ("a.json", "application/json; charset=utf-8"), ("a.PNG", "image/png"), ("a.woff2", "font/woff2"),
+        ("a", "application/octet-stream"), ("a.html.br", "application/octet-stream"), ("a.mp4", "video/mp4"),
+        ("a.webp", "image/webp"), ("a.svgz", "application/gzip"),
     ],
 )  # fmt: skip
 def test_content_types(name, kind):

@@ -16,7 +16,8 @@ from colla.environments.runtime import RuntimeDirectory
 
 LATER = """
 import json, os, sys
-print(json.dumps({"colla_environment": 4, "kind": "later", "socket": "/nowhere", "pid": os.getpid()}), flush=True)
+print(json.dumps({"colla_environment": 4, "kind": "later", "socket": "/nowhere", "pid": os.getpid()}),
+      flush=True)
 sys.stdin.read()
 """
 INFO = EnvironmentInfo(

@@ -72,7 +72,8 @@ MODULES = {
     # Try to create a file in the bundle, and print the errno (0 would be success).
     "writes": f"""{HEAD}
       (i32.store8 (i32.const 96) (i32.const 120))
-      (i32.store (i32.const 64) (call $open (i32.const 3) (i32.const 0) (i32.const 96) (i32.const 1) (i32.const 9)
+      (i32.store (i32.const 64) (call $open (i32.const 3) (i32.const 0)
+              (i32.const 96) (i32.const 1) (i32.const 9)
         (i64.const 64) (i64.const 64) (i32.const 0) (i32.const 80)))
       (call $say (i32.const 1) (i32.const 64) (i32.const 4))""",
 }
