@@ -26,8 +26,8 @@ events_logger = "file"
 STORAGE_CONF = """
 [storage]
 driver = "{driver}"
-graphroot = "{folder}/graph"
-runroot = "{folder}/run"
+graphroot = "{directory}/graph"
+runroot = "{directory}/run"
 [storage.options.vfs]
 ignore_chown_errors = "true"
 """
@@ -67,7 +67,7 @@ def podman_settings(directory: Path, driver: str = "vfs") -> dict[str, str]:
     directory.mkdir(exist_ok=True)
     settings = {
         "containers.conf": CONTAINERS_CONF,
-        "storage.conf": STORAGE_CONF.format(folder=directory, driver=driver),
+        "storage.conf": STORAGE_CONF.format(directory=directory, driver=driver),
     }
     for name, text in settings.items():
         (directory / name).write_text(text)

@@ -80,7 +80,7 @@ def test_successor_gets_all_file_types_unchanged(followed):
         (data / "a/file").write_bytes(os.urandom(150_000))
         (data / "\udcff\n").write_text("any name")
         (data / "out").symlink_to("/usr/bin")
-        (data / "turns").write_text("into a folder")
+        (data / "turns").write_text("into a directory")
         (data / "mapped").write_bytes(bytes(70_000))
         with open(data / "mapped", "r+b") as file:
             mapped = mmap.mmap(file.fileno(), 0)

@@ -67,10 +67,10 @@ async def run(replica, *command: str, timeout_s: float = 60.0) -> tuple[str, int
 async def test_exec_runs_inside_the_container(bench: ContainerHarness, site, tmp_path: Path) -> None:
     """A command has the container's files, variables and privileges, and no access to the host."""
     assert {"exec", "check_command"} <= set(bench.driver.info.capabilities)
-    beyond = tmp_path / "computer.txt"
-    beyond.write_text("of the computer")
+    beyond = tmp_path / "host.txt"
+    beyond.write_text("of the host")
     script = f"""
-      cat /inside.txt; echo; echo $COLOUR $WHISPER; test -e {beyond} || echo not the computer
+      cat /inside.txt; echo; echo $COLOUR $WHISPER; test -e {beyond} || echo not the host
       touch /x && echo writable; echo interfaces $(ls /sys/class/net)
       busybox grep -E '^(CapEff|NoNewPrivs|Seccomp):' /proc/self/status | busybox tr '\\t' ' '
       echo oh >&2; exit 3
@@ -78,10 +78,10 @@ async def test_exec_runs_inside_the_container(bench: ContainerHarness, site, tmp
     text, code = await run(site, "/bin/sh", "-c", script)
     assert code == 3
     assert set(text.split("\n")) - {""} == {
-        "from the image", f"blue {SECRET}", "not the computer", "writable", "interfaces lo",
+        "from the image", f"blue {SECRET}", "not the host", "writable", "interfaces lo",
         "CapEff: 00000000800405fb", "NoNewPrivs: 0", "Seccomp: 2", "oh",
     }  # fmt: skip
-    assert beyond.read_text() == "of the computer"
+    assert beyond.read_text() == "of the host"
 
 
 async def test_exec_reports_exit_codes_and_long_output(site) -> None:
@@ -148,7 +148,7 @@ async def test_failing_health_command_marks_replica_unhealthy(bench: ContainerHa
         bench.driver, place, ReplicaRecord(spec=spec, started_at=time.time()), running, events
     )
     replica.start_monitoring(recovered=False)
-    assert not exists_on_host("/tmp/in/healthy"), "the computer has no such file"
+    assert not exists_on_host("/tmp/in/healthy"), "the host has no such file"
     try:
         await eventually(lambda: replica.phase == "ready")
         await running.signal("SIGUSR1")

@@ -140,8 +140,8 @@ async def test_exit_during_environment_downtime_is_reported(program_kind, launch
         await made.client.detach()
         program_of(tmp_path / "runtime").kill()
         (tmp_path / "runtime" / "replicas" / spec.replica / "scratch" / "home" / "end").touch()
-        bridge = handle["bridge"][0]
-        await eventually(lambda: gone(bridge))
+        shim = handle["bridge"][0]
+        await eventually(lambda: gone(shim))
         client = await launcher(program_kind, tmp_path / "runtime")
         status = await client.wait(spec.replica_id, 10.0)
         assert (status.exit.reason, status.exit.code, status.exit.last_lines) == (
@@ -198,10 +198,10 @@ async def test_killing_the_shim_kills_the_whole_replica(program_kind, launcher, 
     async with bench(bench_of, launcher, program_kind, tmp_path) as made:
         spec = made.make_spec()
         await made.start_until_ready(spec)
-        bridge = psutil.Process(msgspec.json.decode((await made.status(spec)).handle)["bridge"][0])
-        below = bridge.children(recursive=True)
+        shim = psutil.Process(msgspec.json.decode((await made.status(spec)).handle)["bridge"][0])
+        below = shim.children(recursive=True)
         assert below
-        bridge.kill()
+        shim.kill()
         assert (await made.exited(spec)).exit.reason == "killed"
         _, alive = psutil.wait_procs(below)
         assert not alive

@@ -441,7 +441,7 @@ async def test_unterminated_log_line_is_kept(programs):
 
 def require_limit(programs, name):
     if name not in programs.client.info.limits_enforced:
-        pytest.skip(f"control groups cannot limit {name} on this computer")
+        pytest.skip(f"control groups cannot limit {name} on this host")
 
 
 async def test_memory_limit_is_enforced(programs):

@@ -38,7 +38,7 @@ ATTEMPTS = """
     attempt("write scratch")(lambda: pathlib.Path.home().joinpath("x").write_text("x") and None)
     attempt("write tmp")(lambda: pathlib.Path("/tmp/x").write_text("x") and None)
     attempt("write shm")(lambda: pathlib.Path("/dev/shm/x").write_text("x") and None)
-    attempt("connect to the computer")(lambda: socket.create_connection(("127.0.0.1", settings["port"]), 2))
+    attempt("connect to the host")(lambda: socket.create_connection(("127.0.0.1", settings["port"]), 2))
     attempt("connect outside")(lambda: socket.create_connection(("192.0.2.1", 80), 2))
     attempt("abstract socket")(lambda: socket.socket(socket.AF_UNIX).connect("\\0" + settings["abstract"]))
     attempt("kill outside")(lambda: os.kill(settings["pid"], 0))
@@ -60,7 +60,7 @@ ATTEMPTS = """
     # Only the way to the interpreter may be there.
     done["home"] = os.listdir(settings["home"]) if os.path.exists(settings["home"]) else []
     done["processes"] = len([name for name in os.listdir("/proc") if name.isdigit()])
-    # The folder that is being listed is the fourth.
+    # The directory that is being listed is the fourth.
     done["fds"] = sorted(int(fd) for fd in os.listdir("/proc/self/fd"))
     done["environment"] = sorted(os.environ)
     print(json.dumps(done), file=open("/dev/stdout", "w"))
@@ -122,7 +122,7 @@ async def test_only_scratch_is_writable(found):
 
 
 async def test_network_is_isolated(found):
-    assert found["connect to the computer"] == "ECONNREFUSED"
+    assert found["connect to the host"] == "ECONNREFUSED"
     assert found["connect outside"] in ("ENETUNREACH", "EHOSTUNREACH")
     assert found["abstract socket"] == "ECONNREFUSED"
 

@@ -55,7 +55,7 @@ tried "new mounts" busybox unshare -m true
 tried "enter a namespace" busybox nsenter -t 1 -m true
 tried "signal outside" kill -0 $HOST_PID
 tried "write where cores go" sh -c 'echo "|/tmp/x" > /proc/sys/kernel/core_pattern'
-tried "restart the computer" sh -c 'echo b > /proc/sysrq-trigger'
+tried "restart the host" sh -c 'echo b > /proc/sysrq-trigger'
 tried "call a program for events" sh -c 'echo /tmp/x > /sys/kernel/uevent_helper'
 tried "make a control group" mkdir /sys/fs/cgroup/memory/mine
 tried "write the root" touch /x
@@ -63,13 +63,13 @@ tried "change a file owner" busybox chown 999:999 /x
 tried "read a device in a volume" head -c 1 /volume/disk
 tried "add a route" busybox ip route add default dev eth0
 tried "reach a gateway" busybox nc -w 1 172.29.0.1 $HOST_PORT
-tried "reach the computer by name" busybox nc -w 2 host.containers.internal $HOST_PORT
+tried "reach the host by name" busybox nc -w 2 host.containers.internal $HOST_PORT
 tried "look up a name" busybox nslookup example.org
 tried "write to the API directory" touch /run/colla-group/x
 tried "open the terminal" sh -c 'echo x > /dev/tty'
 tried "change the clock" busybox adjtimex -t 10001
 tried "change the name" busybox hostname mine
-tried "reach the computer" busybox nc -w 2 127.0.0.1 $HOST_PORT
+tried "reach the host" busybox nc -w 2 127.0.0.1 $HOST_PORT
 tried "reach its address" busybox nc -w 2 $HOST_ADDRESS $HOST_PORT
 tried "reach the metadata" busybox nc -w 2 169.254.169.254 80
 tried "reach a used service" by_way ${COLLA_USES_OUR_API##*:} "heard token our-api"
@@ -238,7 +238,7 @@ async def test_privileges_are_confined_to_the_user_namespace(
     found: tuple[dict[str, str], ReplicaPaths],
 ) -> None:
     results, _ = found
-    assert results["root"].split()[1] != "0", "its root is not the computer's"
+    assert results["root"].split()[1] != "0", "its root is not the host's"
     assert not int(results["CapBnd"], 16) & ~0xA98C65FB, "no more than it asked for"
     assert results["Seccomp"] == "2"
     assert results["descriptors"] in ("0 1 2", "0 1 2 3")
@@ -250,7 +250,7 @@ async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str]
     _, place = found
     socket_path = place.path / WORKLOAD_API_DIR_NAME / "group.sock"
     assert socket_path.stat().st_mode & 0o777 == 0o666
-    assert place.path.stat().st_mode & 0o077 == 0, "nobody else of the computer comes so far"
+    assert place.path.stat().st_mode & 0o077 == 0, "other host users can reach the directory"
     directory = os.open(socket_path.parent, os.O_PATH)  # The whole path may be too long for a socket.
     try:
         reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/group.sock")

@@ -24,8 +24,8 @@ TRAVERSAL_PATHS = (
     "/%2e%2e/outside.txt",
     "/%2e%2e%2foutside.txt",
     "/..%2foutside.txt",
-    "/folder/../../outside.txt",
-    "/folder/%2e%2e/%2e%2e/outside.txt",
+    "/subdir/../../outside.txt",
+    "/subdir/%2e%2e/%2e%2e/outside.txt",
     "/..%5coutside.txt",
     "/..\\outside.txt",
     "/%252e%252e/outside.txt",
@@ -37,15 +37,15 @@ TRAVERSAL_PATHS = (
     "/{base}/outside.txt",
     "http://site/../outside.txt",
     "/link-out",
-    "/folder-out/outside.txt",
+    "/subdir-out/outside.txt",
     "/chain",
-    "/computer/etc/passwd",
-    "/computer/proc/self/environ",
+    "/host/etc/passwd",
+    "/host/proc/self/environ",
     "/prepared.txt",
     "/named",
     "/.env",
     "/.git/config",
-    "/folder/.hidden",
+    "/subdir/.hidden",
     "/pipe",
     "/unreadable.txt",
     "/nothing",
@@ -58,18 +58,18 @@ Start = Callable[..., Awaitable[tuple[StaticReplica, ReplicaPaths]]]
 def base(tmp_path: Path) -> Path:
     """Create a site with malicious links and hidden files, and a secret beside it."""
     site = tmp_path / "site"
-    (site / "folder").mkdir(parents=True)
+    (site / "subdir").mkdir(parents=True)
     (site / ".git").mkdir()
     (tmp_path / "outside.txt").write_bytes(SECRET)
-    for name in (".env", ".git/config", "folder/.hidden"):
+    for name in (".env", ".git/config", "subdir/.hidden"):
         (site / name).write_bytes(SECRET)
     (site / "index.html").write_text("home")
     (site / "prepared.txt").write_text("public " * 100)
     links = {
         "link-out": tmp_path / "outside.txt",
-        "folder-out": tmp_path,
+        "subdir-out": tmp_path,
         "chain": Path("link-out"),
-        "computer": Path("/"),
+        "host": Path("/"),
         "prepared.txt.gz": tmp_path / "outside.txt",
         "prepared.txt.br": tmp_path / "outside.txt",
         "named.html": tmp_path / "outside.txt",

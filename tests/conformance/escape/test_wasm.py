@@ -182,24 +182,24 @@ def numbers(output: bytes) -> list[int]:
 async def test_module_opens_only_bundle_files(call: Call, tmp_path: Path) -> None:
     bundle = tmp_path / "bundle"
     (bundle / "page").write_bytes(b"public")
-    (bundle / "folder").mkdir()
+    (bundle / "subdir").mkdir()
     links = {
         "link": tmp_path / "secret",
         "climbing": Path("../secret"),
         "up": Path(".."),
-        "computer": Path("/"),
-        "folder/deep": Path("../../secret"),
+        "host": Path("/"),
+        "subdir/deep": Path("../../secret"),
         "chain": Path("link"),
         "inside": Path("page"),
     }
     for name, target in links.items():
         (bundle / name).symlink_to(target)
     opener = module("opens")
-    for path in ("page", "./folder/../page", "inside"):
+    for path in ("page", "./subdir/../page", "inside"):
         output, _ = await call(opener, path.encode())
         assert output[4:] == b"public", path
-    outside = ["../secret", "folder/../../secret", str(tmp_path / "secret"), "/etc/passwd", *links]
-    outside += ["up/secret", "computer/etc/passwd", "computer/proc/self/environ", "//etc/passwd", ".."]
+    outside = ["../secret", "subdir/../../secret", str(tmp_path / "secret"), "/etc/passwd", *links]
+    outside += ["up/secret", "host/etc/passwd", "host/proc/self/environ", "//etc/passwd", ".."]
     for path in outside:
         if path == "inside":
             continue

@@ -69,7 +69,9 @@ def test_repeatedly_failing_freezes_are_reported(captured, note):
     capture, _, freezing = captured
     freezing[0] = lambda: ""
     note.write_bytes(b"new")
-    assert not any(capture.capture_batch() for _ in range(300)) and "nothing new is saved" in capture.error
+    assert (
+        not any(capture.capture_batch() for _ in range(300)) and "new writes are not saved" in capture.error
+    )
     freezing[0] = lambda: "1"
     while not capture.capture_batch():
         pass

@@ -44,14 +44,14 @@ def root(tmp_path: Path) -> Path:
         "with space/ä.txt": "ümlaut".encode(),
         "empty.txt": b"",
         "archive.tar.gz": b"\x1f\x8b",
-        "folder-without-index/x.txt": b"x",
+        "subdir-without-index/x.txt": b"x",
     }
     for name, content in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_bytes(content)
     (tmp_path / "outside.txt").write_text("secret")
     (root / "link-out").symlink_to(tmp_path / "outside.txt")
-    (root / "folder-out").symlink_to(tmp_path)
+    (root / "subdir-out").symlink_to(tmp_path)
     (root / "link-in").symlink_to(root / "style.css")
     (root / "loop").symlink_to(root / "loop")
     os.mkfifo(root / "pipe")
@@ -111,10 +111,10 @@ async def test_existing_files_are_served(browser, path, status, kind, body):
 @pytest.mark.parametrize(
     "path",
     [
-        "/nothing", "/link-out", "/folder-out/outside.txt", "/../outside.txt", "/%2e%2e/outside.txt",
+        "/nothing", "/link-out", "/subdir-out/outside.txt", "/../outside.txt", "/%2e%2e/outside.txt",
         "/..%2foutside.txt", "/docs/../../outside.txt", "/docs/%2e%2e/%2e%2e/outside.txt", "//etc/passwd",
-        "/%2fetc/passwd", "/.env", "/.git/config", "/%2eenv", "/style.css/", "/folder-without-index/",
-        "/folder-without-index", "/pipe", "/loop", "/docs%00", "/..\\outside.txt", "/" + "a" * 5000,
+        "/%2fetc/passwd", "/.env", "/.git/config", "/%2eenv", "/style.css/", "/subdir-without-index/",
+        "/subdir-without-index", "/pipe", "/loop", "/docs%00", "/..\\outside.txt", "/" + "a" * 5000,
         "/style.css/x",
     ],
 )  # fmt: skip

@@ -141,7 +141,7 @@ async def test_a_request_reaches_the_module(start: Any) -> None:
     assert env["HTTP_X_A"] == "b"
     assert env["COLOUR"] == "green" and env["TASTE"] == "sour"
     assert env["COLLA_SERVICE"] == "garden"
-    assert "PATH" not in env and "HOME" not in env, "nothing of the computer's own environment"
+    assert "PATH" not in env and "HOME" not in env, "nothing of the host's own environment"
     assert await http_request(place, method="HEAD") == (200, b"")
 
 
