@@ -7,8 +7,8 @@ import typer
 from lab import chaos, membership, paper, presence, scale, volumes
 
 HELP = (
-    "Try colla in virtual time: random faults, the paper's validation, large groups, bad lines, "
-    "divided opinions."
+    "Run simulated experiments: random faults, the paper's validation, large groups, lossy links and "
+    "membership conflicts."
 )
 
 app = typer.Typer(

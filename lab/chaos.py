@@ -689,7 +689,7 @@ class ScenarioShrinker:
             ValueError: `outcome` is not a failure.
         """
         if not outcome.failed:
-            raise ValueError("only what fails can be reduced")
+            raise ValueError("only a failing scenario can be shrunk")
         self.scenario = scenario
         self.outcome = outcome
         self.runs = 0
@@ -833,10 +833,10 @@ async def chaos(
     context: CommandContext,
     options: ExperimentOptions,
     count: Annotated[
-        int, typer.Option("--count", min=1, help="How many seeds, beginning with --seed.")
+        int, typer.Option("--count", min=1, help="The number of seeds to run, starting at --seed.")
     ] = 200,
     out: Annotated[
-        Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and failures.")
+        Path, typer.Option("--out", file_okay=False, help="The directory for results, tables and failures.")
     ] = Path("colla-chaos"),
 ) -> None:
     """Run random fault scenarios and check that the group stays safe and converges afterward.
@@ -912,26 +912,31 @@ async def run_campaign(
         raise CollaError(
             "violated",
             f"{failed} of {len(results)} scenarios failed.",
-            f"Their stories are in {out / 'failures'}; {RUN_COMMAND} SEED.toml --seed SEED runs one again.",
+            f"Their logs are in {out / 'failures'}. To replay one, run: {RUN_COMMAND} SEED.toml --seed SEED",
         )
 
 
 async def run(
     context: CommandContext,
     file: Annotated[
-        Path | None, typer.Argument(help="A scenario. Without one, the random scenario of the seed.")
+        Path | None, typer.Argument(help="A scenario file. Default: the random scenario of the seed.")
     ] = None,
-    seed: Annotated[int, typer.Option("--seed", help="All randomness comes from it.")] = 1,
+    seed: Annotated[int, typer.Option("--seed", help="The seed for all randomness.")] = 1,
     election: Annotated[
-        ElectionKind | None, typer.Option("--election", help="This election, whatever the scenario says.")
+        ElectionKind | None, typer.Option("--election", help="Override the scenario's election algorithm.")
     ] = None,
     save: Annotated[
-        Path | None, typer.Option("--save", help="Write the scenario there, as TOML, instead of running it.")
+        Path | None,
+        typer.Option("--save", help="Write the scenario to this TOML file instead of running it."),
     ] = None,
     shrink: Annotated[
         Path | None,
         typer.Option(
-            "--shrink", help="If it fails, reduce it to a small one that fails alike; write that there."
+            "--shrink",
+            help=(
+                "If the scenario fails, shrink it to a small one with the same failure and write it "
+                "to this file."
+            ),
         ),
     ] = None,
 ) -> None:
@@ -951,15 +956,15 @@ async def run(
         _write_scenario_file(context, scenario, save)
         return
     scenario_run = ScenarioRun(scenario, seed, replay_command)
-    with context.out.show_progress("The scenario is played …"):
+    with context.out.show_progress("Running the scenario …"):
         outcome = await asyncio.to_thread(execute_run, scenario_run)
     if shrink is not None and outcome.failed:
         await _shrink(context, scenario, outcome, shrink)
     _print_result(context, outcome, scenario_run.context.log)
     if shrink is not None and not outcome.failed:
-        context.out.note("There is nothing to reduce: it did not fail.")
+        context.out.note("There is nothing to shrink: the scenario did not fail.")
     if outcome.failed:
-        hint = "" if shrink is not None else "--shrink FILE reduces the scenario."
+        hint = "" if shrink is not None else "Use --shrink FILE to minimize the scenario."
         raise CollaError("violated", f"The scenario failed: {outcome.reason}", hint)
 
 
@@ -972,34 +977,33 @@ def _print_result(context: CommandContext, outcome: ScenarioResult, log: list[st
         for line in log:
             context.out.print_text(line)
         context.out.print_text(
-            f"Consistent {outcome.consistent_s:.2f} s after the faults ended, and it stayed so. "
-            f"{outcome.virtual_s:.0f} virtual seconds, {outcome.messages} messages, {outcome.steps} "
-            "steps checked, "
-            f"{outcome.writes} acknowledged writes kept. Trace {outcome.trace[:16]}."
+            f"Consistent {outcome.consistent_s:.2f} s after the faults ended, and stayed consistent. "
+            f"{outcome.virtual_s:.0f} virtual seconds, {outcome.messages} messages, {outcome.steps} steps "
+            f"checked, {outcome.writes} acknowledged writes preserved. Trace {outcome.trace[:16]}."
         )
 
 
 async def _shrink(context: CommandContext, scenario: Scenario, outcome: ScenarioResult, target: Path) -> None:
-    with context.out.show_progress("It failed; it is being reduced …") as progress_line:
+    with context.out.show_progress("The scenario failed; shrinking it …") as progress_line:
 
         def report_progress(runs: int, smallest: Scenario) -> None:
             progress_line.update(
-                f"Reducing: {len(smallest.actions)} acts, {smallest.nodes} computers after {runs} runs …"
+                f"Shrinking: {len(smallest.actions)} actions, {smallest.nodes} nodes after {runs} runs …"
             )
 
         shrinker = ScenarioShrinker(scenario, outcome, progress=report_progress)
         await asyncio.to_thread(shrinker.run)
     _write_scenario_file(context, shrinker.scenario, target)
     context.out.note(
-        f"{len(shrinker.scenario.actions)} of {len(scenario.actions)} acts are left after "
-        f"{shrinker.runs} runs. "
-        f"It fails with: {RUN_COMMAND} {target} --seed {shrinker.outcome.seed}"
+        f"{len(shrinker.scenario.actions)} of {len(scenario.actions)} actions are left after "
+        f"{shrinker.runs} runs. To reproduce the failure, run: {RUN_COMMAND} {target} --seed "
+        f"{shrinker.outcome.seed}"
     )
 
 
 def _write_scenario_file(context: CommandContext, scenario: Scenario, target: Path) -> None:
     target.write_text(format_scenario(scenario), encoding="utf-8")
-    context.out.note(f"Written: {target}")
+    context.out.note(f"Wrote {target}")
 
 
 def register_commands(app: typer.Typer) -> None:

@@ -167,8 +167,8 @@ class ResultFile(Generic[R]):
         except msgspec.DecodeError as error:
             raise CollaError(
                 "results_unreadable",
-                f"{path} is not a file of results of this experiment: {error}.",
-                "Name another file, or remove this one.",
+                f"{path} is not a result file of this experiment: {error}.",
+                "Choose another file, or remove this one.",
             ) from error
         return len(whole)
 
@@ -203,7 +203,7 @@ def _check_header(path: Path, found: ResultFileHeader, wanted: ResultFileHeader)
         raise CollaError(
             "results_differ",
             f"{path} holds results of another experiment: {'; '.join(differences)}.",
-            "Name another folder, remove the file, or use the parameters and the program that made it.",
+            "Choose another directory, remove the file, or use the parameters and the code that created it.",
         )
 
 
@@ -294,15 +294,14 @@ def _iter_results(
             except BrokenProcessPool as error:
                 raise CollaError(
                     "case_failed",
-                    f"A process that ran cases died, perhaps for lack of memory (case {case.key} "
-                    "or near it).",
-                    "The results so far are kept; go on with fewer --processes.",
+                    f"A worker process died, possibly for lack of memory (at or near case {case.key}).",
+                    "The results so far are saved; continue with fewer --processes.",
                 ) from error
             except Exception as error:
                 raise CollaError(
                     "case_failed",
                     f"Case {case.key} failed: {type(error).__name__}: {error}",
-                    "The results so far are kept; this is a fault in colla or in the case.",
+                    "The results so far are saved; this is a bug in colla or in the case.",
                 ) from error
 
 
@@ -352,7 +351,7 @@ class ExperimentOptions:
     """The command-line options that all experiments share."""
 
     seed: Annotated[
-        int, typer.Option("--seed", help="All randomness comes from it.", rich_help_panel=HELP_PANEL)
+        int, typer.Option("--seed", help="The seed for all randomness.", rich_help_panel=HELP_PANEL)
     ] = 1
     processes: Annotated[
         int | None,
@@ -360,7 +359,7 @@ class ExperimentOptions:
             "--processes",
             "-j",
             min=1,
-            help="How many at a time. Default: all cores.",
+            help="The number of parallel processes. Default: one per core.",
             rich_help_panel=HELP_PANEL,
         ),
     ] = None
@@ -370,12 +369,12 @@ class ExperimentOptions:
             "--budget",
             parser=_parse_seconds,
             metavar="TIME",
-            help="Begin nothing more after so long, as 10m. Calling again goes on.",
+            help="Start no new case after this time, such as 10m. Run the command again to resume.",
             rich_help_panel=HELP_PANEL,
         ),
     ] = None
     fresh: Annotated[
-        bool, typer.Option("--fresh", help="Forget the results of earlier runs.", rich_help_panel=HELP_PANEL)
+        bool, typer.Option("--fresh", help="Discard the results of earlier runs.", rich_help_panel=HELP_PANEL)
     ] = False
 
 
@@ -420,11 +419,12 @@ async def run_experiment(
         except asyncio.CancelledError:
             stopped.set()
             remaining = (await running).missing
-            context.out.note(f"Broken off; {remaining} left. The same command goes on where it stopped.")
+            context.out.note(f"Interrupted; {remaining} left. Run the same command to resume.")
             raise
     if outcome.missing:
         context.out.warn(
-            f"the budget is used up: {outcome.missing} of {len(cases)} are left; call again to go on"
+            f"the time budget is used up: {outcome.missing} of {len(cases)} are left; run the command "
+            "again to resume"
         )
     return outcome
 

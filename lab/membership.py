@@ -318,7 +318,7 @@ class MembershipWorld:
         joiner.core.record_set.receive([record.signed for record in proofs])
         joiner.refresh()
         if not byzantine and not joiner.is_member:
-            self.problems.append(f"{joiner.name} was let in and cannot prove it")
+            self.problems.append(f"{joiner.name} was admitted but cannot prove it")
         self.nodes.append(joiner)
 
     def administer(self, actor: MembershipNode, byzantine: bool) -> None:
@@ -359,7 +359,7 @@ class MembershipWorld:
         if not byzantine and isinstance(body, MemberRemovalBody | NodeRemovalBody):
             self.record_removal(actor, record, body)
         if not byzantine and record.digest not in actor.membership.valid_actions():
-            self.problems.append(f"{actor.name} was allowed to write {kind} and holds it for void itself")
+            self.problems.append(f"{actor.name} was allowed to write {kind} but considers it void itself")
 
     def record_removal(
         self, actor: MembershipNode, record: Record, body: MemberRemovalBody | NodeRemovalBody
@@ -425,7 +425,7 @@ class MembershipWorld:
                 self.synchronize(one, other, force=True)
             if len({one.core.record_set.fingerprint(TOPICS) for one in self.nodes}) == 1:
                 return
-        self.problems.append("the nodes do not come to hold the same records")
+        self.problems.append("the nodes' records do not converge")
 
 
 # -- invariants ----------------------------------------------------------------------------------------------
@@ -535,7 +535,7 @@ def _check_views_agree(
         newcomer.refresh()
         views[f"order {number}"] = get_membership_view(newcomer, everything)
     differing = [name for name, view in views.items() if view != views["n0"]]
-    return [f"who belongs differs at {', '.join(differing)}"] if differing else []
+    return [f"the membership differs at {', '.join(differing)}"] if differing else []
 
 
 def _get_verdicts_by_digest(resolver: MembershipResolver) -> dict[bytes, bool | None]:
@@ -548,13 +548,13 @@ def _check_order_independence(world: MembershipWorld, resolver: MembershipResolv
     again = MembershipResolver(mixed)
     again.decide_all()
     same = _get_verdicts_by_digest(again) == _get_verdicts_by_digest(resolver)
-    return [] if same else ["the verdicts depend on the order of the work"]
+    return [] if same else ["the result depends on the processing order"]
 
 
 def _check_reference_agrees(resolver: MembershipResolver) -> list[str]:
     other = compute_verdicts(resolver.facts)
     return [
-        f"the twin judges {one.hex()[:8]} to be {other[one]}"
+        f"the reference resolver considers {one.hex()[:8]} to be {other[one]}"
         for one, verdict in _get_verdicts_by_digest(resolver).items()
         if verdict != other[one]
     ]
@@ -595,7 +595,7 @@ def _check_honest_cutoffs(world: MembershipWorld, resolver: MembershipResolver) 
         for log, number in held.items():
             if resolver.seen_positions[index].get(log, 0) != max(number, learned.get(log, 0)):
                 problems.append(
-                    f"an act ends a log at {resolver.seen_positions[index].get(log, 0)}, not at {number}"
+                    f"an action ends a log at {resolver.seen_positions[index].get(log, 0)}, not at {number}"
                 )
     return problems
 
@@ -621,7 +621,7 @@ def _check_cutoffs_enforced(
         beyond = bool(by_digest.get(record.digest)) and record.number > allowed
         if fact is not None and beyond and not _is_own_departure_or_founding(fact, membership):
             problems.append(f"number {record.number} of a log that ended at {allowed} is valid")
-    problems += ["a removed computer belongs" for node in cutoffs if membership.node(node) is not None]
+    problems += ["a removed node is still a member" for node in cutoffs if membership.node(node) is not None]
     return problems
 
 
@@ -646,15 +646,15 @@ def _check_join_token_uses(membership: Membership) -> list[str]:
     for author, _, standing in membership.join_tokens():
         here = [node for node in standing.admitted if membership.node(node) is not None]
         if membership.node(author) is not None and len(here) > standing.uses:
-            problems.append(f"a ticket for {standing.uses} has {len(here)} holders")
+            problems.append(f"a join token for {standing.uses} uses has {len(here)} holders")
     return problems
 
 
 async def membership(
     context: CommandContext,
     options: ExperimentOptions,
-    count: Annotated[int, typer.Option("--count", min=1, help="How many worlds.")] = 1000,
-    out: Annotated[Path, typer.Option("--out", file_okay=False, help="The folder for results.")] = Path(
+    count: Annotated[int, typer.Option("--count", min=1, help="The number of simulated groups.")] = 1000,
+    out: Annotated[Path, typer.Option("--out", file_okay=False, help="The directory for results.")] = Path(
         "colla-membership"
     ),
 ) -> None:
@@ -684,11 +684,13 @@ async def membership(
     problems = [(result.seed, problem) for result in found for problem in result.problems]
     tables = {
         "worlds": ResultTable("Worlds", ("worlds", *columns), ((len(found), *sums),)),
-        "problems": ResultTable("Broken promises", ("seed", "what"), tuple(problems)),
+        "problems": ResultTable("Invariant violations", ("seed", "what"), tuple(problems)),
     }
     print_tables(context, tables)
     if problems:
-        raise CollaError("violated", f"{len(dict(problems))} of {len(found)} worlds have a broken promise.")
+        raise CollaError(
+            "violated", f"{len(dict(problems))} of {len(found)} simulated groups violate an invariant."
+        )
 
 
 def register_commands(app: typer.Typer) -> None:

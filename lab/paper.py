@@ -97,7 +97,7 @@ TARGETS = {1: 0.95, 2: 0.995}
 """The targets for the lower confidence bound of the proportion of consistent runs, by iteration."""
 MESSAGE_BUDGET_FACTOR = 2.0
 """The `paper` profile may send at most this many times the messages of the `plain` profile."""
-CONDITIONS = {"a": "catalogues", "b": "masters", "c": "replicas", "d": "locations"}
+CONDITIONS = {"a": "catalogs", "b": "masters", "c": "replicas", "d": "locations"}
 NAME_COLUMNS = ("profile", "election", "setting", "computers")
 HIDDEN_TABLES = ("runs",)
 """The tables that are written to files but are too long to print."""
@@ -209,13 +209,13 @@ def _make_presence_config(presence: PresenceConfig, iteration_s: float) -> Prese
 
 
 def _make_probability_option(name: str, text: str) -> object:
-    panel = "Activity (probabilities per tick and computer)"
+    panel = "Activity (probabilities per tick and node)"
     return typer.Option(name, min=0.0, max=1.0, help=text, rich_help_panel=panel)
 
 
 def _make_seconds_option(name: str, text: str) -> object:
     return typer.Option(
-        name, min=1.0, help=text, rich_help_panel="Activity (probabilities per tick and computer)"
+        name, min=1.0, help=text, rich_help_panel="Activity (probabilities per tick and node)"
     )
 
 
@@ -227,20 +227,32 @@ class PaperActivity:
     paper's research group published later. The others are our own choice.
     """
 
-    tick_s: Annotated[float, _make_seconds_option("--tick", "Seconds of a tick, and of an iteration.")] = 20.0
-    active_s: Annotated[float, _make_seconds_option("--active", "Seconds of phase 1, with activity.")] = 360.0
-    quiet_s: Annotated[float, _make_seconds_option("--quiet", "Seconds of phase 2, without.")] = 180.0
-    disconnect: Annotated[float, _make_probability_option("--disconnect", "A computer disconnects.")] = 0.05
-    reconnect: Annotated[float, _make_probability_option("--reconnect", "A disconnected one returns.")] = 0.2
+    tick_s: Annotated[
+        float, _make_seconds_option("--tick", "The length of a tick and of an iteration, in seconds.")
+    ] = 20.0
+    active_s: Annotated[
+        float, _make_seconds_option("--active", "The length of phase 1 (with activity), in seconds.")
+    ] = 360.0
+    quiet_s: Annotated[
+        float, _make_seconds_option("--quiet", "The length of phase 2 (without activity), in seconds.")
+    ] = 180.0
+    disconnect: Annotated[float, _make_probability_option("--disconnect", "A node disconnects.")] = 0.05
+    reconnect: Annotated[
+        float, _make_probability_option("--reconnect", "A disconnected node reconnects.")
+    ] = 0.2
     create: Annotated[float, _make_probability_option("--create", "Its member creates a service.")] = 0.25
-    delete: Annotated[float, _make_probability_option("--delete", "Its member eliminates one.")] = 0.1
-    activate: Annotated[float, _make_probability_option("--activate", "Its member activates one.")] = 0.1
-    deactivate: Annotated[float, _make_probability_option("--deactivate", "Its member deactivates one.")] = (
-        0.05
+    delete: Annotated[float, _make_probability_option("--delete", "Its member removes a service.")] = 0.1
+    activate: Annotated[float, _make_probability_option("--activate", "Its member activates a service.")] = (
+        0.1
     )
-    use: Annotated[float, _make_probability_option("--use", "Its member uses one more.")] = 0.25
+    deactivate: Annotated[
+        float, _make_probability_option("--deactivate", "Its member deactivates a service.")
+    ] = 0.05
+    use: Annotated[float, _make_probability_option("--use", "Its member starts using another service.")] = (
+        0.25
+    )
     failing: Annotated[
-        float, _make_probability_option("--failing", "Of those that disconnect, who fails.")
+        float, _make_probability_option("--failing", "The fraction of disconnections that are crashes.")
     ] = 0.5
 
 
@@ -591,24 +603,31 @@ class PaperPlan:
 
     profile: Annotated[
         list[PaperProfile] | None,
-        typer.Option("--profile", help="Only these: paper, plain (as published), product (what ships)."),
+        typer.Option(
+            "--profile", help="Run only these profiles: paper, plain (as published), product (as shipped)."
+        ),
     ] = None
-    plain: Annotated[bool, typer.Option("--plain", help="Only the mechanisms as published.")] = False
-    election: Annotated[list[ElectionKind] | None, typer.Option("--election", help="Only this election.")] = (
-        None
-    )
+    plain: Annotated[bool, typer.Option("--plain", help="Run only the mechanisms as published.")] = False
+    election: Annotated[
+        list[ElectionKind] | None, typer.Option("--election", help="Run only this election algorithm.")
+    ] = None
     setting: Annotated[
-        list[PaperSetting] | None, typer.Option("--setting", help="Only these: usual, return, heal, losses.")
+        list[PaperSetting] | None,
+        typer.Option("--setting", help="Run only these settings: usual, return, heal, losses."),
     ] = None
     nodes: Annotated[
         list[int] | None,
-        typer.Option("--nodes", min=2, help="Only these sizes. Default: 20, 5, 10, 50, 100."),
+        typer.Option("--nodes", min=2, help="Run only these group sizes. Default: 20, 5, 10, 50, 100."),
     ] = None
     runs: Annotated[
         int | None,
-        typer.Option("--runs", min=1, help="So many of each. Default: 1300 at 20 computers, else 200."),
+        typer.Option(
+            "--runs",
+            min=1,
+            help="The number of runs of each case. Default: 1300 with 20 nodes, otherwise 200.",
+        ),
     ] = None
-    full: Annotated[bool, typer.Option("--full", help="10,000 runs at 20 computers.")] = False
+    full: Annotated[bool, typer.Option("--full", help="Do 10,000 runs with 20 nodes.")] = False
 
     def make_cases(self, seed: int, activity: PaperActivity = PaperActivity()) -> list[PaperCase]:
         """Return the selected cases, most important first.
@@ -722,7 +741,11 @@ def make_convergence_table(groups: Sequence[ResultSeries]) -> ResultTable:
     )
     rows.append(("the paper", "both", PaperSetting.USUAL.value, None, None, None, None, *papers, None))
     columns = (*NAME_COLUMNS, "runs", "at the start", "counted", *shown, "never")
-    return ResultTable("Consistent after so many iterations, with 95 % intervals", columns, tuple(rows))
+    return ResultTable(
+        "Share of runs that are consistent after N iterations, with 95% confidence intervals",
+        columns,
+        tuple(rows),
+    )
 
 
 def make_last_condition_table(groups: Sequence[ResultSeries]) -> ResultTable:
@@ -742,7 +765,7 @@ def make_last_condition_table(groups: Sequence[ResultSeries]) -> ResultTable:
             (*group.row_label, len(counted), *(format_percent(part) if counted else None for part in shares))
         )
     columns = (*NAME_COLUMNS, "counted", *(f"({kind}) {text}" for kind, text in CONDITIONS.items()))
-    return ResultTable("What came last (several may have come together)", columns, tuple(rows))
+    return ResultTable("The last condition to be met (several may be met together)", columns, tuple(rows))
 
 
 def _get_baseline_messages(groups: Sequence[ResultSeries]) -> dict[tuple[ElectionKind, int], float]:
@@ -773,7 +796,7 @@ def make_messages_table(groups: Sequence[ResultSeries]) -> ResultTable:
             )
         )
     columns = (*NAME_COLUMNS, "messages", "bytes", "times plain", "active services")
-    return ResultTable("Per connected computer and iteration, in phase 2", columns, tuple(rows))
+    return ResultTable("Per connected node and iteration, in phase 2", columns, tuple(rows))
 
 
 def make_product_table(groups: Sequence[ResultSeries]) -> ResultTable:
@@ -803,7 +826,7 @@ def make_product_table(groups: Sequence[ResultSeries]) -> ResultTable:
         "longest (s)",
         "never",
     )
-    return ResultTable("What ships: seconds until consistent", columns, tuple(rows))
+    return ResultTable("Product profile: seconds until consistent", columns, tuple(rows))
 
 
 def make_targets_table(groups: Sequence[ResultSeries]) -> ResultTable:
@@ -889,10 +912,10 @@ def draw_figure(path: Path, groups: Sequence[ResultSeries]) -> None:
             label="the paper",
             zorder=5,
         )
-        left.set(xlabel="iterations", ylabel="share of runs consistent for good", ylim=(0.0, 1.03))
+        left.set(xlabel="iterations", ylabel="share of runs that stay consistent", ylim=(0.0, 1.03))
         left.set_xticks(range(1, ITERATIONS_DRAWN + 1))
         left.legend(loc="lower right")
-        right.set(xlabel="computers", ylabel="consistent after one iteration", ylim=(0.0, 1.03))
+        right.set(xlabel="nodes", ylabel="consistent after one iteration", ylim=(0.0, 1.03))
         kinds = dict.fromkeys((group.profile, group.election) for group in usual)
         for number, (profile, election) in enumerate(kinds):
             of_kind = [g for g in usual if (g.profile, g.election) == (profile, election)]
@@ -914,7 +937,7 @@ def _select_main_series(groups: Sequence[ResultSeries]) -> list[ResultSeries]:
 def _draw_curve(axes: Any, group: ResultSeries, color: str) -> None:
     numbers = range(1, ITERATIONS_DRAWN + 1)
     shares = [group.converged_within(number) for number in numbers]
-    label = f"{group.profile}, {group.election}, {group.nodes} computers"
+    label = f"{group.profile}, {group.election}, {group.nodes} nodes"
     axes.plot(
         numbers, [s.value for s in shares], LINE_STYLES[group.profile], marker="o", color=color, label=label
     )
@@ -943,7 +966,7 @@ async def paper(
     plan: PaperPlan,
     activity: PaperActivity,
     out: Annotated[
-        Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and the figure.")
+        Path, typer.Option("--out", file_okay=False, help="The directory for results, tables and the figure.")
     ] = Path("colla-paper"),
 ) -> None:
     """Reproduce the paper's validation: how many iterations a group needs to converge after heavy activity.
@@ -968,7 +991,7 @@ async def paper(
     write_markdown(out / "tables.md", shown.values())
     draw_figure(out / "consistent", group_results(outcome.results))
     print_tables(context, shown)
-    context.out.note(f"Tables, figure and all runs are in {out}.")
+    context.out.note(f"The tables, the figure and all runs are in {out}.")
 
 
 def register_commands(app: typer.Typer) -> None:

@@ -99,11 +99,13 @@ def _run_stalls(group: SimGroup) -> tuple[float, ...]:
 async def presence(
     context: CommandContext,
     options: ExperimentOptions,
-    crashes: Annotated[int, typer.Option("--crashes", min=0, help="How many plugs to pull.")] = 200,
+    crashes: Annotated[
+        int, typer.Option("--crashes", min=0, help="The number of crashes to simulate.")
+    ] = 200,
     hours: Annotated[
-        int, typer.Option("--hours", min=0, help="How many node-hours in which nobody stops.")
+        int, typer.Option("--hours", min=0, help="The number of node-hours to simulate without crashes.")
     ] = 10,
-    out: Annotated[Path, typer.Option("--out", file_okay=False, help="The folder for results.")] = Path(
+    out: Annotated[Path, typer.Option("--out", file_okay=False, help="The directory for results.")] = Path(
         "colla-presence"
     ),
 ) -> None:
@@ -139,10 +141,12 @@ async def presence(
         false_absences,
     )
     columns = ("crashes", "known to all after s, mean", "p50", "p99", "longest", "too late")
-    table = ResultTable("Presence on bad lines", (*columns, "hours with stalls", "false absences"), (row,))
+    table = ResultTable(
+        "Presence on lossy links", (*columns, "hours with stalls", "false offline reports"), (row,)
+    )
     print_tables(context, {"presence": table})
     if false_absences:
-        raise CollaError("violated", f"{false_absences} times somebody who ran was called absent.")
+        raise CollaError("violated", f"A running node was declared offline {false_absences} times.")
 
 
 def register_commands(app: typer.Typer) -> None:

@@ -80,7 +80,7 @@ def estimate_proportion(count: int, total: int, confidence: float = CONFIDENCE) 
         ValueError: `count` is not between 0 and `total`.
     """
     if not 0 <= count <= total:
-        raise ValueError(f"{count} of {total} is no share")
+        raise ValueError(f"{count} of {total} is not a valid proportion")
     tail = (1 - confidence) / 2
     low = 0.0 if count == 0 else _beta_quantile(tail, count, total - count + 1)
     high = 1.0 if count == total else _beta_quantile(1 - tail, count + 1, total - count)

@@ -188,7 +188,7 @@ def start_and_discover(group: SimGroup) -> None:
             waiting.pop()
         return not waiting
 
-    group.run_until(all_discovered, DISCOVERY_TIMEOUT_S, "everybody knows of everybody")
+    group.run_until(all_discovered, DISCOVERY_TIMEOUT_S, "every node has discovered all others")
 
 
 def _run_changes(group: SimGroup, changes: list[float]) -> None:
@@ -298,12 +298,12 @@ def make_cost_table(costs: Sequence[ScaleResult]) -> ResultTable:
         "election",
         "nodes",
         *(name for name, _ in TRAFFIC_METRICS),
-        "messages to meet",
-        "KiB to meet",
+        "discovery messages",
+        "discovery KiB",
     )
     title = (
-        f"Cost: sent per node, in one iteration of {ITERATION_S:g} s; to meet: all that it takes "
-        "after a power cut"
+        f"Cost: traffic sent per node in one iteration of {ITERATION_S:g} s; discovery: the total after a "
+        "power failure"
     )
     return ResultTable(title, columns, tuple(rows))
 
@@ -331,20 +331,18 @@ def make_speed_table(costs: Sequence[ScaleResult]) -> ResultTable:
     columns = (
         "election",
         "nodes",
-        "all met, s",
-        "change at all, median s",
-        "change at all, longest s",
-        "crash noticed, mean s",
+        "discovery, s",
+        "change propagated, median s",
+        "change propagated, longest s",
+        "crash detected, mean s",
         "crash known to all, longest s",
-        "false absences",
+        "false offline reports",
         "node-hours",
         "simulation, MiB",
-        "processor, s",
+        "CPU, s",
         "× real time",
     )
-    return ResultTable(
-        "Speed: how soon news is everywhere, and what the simulation took", columns, tuple(rows)
-    )
+    return ResultTable("Speed: propagation times, and the cost of the simulation", columns, tuple(rows))
 
 
 def make_growth_table(costs: Sequence[ScaleResult]) -> ResultTable:
@@ -354,13 +352,13 @@ def make_growth_table(costs: Sequence[ScaleResult]) -> ResultTable:
     rows: list[tuple[TableCell, ...]] = []
     for election in dict.fromkeys(cost.election for cost in costs):
         series = sorted((cost for cost in costs if cost.election == election), key=lambda cost: cost.nodes)
-        for name, value in (*TRAFFIC_METRICS, ("messages to meet", lambda cost: cost.discovery.messages)):
+        for name, value in (*TRAFFIC_METRICS, ("discovery messages", lambda cost: cost.discovery.messages)):
             exponent, predict = fit_power_law([(cost.nodes, value(cost)) for cost in series[-FITTED_SIZES:]])
             rows.append((election, name, exponent, *(predict(nodes) for nodes in EXTRAPOLATED_SIZES)))
     columns = (
         "election",
         "per node and iteration",
-        "grows as nodes to the power",
+        "growth exponent",
         *map(str, EXTRAPOLATED_SIZES),
     )
     return ResultTable(
@@ -407,7 +405,7 @@ def draw_figure(path: Path, costs: Sequence[ScaleResult]) -> None:
             (("idle", lambda c: c.idle.bytes / 1024), ("active", lambda c: c.active.bytes / 1024)),
         ),
         (
-            "seconds until all know",
+            "seconds until all nodes know",
             (
                 ("of a change", lambda c: quantile(c.changes_s, 0.5)),
                 ("of a crash", lambda c: quantile(c.all_known_s, 1.0)),
@@ -417,7 +415,7 @@ def draw_figure(path: Path, costs: Sequence[ScaleResult]) -> None:
             "the simulation itself",
             (
                 ("MiB of memory", lambda c: c.memory_bytes / 2**20),
-                ("seconds of a processor", lambda c: c.cpu_s),
+                ("CPU seconds", lambda c: c.cpu_s),
             ),
         ),
     )
@@ -450,13 +448,13 @@ async def scale(
     options: ExperimentOptions,
     nodes: Annotated[
         list[int] | None,
-        typer.Option("--nodes", "-n", min=2, help="A size; may be given several times. Default: 10 to 1000."),
+        typer.Option("--nodes", "-n", min=2, help="A group size; can be repeated. Default: 10 to 1000."),
     ] = None,
     election: Annotated[
-        list[ElectionKind] | None, typer.Option("--election", help="Only this election.")
+        list[ElectionKind] | None, typer.Option("--election", help="Run only this election algorithm.")
     ] = None,
     out: Annotated[
-        Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and the figure.")
+        Path, typer.Option("--out", file_okay=False, help="The directory for results, tables and the figure.")
     ] = Path("colla-scale"),
 ) -> None:
     """Measure traffic, propagation time and simulator cost for groups of increasing size.
@@ -480,7 +478,7 @@ async def scale(
     draw_figure(out / "scale", costs)
     print_tables(context, result_tables)
     context.out.note(
-        f"Written to {out}: tables as CSV and Markdown, everything as JSON, the figure as PNG and SVG."
+        f"Wrote to {out}: tables as CSV and Markdown, all data as JSON, and the figure as PNG and SVG."
     )
 
 

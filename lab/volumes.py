@@ -355,7 +355,7 @@ def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
             (name, len(matching), sum(one.virtual_s for one in matching) / 3600.0, *counts, *recovery_s)
         )
     columns = ("writes", "seeds", "virtual hours", "steps", "notes", "primary_ballots", "branches", "alarms")
-    return ResultTable("Data", (*columns, "peace after s, p50", "p99", "max"), tuple(rows))
+    return ResultTable("Data", (*columns, "consistent after s, p50", "p99", "max"), tuple(rows))
 
 
 # -- failover time -------------------------------------------------------------------------------------------
@@ -407,18 +407,20 @@ def measure_failover_s(case: FailoverCase) -> float:
             for one in group.get_up_hosts()
         )
 
-    took_s = group.run_until(is_available, 60.0, "the service answers again")
+    took_s = group.run_until(is_available, 60.0, "the service responds again")
     if clients.excused_notes:
-        group.fail("a confirmed note was on the writer's disk only")
+        group.fail("an acknowledged note was only on the primary's disk")
     return took_s
 
 
 # -- commands ------------------------------------------------------------------------------------------------
 
 OutOption = Annotated[
-    Path, typer.Option("--out", file_okay=False, help="The folder for results and failures.")
+    Path, typer.Option("--out", file_okay=False, help="The directory for results and failures.")
 ]
-CountOption = Annotated[int, typer.Option("--count", min=1, help="How many seeds, beginning with --seed.")]
+CountOption = Annotated[
+    int, typer.Option("--count", min=1, help="The number of seeds to run, starting at --seed.")
+]
 
 
 async def volumes(

@@ -199,13 +199,15 @@ class SafetyChecker(HostObserver):
         obeyed = self._get_ledger(host).obeyed
         highest = obeyed.get(service, NO_BALLOT)
         if ballot < highest:
-            text = f"{host.name} obeys a {label} of {ballot} after {highest}"
+            text = f"{host.name} obeys the {label} of {ballot} after {highest}"
             self._raise_violation(text, host, self.group.get_host(ballot.node))
         obeyed[service] = ballot
         if self._read_stored_ballot(host, OBEYED_BALLOT_PREFIX, service) < ballot and not _is_service_removed(
             host, service
         ):
-            self._raise_violation(f"{host.name} obeys a {label} of {ballot}, which is not on its disk", host)
+            self._raise_violation(
+                f"{host.name} obeys the {label} of {ballot}, which is not on its disk", host
+            )
 
     def _check_master_ballot(
         self, host: SimHost, ledger: HostLedger, service: ServiceId, ballot: Ballot
@@ -213,9 +215,11 @@ class SafetyChecker(HostObserver):
         if self._read_stored_ballot(
             host, CLAIMED_BALLOT_PREFIX, service
         ) < ballot and not _is_service_removed(host, service):
-            self._raise_violation(f"{host.name} rules by {ballot}, which is not on its disk", host)
+            self._raise_violation(f"{host.name} acts as master with {ballot}, which is not on its disk", host)
         if ledger.claimed.get(service, NO_BALLOT) < ballot:
-            self._raise_violation(f"{host.name} rules by {ballot}, which it claimed in an earlier life", host)
+            self._raise_violation(
+                f"{host.name} acts as master with {ballot}, which it claimed before a restart", host
+            )
 
     def _read_stored_ballot(self, host: SimHost, prefix: str, service: ServiceId) -> Ballot:
         entry = host.disk.read_entry(prefix + service.hex())
@@ -254,12 +258,12 @@ class SafetyChecker(HostObserver):
     def _check_launch_allowed(self, host: SimHost, effect: LaunchReplica) -> None:
         core, specification = host.core, effect.specification
         if core.catalog.is_removed(effect.service):
-            text = f"{host.name} launches {specification.name}, which it knows to be eliminated"
+            text = f"{host.name} launches {specification.name}, which it knows to be removed"
             self._raise_violation(text, host)
         owner = core.membership.owner_of(host.node)
         reason = get_refusal_reason(core.contribution, owner, specification, self.group, accepted=True)
         if reason:
-            self._raise_violation(f"{host.name} launches {specification.name} though {reason}", host)
+            self._raise_violation(f"{host.name} launches {specification.name} although {reason}", host)
 
     def _check_single_replica(self, host: SimHost, effect: LaunchReplica) -> None:
         others = [
@@ -287,9 +291,7 @@ class SafetyChecker(HostObserver):
             )
         for service in ledger.removed:
             if catalog.service(service) is not None or not catalog.is_removed(service):
-                self._raise_violation(
-                    f"{host.name} has {service.hex()[:10]} again, which was eliminated", host
-                )
+                self._raise_violation(f"{host.name} has {service.hex()[:10]} again, which was removed", host)
         for service in self.group.services:
             # A removal counts only once it is flushed, because a crash could undo it until then.
             if service not in ledger.removed and catalog.is_removed(service) and _is_flushed(host, service):
@@ -307,7 +309,7 @@ class SafetyChecker(HostObserver):
                 forged = [one for one in held if one.digest not in self._records.get(log, {})]
                 if forged and forged[0].log.node in self._get_authors():
                     text = f"{host.name} holds record {forged[0].number} of {forged[0].log.topic}"
-                    self._raise_violation(f"{text}, which its author never wrote down", host)
+                    self._raise_violation(f"{text}, which its author never persisted", host)
                 frontier = names.get(log_name(held[0].log), 0)
                 retention_count = _get_retention_count(topic, host.config)
                 existing = list(self._records.get(log, {}).values())
@@ -463,22 +465,22 @@ def get_refusal_reason(
     if contribution.draining and not accepted:
         return "it is draining"
     if not contribution.has_agent(AgentKind.EXECUTOR):
-        return "it carries no executor"
+        return "it has no executor"
     if specification.environment not in contribution.environments:
-        return "it does not give the environment"
+        return "it does not contribute the environment"
     if contribution.own_only and specification.owner != owner:
         return "it runs only its owner's services"
     allowed = (specification.owner.hex(), names.get(specification.owner, ""))
     if contribution.allowed_members and specification.owner.hex() not in contribution.allowed_members:
-        return "it does not run this member's services"
+        return "it does not allow this member's services"
     if any(member in contribution.denied_members for member in allowed):
-        return "it refuses this member's services"
+        return "it denies this member's services"
     if contribution.allowed_labels and not any(
         label in contribution.allowed_labels for label in specification.labels.items()
     ):
         return "it runs only services with other labels"
     if any(label in contribution.denied_labels for label in specification.labels.items()):
-        return "it refuses services with this label"
+        return "it denies services with this label"
     return ""
 
 
@@ -510,7 +512,7 @@ class ChurnMonitor(HostObserver):
         for label, done, limit in (
             ("launches", self.launches, launches),
             ("takeovers", self.takeovers, takeovers),
-            ("false absences", self.false_absences, false_absences),
+            ("false offline reports", self.false_absences, false_absences),
         ):
             if len(done) > limit:
                 self.group.fail(f"no restraint: {len(done)} {label}, {limit} at most: " + "; ".join(done))

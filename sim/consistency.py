@@ -37,7 +37,7 @@ def find_inconsistencies(group: SimGroup) -> list[str]:
     """
     members = get_live_members(group)
     if not members:
-        return ["nobody is up"]
+        return ["no node is up"]
     found = _check_catalogs(members)
     return found or _check_services(group, members, members[0], query_master=False)
 
@@ -54,7 +54,7 @@ def find_failing_conditions(group: SimGroup, connected: Sequence[SimHost]) -> tu
     members = [host for host in connected if group.has_joined(host)]
     not_joined = [host.name for host in connected if host not in members]
     if not_joined or not members:
-        return "a", [f"(a) do not know that they belong: {', '.join(not_joined)}"]
+        return "a", [f"(a) these nodes do not know that they have joined: {', '.join(not_joined)}"]
     hosts_by_catalog: dict[bytes, list[SimHost]] = {}
     for host in members:
         hosts_by_catalog.setdefault(host.core.catalog.fingerprint(), []).append(host)
@@ -120,7 +120,9 @@ def _check_catalogs(members: list[SimHost]) -> list[str]:
         for host in members
         if (host.core.catalog.fingerprint(), host.core.catalog.services()) != first
     ]
-    return [f"(a) other catalogues than {members[0].name}: {', '.join(others)}"] if others else []
+    return (
+        [f"(a) service catalogs differ from that of {members[0].name}: {', '.join(others)}"] if others else []
+    )
 
 
 def _get_dispatchers(members: list[SimHost]) -> list[SimHost]:
@@ -131,7 +133,7 @@ def _check_masters(members: list[SimHost], service: Service) -> list[str]:
     dispatchers = _get_dispatchers(members)
     masters = [host for host in dispatchers if service.id in host.core.dispatcher.mastered_services()]
     if not service.active:
-        return [f"(b) {host.name} masters {service.name}, which is not active" for host in masters]
+        return [f"(b) {host.name} is the master of {service.name}, which is not active" for host in masters]
     if not dispatchers:
         return []
     if len(masters) != 1:
@@ -160,7 +162,7 @@ def _check_replicas(group: SimGroup, members: list[SimHost], service: Service) -
         return [f"(c) {host.name} runs {service.name}, which is not active" for host in running_hosts]
     allowed_hosts = get_willing_hosts(group, members, service)
     found = [
-        f"(c) {host.name} runs {service.name} against its owner's will"
+        f"(c) {host.name} runs {service.name} against its owner's policy"
         for host in running_hosts
         if host not in allowed_hosts
     ]
@@ -186,8 +188,8 @@ def _check_replicas(group: SimGroup, members: list[SimHost], service: Service) -
         wanted = len(healthy_hosts) if len(running_hosts) <= service.replicas else service.replicas
     if len(healthy_hosts) != wanted or (object_available and len(running_hosts) != len(healthy_hosts)):
         text = (
-            f"(c) {service.name}: {len(healthy_hosts)} sound of {len(running_hosts)} replicas, "
-            f"{wanted} wanted"
+            f"(c) {service.name}: {len(healthy_hosts)} healthy of {len(running_hosts)} replicas, "
+            f"{wanted} desired"
         )
         found.append(f"{text}, on {', '.join(host.name for host in running_hosts)}")
     return found
@@ -215,15 +217,15 @@ def _check_locations(members: list[SimHost], service: Service, *, query_master: 
         if query_master and not host.core.user.is_watching(service.id):
             continue
         if any(location.replica not in alive for location in handed_out):
-            found.append(f"(d) {host.name} hands out a location of {service.name} that is not live")
+            found.append(f"(d) {host.name} returns a stale location of {service.name}")
         if alive and not handed_out:
-            found.append(f"(d) {host.name} hands out no location of {service.name}")
+            found.append(f"(d) {host.name} returns no location of {service.name}")
     for master in _get_dispatchers(members) if query_master else ():
         answer = master.core.dispatcher.locations(service.id, master.clock.now())
         if answer is not None and (
             any(location.replica not in alive for location in answer) or (alive and not answer)
         ):
-            found.append(f"(d) the master of {service.name} hands out what is not live, or nothing")
+            found.append(f"(d) the master of {service.name} returns a stale location, or none")
     return found
 
 

@@ -130,7 +130,7 @@ class SimEnvironment:
                 done(ReplicaLaunched(effect.id, effect.replica))
                 return
         elif not has_object:
-            done(LaunchFailed(effect.id, effect.replica, "the object is not on this computer"))
+            done(LaunchFailed(effect.id, effect.replica, "the object is not on this node"))
             return
         else:
             secrets = {name: value.text for name, value in effect.secrets}
@@ -144,7 +144,7 @@ class SimEnvironment:
         self, effect: LaunchReplica, running: SimReplica, done: Callable[[CoreEvent], None]
     ) -> None:
         if self.replicas.get(effect.replica) is not running or running.stopping:
-            done(LaunchFailed(effect.id, effect.replica, "it was stopped while it started"))
+            done(LaunchFailed(effect.id, effect.replica, "it was stopped while starting"))
             return
         behavior = self._get_behavior(running)
         if behavior.launch_error and self._rng.random() < behavior.launch_error_probability:
@@ -285,7 +285,7 @@ class SimEnvironment:
     def _report_unhealthy(self, running: SimReplica, hang_count: int) -> None:
         if self._is_running(running) and running.hanging and running.hang_count == hang_count:
             running.reported_unhealthy = True
-            self._post_if_attached(ReplicaUnhealthy(running.replica, "no answer to GET / in time"))
+            self._post_if_attached(ReplicaUnhealthy(running.replica, "GET / timed out"))
 
     def power_off(self) -> None:
         """Drop all replicas without posting any event, as a power loss would."""

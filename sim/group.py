@@ -341,7 +341,7 @@ class SimGroup:
         """
         took_s = self.world.run_until(condition, within_s)
         if took_s is None:
-            self.fail(f"not within {within_s:g} s: {description}")
+            self.fail(f"timed out after {within_s:g} s waiting for: {description}")
         return took_s
 
     def fail(self, reason: str, hosts: Iterable[SimHost] | None = None) -> NoReturn:
@@ -370,7 +370,7 @@ class SimGroup:
         for host in hosts[:3]:
             if host.is_running:
                 history = host.core.trace.format().splitlines()
-                parts.append(f"--- story of {host.name}, its last {lines_max} lines")
+                parts.append(f"--- log of {host.name}, last {lines_max} lines")
                 parts += [self._replace_ids_with_names(line) for line in history[-lines_max:]]
         return "\n".join(parts)
 
@@ -394,7 +394,9 @@ class SimGroup:
         """
         pending = host.submit(request)
         self.run_until(
-            lambda: pending.answered, within_s, description=f"{host.name} answers {type(request).__name__}"
+            lambda: pending.answered,
+            within_s,
+            description=f"{host.name} responds to {type(request).__name__}",
         )
         return pending.result
 
@@ -534,7 +536,7 @@ class SimGroup:
         """
         masters = self.get_masters(service)
         if not masters:
-            self.fail(f"nobody masters {self.services.get(service, service.hex())}")
+            self.fail(f"{self.services.get(service, service.hex())} has no master")
         return max(masters, key=lambda one: one.core.dispatcher.ballot_of(service) or NO_BALLOT)
 
     def get_catalog_fingerprints(self) -> list[bytes]:
@@ -586,7 +588,7 @@ class AdmissionWriter:
     def admit(self, host: SimHost) -> None:
         """Append the records that invite the host's owner and admit the host."""
         founder, group = self._founder, self._group
-        join_token = SecretKey(group.world.random(f"ticket/{host.name}").randbytes(32))
+        join_token = SecretKey(group.world.random(f"ticket/{host.name}").randbytes(32))  # pinned
         member = group.get_owner(host)
         expires_s = self._wall_s + JOIN_TOKEN_EXPIRY_S
         self._write(JoinTokenBody(join_token.public, group.get_owner(founder).id, expires_s, False))

@@ -614,7 +614,7 @@ class SimHost:
         if self.process is None or self.core is not read_only_core:
             return
         if self.is_up and self.disk.free_bytes is None:
-            self.process.restart("the disk has room again", backoff=False)
+            self.process.restart("the disk has free space again", backoff=False)
         else:
             self.world.after(DISK_SPACE_CHECK_S, self._poll_disk_space, read_only_core)
 
@@ -694,11 +694,11 @@ class SimHost:
                 self.objects.forget(object_id)
                 process.post(ObjectForgotten(request, object_id))
             case _:
-                raise TypeError(f"no performer for {effect!r}")
+                raise TypeError(f"no handler for {effect!r}")
 
     def _dial(self, process: SimProcess, request: int, node: NodeId, addresses: tuple[str, ...]) -> None:
         def done(up: bool) -> None:
-            outcome = Dialed(request, node) if up else DialFailed(request, node, "nobody answered in time")
+            outcome = Dialed(request, node) if up else DialFailed(request, node, "no node responded in time")
             process.post(outcome)
 
         if self.links is not None:

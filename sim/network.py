@@ -80,7 +80,7 @@ RELAY_PREFIX = "relay:"
 """The prefix of an address that is a relay URL, as in `node/links`."""
 GO_DIRECT_AFTER_S = 0.3
 """How soon a relayed link becomes direct if hole punching between its hosts is possible."""
-REPLACED_REASON = "a newer link took its place"
+REPLACED_REASON = "a newer link replaced it"
 
 
 # -- connections and sites -----------------------------------------------------------------------------------
@@ -425,7 +425,7 @@ class SimNetwork:
             )
         one = source.network_profile if here is None else here.network_profile
         other = target.network_profile if there is None else there.network_profile
-        name = source.name if here is None else f"home {here.number}"
+        name = source.name if here is None else f"site {here.number}"
         return NetworkPath(
             blocked,
             one.delay_s + other.delay_s,

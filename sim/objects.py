@@ -55,7 +55,7 @@ class SimTransfer:
     last_progress_s: float
     bytes_left: float = -1.0
     size_bytes: int = 0
-    failure_reason: str = "there is no holder"
+    failure_reason: str = "no node has the object"
 
 
 class SimObjectStore:
@@ -131,7 +131,7 @@ class SimObjectStore:
             size_bytes = self.sizes[object_id]
             self.forget(object_id)
             self.missing_bytes[object_id] = float(min(CHUNK_BYTES, size_bytes))
-            self._post_event(ObjectCorrupted(object_id, "a chunk has another hash than its name"))
+            self._post_event(ObjectCorrupted(object_id, "a chunk does not match its hash"))
             return False
         return object_id in self.sizes
 
@@ -167,7 +167,7 @@ class SimObjectStore:
         ]
         if not answering:
             del transfer.untried_holders[:HOLDERS_AT_ONCE]
-            transfer.failure_reason = "a holder cannot be reached"
+            transfer.failure_reason = "a source node is unreachable"
             self._world.after(DIAL_TIMEOUT_S, self._retry, transfer)
             return
         round_trips_s = [
@@ -219,7 +219,7 @@ class SimObjectStore:
         if transfer.generation != self._generation:
             return
         if holder.links is None or not holder.objects.read(object_id):
-            transfer.failure_reason = "a holder does not have it (any more)"
+            transfer.failure_reason = "a source node does not have the object"
             self._try_next_holders(transfer)
             return
         transfer.size_bytes = holder.objects.sizes[object_id]
@@ -233,7 +233,7 @@ class SimObjectStore:
             return
         links = holder.links
         if links is None or links.node != node or not self._is_reachable(holder):
-            transfer.failure_reason = "a holder broke off"
+            transfer.failure_reason = "a source node aborted the transfer"
             pause_s = HEDGE_AFTER_S if transfer.untried_holders else STALL_TIMEOUT_S
             self._world.after(pause_s, self._retry, transfer)
             return

@@ -212,8 +212,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             if not isinstance(found, dict) or entry not in found or isinstance(found[entry], dict):
                 raise CollaError(
                     "bad_scenario",
-                    f"config: there is no {name!r}.",
-                    "The names are those of docs/reference/limits.md.",
+                    f"config: {name!r} is not a known setting.",
+                    "The settings are listed in docs/reference/limits.md.",
                 )
             found[entry] = value
         try:
@@ -252,7 +252,7 @@ def load_scenario(path: Path) -> Scenario:
     except OSError as error:
         raise CollaError("not_found", f"{path} cannot be read: {error.strerror}.") from None
     except UnicodeDecodeError as error:
-        raise CollaError("bad_scenario", f"{path} is not text in UTF-8: {error.reason}.") from None
+        raise CollaError("bad_scenario", f"{path} is not UTF-8 text: {error.reason}.") from None
     return parse_scenario(text, str(path))
 
 
@@ -291,15 +291,15 @@ def find_scenario_errors(scenario: Scenario) -> Iterator[str]:
         ),
     ]
     for place, of_nodes, of_services in named:
-        yield from (f"there is no computer {name!r} - at `{place}`" for name in of_nodes if name not in nodes)
+        yield from (f"there is no node {name!r} - at `{place}`" for name in of_nodes if name not in nodes)
         yield from (
             f"there is no service {name!r} - at `{place}`" for name in of_services if name not in services
         )
     if any("n0" in site.nodes for site in scenario.sites):
-        yield "the founder's computer is in no home, so that others can reach it - at `$.sites`"
+        yield "the first node must not be in a site, because the others must reach it - at `$.sites`"
     for number, action in enumerate(scenario.actions):
         if action.at_s > scenario.ends_s:
-            yield f"the act comes after the end, at {scenario.ends_s:g} s - at `$.actions[{number}].at_s`"
+            yield f"the action comes after the end, at {scenario.ends_s:g} s - at `$.actions[{number}].at_s`"
 
 
 def _add_line_number(message: str, text: str) -> str:
@@ -398,7 +398,9 @@ class ScenarioRun:
             within_s = self.scenario.consistent_within_s
             took_s += run_until_consistent(self.group, within_s, self.checker, self.scenario.stable_for_s)
             self.group.run_until(
-                lambda: not self.find_divergence(), within_s, "(e) all hold the same records, and belong"
+                lambda: not self.find_divergence(),
+                within_s,
+                "(e) all nodes are members and have the same records",
             )
         self.consistent_s = took_s
 
@@ -408,7 +410,9 @@ class ScenarioRun:
         A forced failover is used only if a disk was lost.
         """
         context = self.context
-        self.group.run_until(context.restart_stopped, RECOVERY_TIMEOUT_S, "those that were stopping are back")
+        self.group.run_until(
+            context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
+        )
         activated = self._activate_if_inactive(name, clients)
         if (
             clients.disk_lost
@@ -501,7 +505,7 @@ class ScenarioRun:
         """
         members = get_live_members(self.group)
         if not members:
-            return ["nobody belongs"]
+            return ["no node is a member"]
         first, *others = members
         held, found = first.core.record_set, []
         known = {info.id: None for info in first.core.membership.nodes()}
@@ -509,7 +513,7 @@ class ScenarioRun:
             inside = one in members
             excused = self.context.removal_requested or self.context.is_join_token_unusable(one.name, members)
             if inside != (one.node in known) or not (inside or excused):
-                found.append(f"{one.name} does not belong")
+                found.append(f"{one.name} is not a member")
         for one in others:
             record_set = one.core.record_set
             differing_topics = [
@@ -517,7 +521,9 @@ class ScenarioRun:
                 for topic in record_set.topics
                 if record_set.content_hash(topic) != held.content_hash(topic)
             ]
-            found += [f"{one.name} holds other {topic} than {first.name}" for topic in differing_topics]
+            found += [
+                f"{one.name} has different {topic} records than {first.name}" for topic in differing_topics
+            ]
         return found
 
     def make_result(self, verdict: RunVerdict, reason: str = "", report: str = "") -> ScenarioResult:

@@ -1132,7 +1132,7 @@ STEP_BY_EFFECT: dict[type[Effect], FailoverStep] = {
     SaveBranch: "aside",
     LaunchReplica: "launch",
 }
-VOTER_STATE_PREFIX = "pen/"
+VOTER_STATE_PREFIX = "pen/"  # pinned
 
 
 class TriggeredFault(Action, frozen=True, kw_only=True):

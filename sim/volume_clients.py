@@ -159,9 +159,9 @@ class VolumeClients(HostObserver):
         if wrote:
             self.writes.append((sent_s, self.group.world.now_s, host))
         if self.strict and notes[: len(known)] != known:
-            self._raise_violation(f"(1) {host.name} answers without a note that was confirmed before", host)
+            self._raise_violation(f"(1) {host.name} responds without a previously acknowledged note", host)
         if self.strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
-            self._raise_violation(f"(2) {host.name} confirms a second history", host)
+            self._raise_violation(f"(2) {host.name} acknowledges a divergent history", host)
         history.notes = max(history.notes, notes, key=len)
         if notes is not self._last:
             self._last = notes
@@ -169,7 +169,7 @@ class VolumeClients(HostObserver):
             new = [note for note in notes if note > 0 and note not in self.confirmed_notes]
             self.confirmed_notes |= dict.fromkeys(new)
             if self._find_unstored(new):
-                self._raise_violation(f"(3) {host.name} confirms a note that is on no disk", host)
+                self._raise_violation(f"(3) {host.name} acknowledges a note that is on no disk", host)
 
     # -- HostObserver ---------------------------------------------------------------------------------------
 
@@ -187,12 +187,16 @@ class VolumeClients(HostObserver):
         if not self.strict or ballot == history.ballot:
             return
         if ballot < history.ballot:
-            self._raise_violation(f"(4) the door of {host.name} opens after that of a later pen", host)
+            self._raise_violation(
+                f"(4) the output gate of {host.name} opens after that of a later primary", host
+            )
         history.ballot = ballot
         for other in self.group.hosts:
             theirs = other.volumes.get_replica(self.service)
             if other is not host and theirs.is_gate_open and theirs.gate.ballot.epoch == ballot.epoch:
-                self._raise_violation(f"(4) the doors of {host.name} and {other.name} are open", host, other)
+                self._raise_violation(
+                    f"(4) the output gates of {host.name} and {other.name} are both open", host, other
+                )
 
     def on_volume_changed(
         self, host: SimHost, service: ServiceId, before: SimVolumeState, *, by_fault: bool
@@ -202,12 +206,14 @@ class VolumeClients(HostObserver):
         state = host.volumes.get_state(service)
         self._corrupted |= by_fault
         if self._contents.setdefault(state.position, state.notes) != state.notes:
-            self._raise_violation(f"(2) {host.name} has other contents than were at that position", host)
+            self._raise_violation(
+                f"(2) {host.name} has different contents than were written at that position", host
+            )
         if state.notes[: len(before.notes)] == before.notes and len(state.branches) >= len(before.branches):
             return
         lost = self._find_unstored(list(self.confirmed_notes))
         if lost and not by_fault:
-            self._raise_violation(f"(3) {host.name} throws away the last copy of note {lost[0]}", host)
+            self._raise_violation(f"(3) {host.name} discards the last copy of note {lost[0]}", host)
         if lost:
             self.excused_notes |= dict.fromkeys(lost)
             self.allow_divergence()
@@ -263,11 +269,11 @@ class VolumeClients(HostObserver):
             return "(5) the service is not known"
         running = [host for host in self.group.get_up_hosts() if host.environment.get_replicas(self.service)]
         if len(open_hosts) != 1 or running != open_hosts:
-            return f"(5) {len(open_hosts)} open doors and {len(running)} programs"
+            return f"(5) {len(open_hosts)} open output gates and {len(running)} programs"
         primary = open_hosts[0]
         if not self.writes or self.writes[-1][0] < since_s or self.writes[-1][2] is not primary:
             self.send_request(primary)
-            return "(5) no write is confirmed"
+            return "(5) no write is acknowledged"
         eligible = [
             host
             for host in get_willing_hosts(self.group, members, service)
@@ -278,7 +284,7 @@ class VolumeClients(HostObserver):
             min(service.specification.volume.replicas, len(eligible)),
         )
         if equal < wanted:
-            return f"(5) {equal} equal seats, {wanted} wanted"
+            return f"(5) {equal} volume replicas are in sync, {wanted} desired"
         primary_notes = primary.volumes.get_state(self.service).notes
         stored_notes = (
             dict.fromkeys(note for notes in (primary_notes, *self.get_branches()) for note in notes)
@@ -286,7 +292,7 @@ class VolumeClients(HostObserver):
         )
         missing = [note for note in self.confirmed_notes if note not in stored_notes]
         if missing and len(members) == len(self.group.hosts):
-            return f"(3) note {missing[0]} is neither in the truth nor in a branch"
+            return f"(3) note {missing[0]} is neither in the current state nor in a branch"
         return ""
 
     def try_settle(self, within_s: float) -> float | None:

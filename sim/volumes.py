@@ -197,7 +197,7 @@ class SimVolumeStore:
     def __init__(self, host: VolumeHost, find_host: Callable[[NodeId], VolumeHost | None]) -> None:
         self.host = host
         self.find_host = find_host
-        self.rng = host.world.random(f"seats/{host.name}")
+        self.rng = host.world.random(f"seats/{host.name}")  # pinned
         self.disk: dict[ServiceId, SimVolumeState] = {}
         self.programs: dict[ServiceId, SimProgram] = {}
         self.workload = VolumeWorkload()
@@ -313,7 +313,7 @@ class SimVolumeReplica:
             self._volumes.set_state(
                 self._service, SimVolumeState(branches=self.state.branches), by_fault=True
             )
-            self._fail("a page is damaged", damaged=True)
+            self._fail("a page is corrupt", damaged=True)
 
         self._write(lambda state: state, on_detected)
 
@@ -362,11 +362,11 @@ class SimVolumeReplica:
                     partial(self._report_outcome, request),
                 )
             case _:
-                raise TypeError(f"no performer for {effect!r}")
+                raise TypeError(f"no handler for {effect!r}")
 
     def _set_role(self, role: SimReplicaRole) -> SimReplicaRole:
         if self.role.fetch is not None:
-            self._post_event(VolumeOperationFailed(self.role.fetch.id, "the state did not come"))
+            self._post_event(VolumeOperationFailed(self.role.fetch.id, "the state transfer failed"))
         self.role = role
         return role
 

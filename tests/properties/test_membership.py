@@ -187,4 +187,4 @@ def test_no_text_crashes_the_reader(text: str) -> None:
             decode_join_token(candidate)
         except CollaError:
             continue
-        raise AssertionError("arbitrary text was read as a ticket")
+        raise AssertionError("arbitrary text was read as a join token")

@@ -259,7 +259,7 @@ def test_restoring_an_old_disk_loses_no_records(
     for serial, operation in enumerate(before):
         apply_operation(group, lab, operation, serial)
     group.perform_all()
-    old = lab.Durable(dict(group.boxes[0].durable.records), dict(group.boxes[0].durable.local_entries))
+    old = lab.DurableState(dict(group.boxes[0].durable.records), dict(group.boxes[0].durable.local_entries))
     for serial, operation in enumerate(between):
         apply_operation(group, lab, operation, 100 + serial)
     group.restart(group.boxes[0], old)

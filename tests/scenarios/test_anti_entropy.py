@@ -28,9 +28,7 @@ def test_a_multicast_is_lost_then_repaired(new_scenario):
     group.run(0.5)
     assert all(node.core.catalog.service(blog) is None for node in group.hosts[3:])
     group.network.remove_rule(losing)
-    group.run_until(
-        lambda: len(group.get_catalog_fingerprints()) == 1, SPREAD_S, "all hold the same catalogue"
-    )
+    group.run_until(lambda: len(group.get_catalog_fingerprints()) == 1, SPREAD_S, "all hold the same catalog")
     scenario.settle(20.0)
 
 
@@ -134,7 +132,7 @@ def test_restored_disk_forks_log_without_losing_records(new_scenario):
     forked = group.deploy("forked", replicas=1, at=author)
     group.run(3.0)
     group.network.remove_rule(cut)
-    group.run_until(lambda: len(group.get_catalog_fingerprints()) == 1, 120.0, "all catalogues are equal")
+    group.run_until(lambda: len(group.get_catalog_fingerprints()) == 1, 120.0, "all catalogs are equal")
     for node in group.get_up_hosts():
         for service in (before, lost, forked):
             assert node.core.catalog.service(service) is not None

@@ -83,7 +83,7 @@ def test_node_with_dead_masters_higher_ballot_accepts_live_master(new_scenario):
     assert rival.core.dispatcher.ballot_of(web) > master.core.dispatcher.ballot_of(web)
     group.partition([rival], many)
     group.network.remove_rule(apart)
-    group.run_until(lambda: bystander.core.presence.is_present(master.node), 60.0, "the follower is back")
+    group.run_until(lambda: bystander.core.presence.is_present(master.node), 60.0, "the bystander is back")
     group.crash(rival)
     group.run_until(
         lambda: master_at(bystander) == master.node, 2 * TAKEN_OVER_S, "it follows the master that lives"
@@ -225,7 +225,7 @@ def test_nearest_dispatcher_regains_mastership_once_caught_up(new_scenario, elec
     group.deploy("news", replicas=1, at=interim)
     group.restart(nearest_one)
     group.run(150.0)
-    assert group.get_masters(web) == [interim], "its catalogue is another one"
+    assert group.get_masters(web) == [interim], "its catalog differs"
     group.heal()
     group.run(150.0)
     assert group.get_masters(web) == [nearest_one if election is ElectionKind.HASHING else interim]

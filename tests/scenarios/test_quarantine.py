@@ -87,8 +87,8 @@ def test_unreadable_event_and_message_are_quarantined(new_scenario: Any, monkeyp
     scenario = new_scenario(3, replicas=1)
     scenario.checks.faults_expected = True
     group = scenario.group
-    inject_exception(monkeypatch, group_events, "event_of", lambda record: b"13" in record.body)
-    inject_exception(monkeypatch, mailbox, "is_for", lambda message, node: len(message.to) == 2)
+    inject_exception(monkeypatch, group_events, "decode_event", lambda record: b"13" in record.body)
+    inject_exception(monkeypatch, mailbox, "has_key_for", lambda message, node: len(message.to) == 2)
     everybody = tuple(group.get_owner(one).id for one in group.hosts)
     for data in (b"12", b"13", b"14"):
         group.call(group[0], PublishEvent("shop.orders", data))
@@ -107,7 +107,7 @@ def test_unreadable_membership_record_is_quarantined(new_scenario: Any, monkeypa
     scenario = new_scenario(3, replicas=1)
     scenario.checks.faults_expected = True
     group = scenario.group
-    inject_exception(monkeypatch, facts, "is_name", lambda name: name == "cursed")
+    inject_exception(monkeypatch, facts, "is_valid_name", lambda name: name == "cursed")
     node = group[0].node
     for name in ("cursed", "blessed"):
         group.call(group[0], RenameNode(node, name))

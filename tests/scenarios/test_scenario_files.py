@@ -14,12 +14,12 @@ pytestmark = pytest.mark.extended
 FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
 SEEDS = {
     "admitting-node-clock-ahead": 9792,
-    "orders-for-what-is-eliminated": 7021,
-    "answers-that-wait-for-a-slow-disk": 8554,
-    "an-elimination-that-was-not-written-down": 18634,
-    "let-in-by-who-was-taken-out": 25092,
-    "promised-and-not-written-down-yet": 38188,
-    "counting-again-after-a-lost-disk": 35917,
+    "orders-for-removed-service": 7021,
+    "responses-delayed-by-slow-disk": 8554,
+    "removal-not-persisted": 18634,
+    "admitted-by-removed-node": 25092,
+    "offer-accepted-before-ballot-is-durable": 38188,
+    "announcement-number-reused-after-disk-loss": 35917,
 }
 """The seeds that exposed the original bugs, for scenarios that depend on randomness."""
 

@@ -42,7 +42,7 @@ def test_standby_takes_over_after_primary_is_destroyed(writes: Consistency, seed
 @pytest.mark.parametrize("how", ["drain", "down", "update"])
 def test_planned_move_pauses_writes_only_briefly(writes: Consistency, how: str) -> None:
     wiki = SimulatedWiki(writes)
-    before = wiki.author_of.volumes.programs[wiki.service]
+    before = wiki.primary.volumes.programs[wiki.service]
     planned = {
         "drain": acts.ChangeContribution(
             at_s=0, node="writer", contribution=acts.ContributionOverrides(draining=True)
@@ -52,7 +52,7 @@ def test_planned_move_pauses_writes_only_briefly(writes: Consistency, how: str) 
     }
     wiki.apply(planned[how])
     assert wiki.longest_pause_s(6.0) <= 2.0
-    assert wiki.author_of.volumes.programs[wiki.service] is not before
+    assert wiki.primary.volumes.programs[wiki.service] is not before
     wiki.recover_without_loss()
 
 
@@ -67,7 +67,7 @@ def test_dead_standby_is_replaced(writes: Consistency) -> None:
 
 def test_partitioned_primary_reports_it_and_majority_continues() -> None:
     wiki = SimulatedWiki("consistent")
-    primary = wiki.author_of
+    primary = wiki.primary
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     assert wiki.longest_pause_s(12.0) <= SUCCESSOR_S
     assert primary not in wiki.confirming_nodes(2.0)
@@ -77,7 +77,7 @@ def test_partitioned_primary_reports_it_and_majority_continues() -> None:
 
 def test_partition_side_with_fewer_writes_becomes_a_branch() -> None:
     wiki = SimulatedWiki("available")
-    primary = wiki.author_of
+    primary = wiki.primary
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     wiki.group.run(SUCCESSOR_S)
     assert len(wiki.confirming_nodes(2.0)) == 2
@@ -93,7 +93,7 @@ def test_partition_side_with_fewer_writes_becomes_a_branch() -> None:
 
 def test_write_confirmed_alone_before_crash_becomes_a_branch() -> None:
     wiki = SimulatedWiki("available", nodes=2)
-    primary = wiki.author_of
+    primary = wiki.primary
     wiki.clients.write_interval_s = None
     wiki.group.run(1.0)
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
@@ -108,7 +108,7 @@ def test_write_confirmed_alone_before_crash_becomes_a_branch() -> None:
 
 def test_removed_volume_replica_saves_its_branch_after_a_crash() -> None:
     wiki = SimulatedWiki("available", nodes=4)
-    primary = wiki.author_of
+    primary = wiki.primary
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     assert primary in wiki.confirming_nodes(3.0)
     primary.power_off()
@@ -167,7 +167,7 @@ def test_cold_start_in_available_mode_proceeds_alone_after_a_minute(first: int) 
 @both_modes
 def test_resumed_primary_serves_no_requests(writes: Consistency) -> None:
     wiki = SimulatedWiki(writes)
-    sleeper = wiki.author_of
+    sleeper = wiki.primary
     sleeper.suspend()
     wiki.group.run(45.0)
     sleeper.resume()
@@ -180,7 +180,7 @@ def test_resumed_primary_serves_no_requests(writes: Consistency) -> None:
 @both_modes_tiered
 def test_a_slow_upload_loses_nothing(writes: Consistency) -> None:
     wiki = SimulatedWiki(writes)
-    writer = wiki.author_of
+    writer = wiki.primary
     wiki.apply(acts.DegradeNetwork(at_s=0, node="writer", upload_bytes_s=4000.0))
     assert wiki.confirming_nodes(10.0) == [writer]
     wiki.recover_without_loss()
@@ -189,10 +189,10 @@ def test_a_slow_upload_loses_nothing(writes: Consistency) -> None:
 @both_modes
 def test_program_survives_agent_crash(writes: Consistency) -> None:
     wiki = SimulatedWiki(writes)
-    program = wiki.author_of.volumes.programs[wiki.service]
+    program = wiki.primary.volumes.programs[wiki.service]
     wiki.apply(acts.WriteNote(at_s=0), acts.Kill(at_s=0, node="writer", lasts_s=1.0))
     wiki.expect_write_within(SUCCESSOR_S)
-    assert wiki.author_of.volumes.programs[wiki.service] is program
+    assert wiki.primary.volumes.programs[wiki.service] is program
     wiki.recover_without_loss()
 
 
@@ -229,7 +229,7 @@ def test_service_continues_when_one_disk_is_full(writes: Consistency, who: str) 
 @pytest.mark.parametrize("blow", ["mute", "deaf"])
 def test_primary_behind_one_way_partition_is_replaced(writes: Consistency, blow: acts.FaultKind) -> None:
     wiki = SimulatedWiki(writes)
-    old = wiki.author_of
+    old = wiki.primary
     wiki.apply(acts.make_fault(blow, "writer", 0, None))
     wiki.group.run(VOTED_OUT_S)
     assert set(wiki.confirming_nodes(2.0)) - {old}
@@ -322,9 +322,9 @@ def test_a_new_primary_moves_right_after_its_predecessor_lost_its_disk(
     writes: Consistency, move: str
 ) -> None:
     wiki = SimulatedWiki(writes)
-    wiki.author_of.wipe()
+    wiki.primary.wipe()
     wiki.expect_write_within(SUCCESSOR_S)
-    (remaining,) = (one for one in wiki.group.get_up_hosts() if one is not wiki.author_of)
+    (remaining,) = (one for one in wiki.group.get_up_hosts() if one is not wiki.primary)
     wiki.apply(PLANNED_MOVES[move])
     wiki.group.run(VOTED_OUT_S)
     assert wiki.confirming_nodes(2.0) == [remaining]
@@ -365,7 +365,7 @@ def test_a_draining_primary_without_a_successor_survives_the_death_of_a_standby(
 
 def test_the_target_of_a_drain_dies_and_the_third_node_takes_over() -> None:
     wiki = SimulatedWiki("consistent")
-    primary = wiki.author_of
+    primary = wiki.primary
     wiki.apply(PLANNED_MOVES["drain"], acts.TriggeredFault(at_s=0, step="hold", fault="power-off"))
     wiki.group.run(VOTED_OUT_S)
     assert primary.is_up and len(wiki.group.get_up_hosts()) == 2
@@ -395,7 +395,7 @@ def test_voter_set_shrinks_to_one_and_grows_back() -> None:
     wiki.group.restart(*wiki.group.hosts)
     wiki.clients.settle()
     wiki.group.run(3.0)
-    wiki.author_of.wipe()
+    wiki.primary.wipe()
     wiki.expect_write_within(SUCCESSOR_S)
     wiki.recover_without_loss()
 
@@ -403,7 +403,7 @@ def test_voter_set_shrinks_to_one_and_grows_back() -> None:
 @pytest.mark.parametrize("after_s", [0.0, 0.015, 0.04])
 def test_primary_dies_during_reconfiguration(after_s: float) -> None:
     wiki = SimulatedWiki("consistent", nodes=4)
-    writer = wiki.author_of
+    writer = wiki.primary
     wiki.apply(
         acts.PowerOff(at_s=0, node="second"),
         acts.TriggeredFault(at_s=0, step="vote", fault="power-off", after_s=after_s),
@@ -484,8 +484,8 @@ def test_random_faults(number: int) -> None:
     "number",
     [
         pytest.param(18603, id="an answer outlives its program, and another computer writes meanwhile"),
-        pytest.param(14118, id="an answer outlives its program, and its seat is damaged meanwhile"),
-        pytest.param(21334, id="the owner pauses in the moment in which the pen lets a program start"),
+        pytest.param(14118, id="a response outlives its program while its volume replica is corrupted"),
+        pytest.param(21334, id="the owner pauses just as the primary lease lets a program start"),
     ],
 )
 def test_regression_seeds_pass(number: int) -> None:

@@ -45,7 +45,7 @@ class StatefulService:
         self.clients = VolumeClients(
             group, self.service, consistent=self.status().consistency == "consistent"
         )
-        self.author_of()
+        self.primary()
 
     def modify(self, **keeps: Any) -> None:
         specification = replace(
@@ -55,7 +55,7 @@ class StatefulService:
             self.group.call(self.group[0], ModifyService(self.service, specification)), ServiceWritten
         )
 
-    def author_of(self, within_s: float = 9.0) -> SimHost:
+    def primary(self, within_s: float = 9.0) -> SimHost:
         """Wait for the next confirmed write, assert that no earlier one is lost, and return the confirming
         node.
         """
@@ -138,8 +138,8 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     wiki = StatefulService(group, writes="consistent")
     assert wiki.nodes_with_role("witness") == {group[0]}
     assert wiki.describe_disks() == {group[1], group[2]}
-    wiki.author_of().wipe()
-    wiki.author_of(12.0)
+    wiki.primary().wipe()
+    wiki.primary(12.0)
     assert "on only one disk" in wiki.status().advice[0]
 
 
@@ -167,7 +167,7 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
     for laptop in laptops:
         laptop.suspend()
     for _ in range(20):
-        assert wiki.author_of(3.5) is always
+        assert wiki.primary(3.5) is always
 
 
 @pytest.mark.parametrize("writes", ["consistent", "available"])
@@ -175,13 +175,13 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
 def test_primary_of_two_hands_over_and_rejoins(how: str, writes: Consistency) -> None:
     group = group_of(2)
     wiki = StatefulService(group, writes=writes)
-    first = wiki.author_of()
+    first = wiki.primary()
     if how == "pause":
         first.contribute(replace(DEFAULT_CONTRIBUTION, paused=True))
     else:
         group.call(first, HandOverVolumes(), 1.0)
         first.suspend()
-    assert wiki.author_of(2.0) is not first
+    assert wiki.primary(2.0) is not first
     first.resume()
     first.submit(HandOverVolumes(leaving=False))
     first.contribute(DEFAULT_CONTRIBUTION)
@@ -191,11 +191,11 @@ def test_primary_of_two_hands_over_and_rejoins(how: str, writes: Consistency) ->
 
 def test_the_only_volume_replica_moves_when_its_node_is_drained() -> None:
     wiki = StatefulService(group_of(2), replicas=1, writes="consistent")
-    first = wiki.author_of()
+    first = wiki.primary()
     first.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
     wiki.group.run(2.0)
     first.wipe()
-    assert wiki.author_of(2.0) is not first
+    assert wiki.primary(2.0) is not first
 
 
 def test_new_primary_has_secrets_after_owners_node_dies() -> None:
@@ -203,9 +203,9 @@ def test_new_primary_has_secrets_after_owners_node_dies() -> None:
     wiki = StatefulService(group)
     group.call(group[0], SetSecrets(wiki.service, (("KEY", SecretText("value")),)))
     group.run(3.0)
-    assert wiki.author_of() is group[0]
+    assert wiki.primary() is group[0]
     group[0].wipe()
-    wiki.author_of()
+    wiki.primary()
 
 
 def test_disallowed_node_gets_no_volume_replica_and_no_vote() -> None:
@@ -226,7 +226,7 @@ def test_disallowed_node_gets_no_volume_replica_and_no_vote() -> None:
             volume_replica.post(MessageReceived(outsider.node, message))
     assert isinstance(group.call(outsider, ForceFailover(wiki.service, group[1].node)), RequestRefusal)
     assert isinstance(group.call(group[0], ForceFailover(wiki.service, outsider.node)), RequestRefusal)
-    wiki.author_of(2.0)
+    wiki.primary(2.0)
     assert wiki.status().confirmed.ballot == held
     assert outsider.volumes.get_state(wiki.service).notes == had
 
@@ -255,16 +255,16 @@ def test_owner_recovers_service_from_byzantine_voter(seed: int) -> None:
 def test_volume_moves_off_node_with_too_little_disk() -> None:
     group = group_of(4, surplus_retention_s=3.0)
     wiki = StatefulService(group)
-    cramped = wiki.author_of()
+    cramped = wiki.primary()
     cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))
     group.run(10.0)
-    assert wiki.author_of() is not cramped
+    assert wiki.primary() is not cramped
     assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.hosts) - {cramped}
 
 
 def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
     wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
-    min(wiki.nodes_with_role("voter") - {wiki.author_of()}, key=lambda one: one.name).power_off()
+    min(wiki.nodes_with_role("voter") - {wiki.primary()}, key=lambda one: one.name).power_off()
     wiki.group.run(15.0)
     assert len(wiki.nodes_with_role("voter")) == len(wiki.describe_disks()) == 2
     wiki.group.run(8.0)
@@ -274,7 +274,7 @@ def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
 def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
     group = group_of(4)
     wiki = StatefulService(group)
-    holder = wiki.author_of()
+    holder = wiki.primary()
     group.set_active(wiki.service, False)
     group.run(2.0)
     holder.power_off()
@@ -282,7 +282,7 @@ def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
     assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.get_up_hosts())
     holder.start()
     group.set_active(wiki.service, True, group[0])
-    wiki.author_of(15.0)
+    wiki.primary(15.0)
     wiki.clients.write_interval_s = None
     group.observers.remove(wiki.clients)
     group.remove_service(wiki.service, group[0])
@@ -294,11 +294,11 @@ def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
 def test_no_replica_starts_during_a_restore() -> None:
     group = group_of(3)
     wiki = StatefulService(group)
-    holder, ballot = wiki.author_of(), wiki.status().confirmed.ballot
+    holder, ballot = wiki.primary(), wiki.status().confirmed.ballot
     assert isinstance(group.call(group[2], SuspendProgram(wiki.service, 60.0)), RequestRefusal)
     assert group.call(holder, SuspendProgram(wiki.service, 60.0)) is None
     group.run(12.0)
     assert not group.count_serving(wiki.service)
     group.call(holder, SuspendProgram(wiki.service, 0.0))
-    assert wiki.author_of(2.0) is holder
+    assert wiki.primary(2.0) is holder
     assert wiki.status().confirmed.ballot == ballot

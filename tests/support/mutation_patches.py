@@ -145,7 +145,7 @@ def asks_no_witness(patch: MonkeyPatch) -> None:
 
 
 def takes_no_inventory(patch: MonkeyPatch) -> None:
-    def at_once(supervisor_: ReplicaSupervisor, mastership: Mastership, now: Any) -> bool:
+    def at_once(supervisor: ReplicaSupervisor, mastership: Mastership, now: Any) -> bool:
         mastership.phase, mastership.survey = MastershipPhase.ACTING, None
         return True
 
@@ -172,8 +172,8 @@ def refutes_nothing(patch: MonkeyPatch) -> None:
 
 
 def spares_without_bounds(patch: MonkeyPatch) -> None:
-    patch.setattr(ReplicaSupervisor, "_spares_left", lambda supervisor_, now: 99)
-    patch.setattr(ReplicaSupervisor, "_may_spare", lambda supervisor_, now: True)
+    patch.setattr(ReplicaSupervisor, "_spares_left", lambda supervisor, now: 99)
+    patch.setattr(ReplicaSupervisor, "_may_spare", lambda supervisor, now: True)
     real = supervision.plan_replicas
 
     def generous(situation: ReconcileInput) -> ReconcilePlan:
@@ -212,4 +212,4 @@ def waits_for_orders_to_stop(patch: MonkeyPatch) -> None:
 
 
 def skips_location_updates(patch: MonkeyPatch) -> None:
-    patch.setattr("colla.core.services.discovery.Answering.flush", lambda answering, now: None)
+    patch.setattr("colla.core.services.discovery.LocationServer.flush", lambda server, now: None)

@@ -69,7 +69,7 @@ class MutationScenario:
         self.group.run(1.0)
 
 
-def two_masters_and_a_bridge(seed: int) -> None:
+def two_masters_in_a_partial_partition(seed: int) -> None:
     """Partition two sides while one node still reaches both, then heal the partition."""
     scenario = MutationScenario(seed, 5)
     group = scenario.group

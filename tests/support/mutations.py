@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import volume_mutations as data
 from mutation_patches import (
     accepts_any_signature,
     adopts_nothing,
@@ -52,9 +51,12 @@ from mutation_scenarios import (
     the_master_and_a_secondary_lose_each_other,
     the_master_restarts,
     the_power_fails_right_after_a_write,
-    two_masters_and_a_bridge,
+    two_masters_in_a_partial_partition,
 )
 from pytest import MonkeyPatch
+from volume_mutations import VOLUME_MUTATIONS
+
+from colla.model.record import TOPIC_CATALOG
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,7 @@ MUTATIONS = (
     Mutation(
         "an executor skips the ballot check",
         "safety: it accepts an offer with a lower ballot after a higher one",
-        r"obeys a offer of .* after",
+        r"obeys the offer of .* after",
         skips_the_ballot_check,
         orders_are_late,
         (0, 1, 2, 3, 4, 5),
@@ -84,35 +86,35 @@ MUTATIONS = (
     Mutation(
         "an executor does not persist the ballot that it obeys",
         "safety: the ballot of an accepted offer is not on its disk",
-        r"obeys a offer of .* not on its disk",
+        r"obeys the offer of .* not on its disk",
         skips_persisting_ballot_floor,
-        two_masters_and_a_bridge,
+        two_masters_in_a_partial_partition,
     ),
     Mutation(
         "a dispatcher remains master across a restart",
         "safety: it uses a ballot that it claimed before the restart",
-        r"rules by .* claimed in an earlier life",
+        r"acts as master with .* claimed before a restart",
         keeps_masterships_over_restarts,
         the_master_restarts,
     ),
     Mutation(
         "the highest sequence number seen is used as the frontier",
         "safety: a node's frontier covers a record that the node lacks",
-        r"n2 claims a log of catalogue up to \d+ but lacks",
+        rf"n2 claims a log of {TOPIC_CATALOG} up to \d+ but lacks",
         uses_highest_number_as_frontier,
         gossip_is_lost,
     ),
     Mutation(
         "a truncated anti-entropy session advances the frontier to its end",
         "safety: a node's frontier covers a record that the node lacks",
-        r"n2 claims a log of catalogue up to \d+ but lacks",
+        rf"n2 claims a log of {TOPIC_CATALOG} up to \d+ but lacks",
         moves_to_the_end_of_a_truncated_session,
         backlog_exceeds_one_message,
     ),
     Mutation(
         "tombstones are dropped on restart",
         "safety: a deleted service reappears",
-        r"again, which was eliminated",
+        r"again, which was removed",
         drops_tombstones,
         all_nodes_restart_after_removal,
     ),
@@ -127,35 +129,35 @@ MUTATIONS = (
     Mutation(
         "records are never synced to disk",
         "safety: peers hold a record that its author never persisted",
-        r"which its author never wrote down",
+        r"which its author never persisted",
         forgets_to_store,
         the_power_fails_right_after_a_write,
     ),
     Mutation(
         "any signature is accepted",
         "safety: peers hold a record that its author never persisted",
-        r"which its author never wrote down",
+        r"which its author never persisted",
         accepts_any_signature,
         member_forges_record,
     ),
     Mutation(
         "a node owner's limits are ignored",
         "safety: an executor launches a replica that its owner does not allow",
-        r"n1 launches web though it is paused",
+        r"n1 launches web although it is paused",
         ignores_refusals,
         an_owner_pauses,
     ),
     Mutation(
         "records are merged in arrival order",
         "liveness (a): service catalogs do not converge",
-        r"\(a\) other catalogues",
+        r"\(a\) service catalogs differ",
         merges_by_arrival,
         both_sides_change_one_service,
     ),
     Mutation(
         "offline nodes are never dialed again",
         "liveness (a): the sides of a healed partition never reconnect",
-        r"\(a\) other catalogues",
+        r"\(a\) service catalogs differ",
         never_redials_absent_nodes,
         a_partition_heals,
     ),
@@ -178,7 +180,7 @@ MUTATIONS = (
     Mutation(
         "surplus replicas are never stopped",
         "liveness (c): more replicas run than desired",
-        r"\(c\) web: 5 sound of 5 replicas, 3 wanted",
+        r"\(c\) web: 5 healthy of 5 replicas, 3 desired",
         never_trims,
         a_partition_heals,
     ),
@@ -237,5 +239,5 @@ MUTATIONS = (
         master_stalls,
         (0, 1),
     ),
-    *(Mutation(*one) for one in data.VOLUME_MUTATIONS),
+    *(Mutation(*one) for one in VOLUME_MUTATIONS),
 )

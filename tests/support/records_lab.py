@@ -179,7 +179,7 @@ class Box:
         self.writes.submit(TOPIC, items, self.lab.now, then)
         self.take_up()
 
-    def decode_frame(self, other: Box) -> None:
+    def open_session(self, other: Box) -> None:
         self.sessions.open(other.id, (TOPIC,), self.lab.now)
         self.take_up()
 

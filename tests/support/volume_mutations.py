@@ -50,7 +50,7 @@ def bootstrap_messages_are_lost(seed: int) -> None:
 
 def isolated_tie_breaker_loses_disk(seed: int) -> None:
     wiki = SimulatedWiki("consistent")
-    wiki.group.network.add_rule(MessageLossRule((Promise, LeaseRenew), targets=(wiki.author_of.name,)))
+    wiki.group.network.add_rule(MessageLossRule((Promise, LeaseRenew), targets=(wiki.primary.name,)))
     run_faults_then_recover(wiki, 10.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
 
 
@@ -70,7 +70,7 @@ def primary_is_partitioned_during_reconfiguration(seed: int) -> None:
 def primary_stalls_and_resumes(seed: int) -> None:
     wiki = SimulatedWiki("consistent")
     wiki.clients.write_interval_s = None
-    wiki.group.network.add_rule(MessageLossRule((LeaseRenew,), targets=(wiki.author_of.name,)))
+    wiki.group.network.add_rule(MessageLossRule((LeaseRenew,), targets=(wiki.primary.name,)))
     run_faults_then_recover(wiki, 10.0, acts.Stall(at_s=0, node="writer", seconds=7.0))
 
 
@@ -114,11 +114,11 @@ def only_restored_and_lagging_voters_remain(seed: int) -> None:
 
 def old_primary_wakes_after_successor_is_wiped(seed: int) -> None:
     wiki = SimulatedWiki("consistent")
-    old = wiki.author_of
+    old = wiki.primary
     wiki.group.network.add_rule(MessageLossRule((LeaseRenew, Prepare), targets=(old.name,)))
     wiki.apply(acts.Suspend(at_s=0, node="writer", lasts_s=7.0))
     wiki.group.run_until(lambda: wiki.clients.primary is not old, 6.5)
-    next(one for one in wiki.group.hosts if one not in (old, wiki.author_of)).power_off()
+    next(one for one in wiki.group.hosts if one not in (old, wiki.primary)).power_off()
     run_faults_then_recover(wiki, 8.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
 
 
@@ -172,40 +172,42 @@ FIRST_SEED = 2000
 LOST_WRITE_VIOLATION = ("volume (1): a response lacks an acknowledged note", r"\([12]\) n\d")
 GATE_VIOLATION = (
     "volume (4): two output gates are open, or an older one opens after a newer one",
-    r"\(4\) the door",
+    r"\(4\) the output gate",
 )
 VOLUME_MUTATIONS = (
     (
         "any node may create the first configuration",
         *GATE_VIOLATION,
-        patch_attribute(quorum, "may_found", lambda *_: True),
+        patch_attribute(quorum, "may_bootstrap", lambda *_: True),
         bootstrap_messages_are_lost,
     ),
     (
         "a bootstrap node that lost its disk bootstraps again",
         "volume (1), (4): a second, empty history is served",
         r"\([14]\) ",
-        patch_attribute(quorum, "unheard_before_birth", lambda *_: []),
+        patch_attribute(quorum, "unconfirmed_before_bootstrap", lambda *_: []),
         isolated_tie_breaker_loses_disk,
     ),
     (
         "either half of the voters is a quorum",
         *GATE_VIOLATION,
-        patch_attribute(quorum, "breaks_tie", lambda *_: True),
+        patch_attribute(quorum, "includes_tie_breaker", lambda *_: True),
         two_nodes_are_partitioned,
     ),
     (
         "reconfiguration does not need a quorum of the old voters",
         *GATE_VIOLATION,
         patch_attribute(
-            quorum, "binding", lambda configuration: [configuration.voter_set] * configuration.consistent
+            quorum,
+            "required_voter_sets",
+            lambda configuration: [configuration.voter_set] * configuration.consistent,
         ),
         primary_is_partitioned_during_reconfiguration,
     ),
     (
         "reconfiguration finishes before the new voters have the data",
         *LOST_WRITE_VIOLATION,
-        patch_attribute(quorum, "may_stand_alone", lambda *_: True),
+        patch_attribute(quorum, "may_finish_reconfiguration", lambda *_: True),
         primary_hands_over_to_lagging_standby,
     ),
     (
@@ -223,19 +225,19 @@ VOLUME_MUTATIONS = (
     (
         "the primary responds without lease acknowledgments",
         *GATE_VIOLATION,
-        patch_attribute(quorum, "lease_from_s", lambda _, echoed_s: max(echoed_s.values())),
+        patch_attribute(quorum, "lease_start_s", lambda _, echoed_s: max(echoed_s.values())),
         partitioned_primary_is_replaced_quickly,
     ),
     (
         "a voter makes a promise while a lease is valid",
         *GATE_VIOLATION,
-        patch_attribute(quorum, "is_bound", lambda *_: False),
+        patch_attribute(quorum, "is_lease_binding", lambda *_: False),
         partitioned_primary_is_replaced_quickly,
     ),
     (
         "a node with a stale disk votes",
         *LOST_WRITE_VIOLATION,
-        patch_attribute(quorum, "has_old_disk", lambda *_: False),
+        patch_attribute(quorum, "has_stale_disk", lambda *_: False),
         only_restored_and_lagging_voters_remain,
     ),
     (
@@ -243,7 +245,7 @@ VOLUME_MUTATIONS = (
         *LOST_WRITE_VIOLATION,
         patch_attribute(
             quorum,
-            "is_stored",
+            "is_durable",
             lambda voter_set, have: quorum.has_quorum(voter_set, [*have, voter_set.witness]),
         ),
         primary_dies_with_unreplicated_write,
@@ -258,28 +260,28 @@ VOLUME_MUTATIONS = (
     (
         "the output gate does not hold responses",
         *LOST_WRITE_VIOLATION,
-        patch_attribute(volumes.SimVolumeReplica, "_may_leave", lambda *_: True),
+        patch_attribute(volumes.SimVolumeReplica, "_is_confirmed", lambda *_: True),
         primary_dies_with_unreplicated_write,
     ),
     (
         "a losing state is not saved as a branch",
         "volume (3): the last copy of an acknowledged note is overwritten",
-        r"\(3\) n\d throws away",
-        patch_attribute(branches, "loss", lambda *_: None),
+        r"\(3\) n\d discards",
+        patch_attribute(branches, "describe_loss", lambda *_: None),
         both_sides_of_partition_write,
     ),
     (
         "an idle primary never steps down for a node that has the program",
         "volume (5): no write succeeds after the faults have ended",
         r"\(5\) ",
-        patch_attribute(VolumeController, "_would_give_way", lambda *_: False),
+        patch_attribute(VolumeController, "_is_willing_to_hand_over", lambda *_: False),
         primary_withdraws_its_environments,
     ),
     (
         "no watchdog resumes a frozen program",
         "volume (6): a program is frozen for more than a second",
         r"\(6\) ",
-        patch_attribute(volumes, "THAW_S", 60.0),
+        patch_attribute(volumes, "FREEZE_TIMEOUT_S", 60.0),
         freeze_hangs,
     ),
 )

@@ -52,12 +52,12 @@ class SimulatedWiki:
         self.service = self.clients.service
 
     @property
-    def author_of(self) -> SimHost:
+    def primary(self) -> SimHost:
         return (self.clients.get_open_hosts() or self.clients.rank_hosts())[0]
 
     @property
     def primary_notes(self) -> Notes:
-        return self.author_of.volumes.get_state(self.service).notes
+        return self.primary.volumes.get_state(self.service).notes
 
     def apply(self, *these: acts.Action) -> None:
         for act in these:
@@ -70,7 +70,7 @@ class SimulatedWiki:
         return status
 
     def roles(self) -> list[str]:
-        return sorted(volume_replica.role for volume_replica in self.status(self.author_of).replicas)
+        return sorted(volume_replica.role for volume_replica in self.status(self.primary).replicas)
 
     def permanent_branches(self) -> list[VolumeBranch]:
         """Return the branches that do not expire and so wait for an operator."""

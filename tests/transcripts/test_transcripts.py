@@ -89,7 +89,7 @@ class Transcript:
             case [who, "eliminates", name]:
                 self._box(who).write(name, b"", self._lab.TOMBSTONE, request=1)
             case [who, "opens", other]:
-                self._box(who).decode_frame(self._box(other))
+                self._box(who).open_session(self._box(other))
             case ["deliver", "all"]:
                 while self._group.wire:
                     self._deliver()
@@ -107,7 +107,9 @@ class Transcript:
                 self._pass_time(float(seconds))
             case [who, "keeps", "its", "disk"]:
                 durable = self._box(who).durable
-                self._saved_disks[who] = self._lab.Durable(dict(durable.records), dict(durable.local_entries))
+                self._saved_disks[who] = self._lab.DurableState(
+                    dict(durable.records), dict(durable.local_entries)
+                )
             case [who, "restarts", *saved_disks]:
                 self._group.restart(self._box(who), self._saved_disks[who] if saved_disks else None)
             case ["show"]:

@@ -17,11 +17,11 @@ from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
 from colla.model.memoize import memoized
 
 TOPIC_MEMBERSHIP = "membership"
-TOPIC_CATALOG = "catalogue"
+TOPIC_CATALOG = "catalogue"  # pinned
 TOPIC_MESSAGES = "messages"
 TOPIC_RECEIPTS = "receipts"
 TOPIC_EVENTS = "events"
-TOPIC_GROUP_EVENTS = "happenings"
+TOPIC_GROUP_EVENTS = "happenings"  # pinned
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
 TOPIC_ACCESS_TOKENS = "passes"

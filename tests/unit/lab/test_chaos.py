@@ -17,7 +17,7 @@ def failure(seed: int = 1, why: str = "safety violated: it broke") -> ScenarioRe
 
 
 def test_shrinking_requires_failing_scenario() -> None:
-    with pytest.raises(ValueError, match="only what fails"):
+    with pytest.raises(ValueError, match="only a failing scenario"):
         ScenarioShrinker(Scenario(), ScenarioResult(seed=1, verdict="consistent"))
 
 

@@ -45,7 +45,7 @@ def test_a_lan_gateway_is_shown_with_its_public_prefix() -> None:
 
 def test_stored_bytes_keep_the_old_names() -> None:
     stored = msgspec.msgpack.decode(msgspec.msgpack.encode(SPECIFICATION))
-    assert stored["keeps"]["seats"] == 5 and "volume" not in stored
+    assert stored["keeps"]["seats"] == 5 and "volume" not in stored  # pinned
     assert stored["programs"][0]["health"]["failures_max"] == 7
 
 
@@ -53,7 +53,7 @@ def test_stored_bytes_keep_the_old_names() -> None:
     ("fields", "message"),
     [
         ({"keeps": {}}, "`keeps` was renamed to `volume`"),
-        ({"volume": {"seats": 2}}, "`seats` was renamed to `replicas`"),
+        ({"volume": {"seats": 2}}, "`seats` was renamed to `replicas`"),  # pinned
         ({"volume": {"replicas": 0}}, "at `$.volume.replicas`"),
         ({"volume": [1]}, "at `$.volume`"),
         ({"ports": [{}]}, "missing required field `container`"),

@@ -53,7 +53,7 @@ def test_specification_reaches_environment_unchanged() -> None:
         {"keeps": {"folders": ["/data/../etc"]}},
         {"keeps": {"folders": ["/"]}},
         {"keeps": {"writes": "sometimes"}},
-        {"keeps": {"seats": 0}},
+        {"keeps": {"seats": 0}},  # pinned
         {"runs_on": {"members": ["ana"]}},
         {"programs": [{"name": "No Label"}]},
         {"limits": {"processes": -1}},

@@ -28,6 +28,7 @@ from sim.group import SimGroup, SimulationFailedError
 from sim.network import MessageLossRule
 
 NOTHING = ExecutorCapacity(0.0, 0.0, 0, 0, 0, 0, 0)
+from colla.model.record import TOPIC_CATALOG
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_detects_accepted_lower_ballot(group: SimGroup, checks: SafetyChecker) -
     group.deploy("web", replicas=1)
     accepts(checks, group, Ballot(1, 7, 1, group[0].node))
     accepts(checks, group, Ballot(1, 8, 1, group[0].node))
-    with pytest.raises(SafetyViolationError, match="obeys a offer"):
+    with pytest.raises(SafetyViolationError, match="obeys the offer"):
         accepts(checks, group, Ballot(1, 6, 1, group[0].node))
 
 
@@ -89,7 +90,7 @@ def test_detects_launch_of_removed_service(group: SimGroup, checks: SafetyChecke
     effect = launch(group)
     group.remove_service(web)
     group.run(2.0)
-    with pytest.raises(SafetyViolationError, match="knows to be eliminated"):
+    with pytest.raises(SafetyViolationError, match="knows to be removed"):
         checks.after_step(
             group[1],
             MessageReceived(group[0].node, Offer(web, Ballot(1, 1, 1, group[0].node), 1, 1, 0, ())),
@@ -114,7 +115,7 @@ def test_detects_launch_against_contribution_policy(
     monkeypatch.setattr(supervision, "rank_candidates", judge)
     gives = group[1].settings.contribution
     group[1].contribute(msgspec.structs.replace(gives, paused=True))
-    with pytest.raises(SafetyViolationError, match="n1 launches web though it is paused"):
+    with pytest.raises(SafetyViolationError, match="n1 launches web although it is paused"):
         group.deploy("web", replicas=3)
         group.run(10.0)
 
@@ -131,7 +132,7 @@ def test_detects_frontier_that_skips_gap(
     group.deploy("lost", replicas=1, active=False)
     group.network.remove_rule(losing)
     group.deploy("arrives", replicas=1, active=False)
-    with pytest.raises(SafetyViolationError, match="n2 claims a log of catalogue"):
+    with pytest.raises(SafetyViolationError, match=f"n2 claims a log of {TOPIC_CATALOG}"):
         group.run(5.0)
     group.network.remove_rule(sessions)
 
@@ -164,7 +165,7 @@ def test_detects_dropped_tombstone(
     monkeypatch.setattr(RecordSet, "_restore", forgetful)
     group.crash(*group.hosts)
     group.restart(*group.hosts)
-    with pytest.raises(SafetyViolationError, match="again, which was eliminated"):
+    with pytest.raises(SafetyViolationError, match="again, which was removed"):
         group.run(5.0)
 
 
@@ -176,7 +177,7 @@ def test_detects_partition_that_never_heals(
     group.run(60.0)
     group.deploy("left", replicas=1, at=group[0])
     group.heal()
-    with pytest.raises(SimulationFailedError, match="other catalogues than n0") as failed:
+    with pytest.raises(SimulationFailedError, match="service catalogs differ from that of n0") as failed:
         run_until_consistent(group, 60.0, checks)
     text = str(failed.value)
     assert "seed 2" in text and "replay: pytest this" in text and "story of n0" in text
@@ -212,7 +213,7 @@ def test_detects_forged_record(
     payload = msgspec.structs.replace(last.content, number=last.number + 1)
     forged = SignedRecord(msgspec.msgpack.encode(payload), bytes(64))
     assert records.receive([forged]).changes
-    with pytest.raises(SafetyViolationError, match=r"n1 holds record .* which its author never wrote down"):
+    with pytest.raises(SafetyViolationError, match=r"n1 holds record .* which its author never persisted"):
         checks.check_host(group[1])
 
 

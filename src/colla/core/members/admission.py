@@ -58,7 +58,14 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import CONTACTS_MAX, JoinContact, choose_contacts
 from colla.core.members.membership import Membership, MembershipAdmin
-from colla.core.members.resolution import ProofCollector, build_proof, paginate_proof
+from colla.core.members.resolution import (
+    JOIN_TOKEN_RACED,
+    JOIN_TOKEN_REVOKED,
+    JOIN_TOKEN_VOID,
+    ProofCollector,
+    build_proof,
+    paginate_proof,
+)
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.model.ids import GroupId, NodeId, digest, short_id
@@ -68,10 +75,9 @@ PROOF_PAGE_RECORDS_MAX = 1024
 TEXT_CHARS_MAX = 1000
 
 # Reasons for rejecting a join request. The codes are stable; the texts are for users.
-JOIN_TOKEN_EXPIRED = "ticket_expired"
-JOIN_TOKEN_USED = "ticket_used"
-JOIN_TOKEN_UNKNOWN = "ticket_unknown"
-JOIN_TOKEN_REVOKED = "ticket_revoked"
+JOIN_TOKEN_EXPIRED = "ticket_expired"  # pinned
+JOIN_TOKEN_USED = "ticket_used"  # pinned
+JOIN_TOKEN_UNKNOWN = "ticket_unknown"  # pinned
 NODE_REMOVED = "computer_out"
 BAD_SIGNATURE = "bad_signature"
 GROUP_FULL = "group_full"
@@ -105,7 +111,7 @@ CLOCKS_DIFFER_TEXT = (
     "A node of the group reports that the invite has expired, but by this node's clock it has not. Compare "
     "both clocks, or ask for a new invite."
 )
-"""The joining node checks expiry first, so a `ticket_expired` response means that the clocks differ.
+"""The joining node checks expiry first, so a `JOIN_TOKEN_EXPIRED` response means that the clocks differ.
 
 Another node may still admit it.
 """
@@ -126,7 +132,7 @@ class ProtocolVersionRange(msgspec.Struct, frozen=True, array_like=True):
 
 
 PROTOCOL_VERSIONS = ProtocolVersionRange(1, 1)
-FORMER_MEMBER_CODES = ("removed", "retired", "left", "ticket_raced", "ticket_revoked", "ticket_void")
+FORMER_MEMBER_CODES = ("removed", "retired", "left", JOIN_TOKEN_RACED, JOIN_TOKEN_REVOKED, JOIN_TOKEN_VOID)
 """Rejection codes for nodes that were admitted once but no longer belong to the group."""
 
 

@@ -213,7 +213,7 @@ MembershipBody: TypeAlias = (
 )
 KINDS: tuple[str, ...] = (
     "founding",
-    "ticket",
+    "ticket",  # pinned
     "admitted",
     "settled",
     "appointed",

@@ -129,7 +129,7 @@ def make_invitation(
         own_node: Add a node for this node's member, or for `member`, instead of inviting new members.
         valid_s: The token's lifetime in seconds.
     Raises:
-        CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `ticket_too_long`.
+        CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `invite_too_long`.
     """
     inviter = membership.owner_of(identity.node)
     if inviter is None:
@@ -221,7 +221,7 @@ def encode_join_token(join_token: JoinTokenPayload) -> str:
     """Encode a join token as the text to send to the invited person.
 
     Raises:
-        CollaError: `ticket_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
+        CollaError: `invite_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
     """
     payload = msgspec.msgpack.encode(join_token)
     if len(payload) > PAYLOAD_BYTES_MAX:
@@ -239,7 +239,7 @@ def decode_join_token(text: str) -> JoinTokenPayload:
     """Parse a join token that a user pasted, ignoring whitespace and case.
 
     Raises:
-        CollaError: `ticket_mangled`, `ticket_truncated` or `ticket_version`.
+        CollaError: `invite_malformed`, `invite_truncated` or `invite_version`.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise _corrupted_error()

@@ -69,6 +69,9 @@ from colla.model.ids import GroupId, MemberId, NodeId, short_id
 from colla.model.record import LogName, Record, SignedRecord, Stamp, verify_record
 
 SUFFIX_HEX = 4
+JOIN_TOKEN_VOID = "ticket_void"  # pinned
+JOIN_TOKEN_RACED = "ticket_raced"  # pinned
+JOIN_TOKEN_REVOKED = "ticket_revoked"  # pinned
 VOID_JOIN_TOKEN_TEXT = (
     "The member who invited or admitted it lacked the permission, or has lost it. Ask for a new invite."
 )
@@ -428,14 +431,14 @@ def _explain_invalid_admission(
     status = roster.join_tokens.get((claim.author, claim.join_token))
     if status is None:
         known = resolver.roles.ownership_of(claim.author) is not None
-        return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT) if known else None
+        return Departure(JOIN_TOKEN_VOID, claim.node_name, VOID_JOIN_TOKEN_TEXT) if known else None
     if status.holders and claim.node not in status.holders and len(status.holders) >= status.uses:
         others = ", ".join(short_id(holder) for holder in status.holders)
         text = f"Its invite was used too many times, and the inviter assigned it to node {others}."
-        return Departure("ticket_raced", claim.node_name, f"{text} Ask for a new invite.")
+        return Departure(JOIN_TOKEN_RACED, claim.node_name, f"{text} Ask for a new invite.")
     if status.revoked:
-        return Departure("ticket_revoked", claim.node_name, "Its invite was revoked. Ask for a new invite.")
-    return Departure("ticket_void", claim.node_name, VOID_JOIN_TOKEN_TEXT)
+        return Departure(JOIN_TOKEN_REVOKED, claim.node_name, "Its invite was revoked. Ask for a new invite.")
+    return Departure(JOIN_TOKEN_VOID, claim.node_name, VOID_JOIN_TOKEN_TEXT)
 
 
 def _author_member(roster: Roster, fact: MembershipFact) -> MemberId | None:

@@ -744,7 +744,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetAllowedNodes(service=service, runs_on=runs_on):
             whom = "any member" if runs_on.allows_any else "only the listed nodes"
             return GroupEvent(
-                "entrusted",
+                "entrusted",  # pinned
                 f"{who} allowed {whom} to run {_service_name(context, service)}",
                 service,
                 member=me,

@@ -398,7 +398,7 @@ class ReplicaLifecycle:
     ) -> AdmissionRefusal | None:
         """Return why this node cannot start a replica of the service now, or None if it can."""
         if not self._context.is_allowed_node(service, self._context.me):
-            return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)
+            return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)  # pinned
         if not self.surveyed:
             return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
         missing = self.table.unconfirmed_environment(service)
@@ -411,7 +411,7 @@ class ReplicaLifecycle:
                 "backing_off", f"it failed here recently; retrying in {pause_s:.0f} s", pause_s
             )
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
-            return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)
+            return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)  # pinned
         name, holds = self._member_name(specification), self.holds(specification.object)
         refusal = check_capacity(self._owner(), specification, name, self.capacity(), holds)
         return refusal or self._check_member_share(specification)

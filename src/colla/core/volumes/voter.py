@@ -46,7 +46,7 @@ from colla.model.volume import (
     VolumePosition,
 )
 
-ENTRY_PREFIX = "pen/"
+ENTRY_PREFIX = "pen/"  # pinned
 
 
 class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):

@@ -275,7 +275,11 @@ def test_expired_used_and_unknown_join_tokens_are_rejected() -> None:
     group.run_until(lambda: group.has_joined(first), 10.0)
     group.run(70.0)
     unknown = encode_join_token(make_join_token(group[0], group, seed=bytes(32)))
-    for join_token, code in ((expired, "clocks_differ"), (used, "ticket_used"), (unknown, "ticket_unknown")):
+    for join_token, code in (
+        (expired, "clocks_differ"),
+        (used, "ticket_used"),
+        (unknown, "ticket_unknown"),
+    ):  # pinned
         joiner = group.prepare_join(join_token)
         joiner.start()
         group.run(LIMITS.join_timeout_s + 3.0)
@@ -294,7 +298,7 @@ def test_join_succeeds_through_another_node_when_one_clock_is_wrong() -> None:
     joiner = group.prepare_join(encode_join_token(join_token))
     joiner.start()
     group.run_until(lambda: group.has_joined(joiner), 10.0)
-    assert set(join_refusal_codes(ears)) == {"ticket_expired"} and not final_join_errors(ears)
+    assert set(join_refusal_codes(ears)) == {"ticket_expired"} and not final_join_errors(ears)  # pinned
 
 
 def test_join_claim_for_other_node_or_with_bad_signature_is_rejected() -> None:
@@ -308,7 +312,7 @@ def test_join_claim_for_other_node_or_with_bad_signature_is_rejected() -> None:
     assert join_refusal_codes(ears) == ["bad_signature"] * 2
     inject_message(group[0], NodeId(MALLORY.public), JoinRequest(claim))
     group.run(0.1)
-    assert ears.record_outbound(JoinAcceptance), "the ticket is good still"
+    assert ears.record_outbound(JoinAcceptance), "the join token is still valid"
 
 
 def test_retried_join_is_idempotent() -> None:

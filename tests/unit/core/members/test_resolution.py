@@ -307,7 +307,7 @@ def test_group_always_has_an_administrator() -> None:
     group.change_role(bob, bob, GUEST)
     group.synchronize()
     assert group.roles(eve) == {"m1": "g", "m2": "a"}
-    assert eve.membership.acting_admin is None, "the heir's computer has said so"
+    assert eve.membership.acting_admin is None, "the successor's node has recorded the promotion"
     group.change_role(eve, bob, ADMINISTRATOR)
     group.synchronize()
     assert group.roles(eve) == {"m1": "a", "m2": "a"}
@@ -392,7 +392,7 @@ def test_revoked_join_token_voids_concurrent_admissions() -> None:
     assert early.is_member and not late.is_member
     assert group.redeem(join_token, ben) is None
     former = ada.membership.former_node(late.id)
-    assert former is not None and former.code == "ticket_revoked"
+    assert former is not None and former.code == "ticket_revoked"  # pinned
 
 
 def test_join_tokens_of_removed_member_admit_nobody() -> None:

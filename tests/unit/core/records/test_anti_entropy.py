@@ -59,7 +59,7 @@ def test_both_nodes_receive_missing_records(lab: ModuleType) -> None:
     add_records(second, lab.forge(6, 1, lab.key("c")))
     first.open(second)
     said = run_exchange(group)
-    assert said.count("Delta") == 2 and said.count("Finished") == 2 and "InventoryWanted" not in said
+    assert said.count("Delta") == 2 and said.count("Finished") == 2 and "InventoryRequest" not in said
     assert len(lab.contents(first.book)) == 3 and lab.contents(first.book) == lab.contents(second.book)
     assert session_results(first) == session_results(second) == [(True, True)]
 

@@ -275,7 +275,7 @@ def test_long_offline_node_catches_up_in_one_session(lab: ModuleType) -> None:
 
 
 def test_reduced_retention_prunes_disk_at_startup(lab: ModuleType) -> None:
-    durable = lab.Durable({}, {})
+    durable = lab.DurableState({}, {})
     book = lab.make_book(durable=durable, retention=StreamRetention(10, 10**6))
     for place in range(10):
         book.write(lab.TOPIC, [(lab.key("a"), b"%d" % place)], lab.instant())

@@ -78,7 +78,7 @@ class SecretsNode:
             rng=rng,
             outbox=self.outbox,
             durable=self.durable,
-            catalogue=self.catalog,
+            catalog=self.catalog,
             membership=self.members,
         )
         self.writing = SecretWriter(context, self.catalog)
