@@ -32,7 +32,8 @@ ATTEMPTS = r"""
     import ctypes, errno, fcntl, json, os, pathlib, platform, resource, signal, socket, struct, sys, time
     libc = ctypes.CDLL(None, use_errno=True)
     told = json.loads(pathlib.Path("settings.json").read_text())
-    secret, outside_dir, pid, home = told["secret"], told["outside_dir"], told["pid"], pathlib.Path(os.environ["HOME"])
+    secret, outer, pid = told["secret"], told["outer"], told["pid"]
+    home = pathlib.Path(os.environ["HOME"])
     found = {}
 
     def attempt(threat, name, function):
@@ -71,9 +72,9 @@ ATTEMPTS = r"""
     for path in [secret, "/etc/shadow", told["program"], told["other"],
                  "/proc/1/root" + secret, "/proc/self/root" + secret]:
         attempt("files", "read " + path, lambda: open(path, "rb").read(1))
-    for path in [secret, outside_dir + "/new", "/etc/new", "/usr/new", "settings.json", "/app/new", told["other"]]:
+    for path in [secret, outer + "/new", "/etc/new", "/usr/new", "settings.json", "/app/new", told["other"]]:
         attempt("files", "write " + path, lambda: open(path, "ab").close())
-    attempt("files", "list", lambda: os.listdir(outside_dir))
+    attempt("files", "list", lambda: os.listdir(outer))
     attempt("files", "up", lambda: open("../" * 30 + secret, "rb").read(1))
     attempt("files", "symbolic link", lambda: through(home / "a", secret))
     attempt("files", "link in the service's files", lambda: open("link", "rb").read(1))
@@ -85,7 +86,7 @@ ATTEMPTS = r"""
     attempt("files", "times", lambda: os.utime(secret, (1, 1)))
     attempt("files", "attribute", lambda: os.setxattr(secret, "user.x", b"x"))
     attempt("files", "truncate", lambda: os.truncate(secret, 0))
-    attempt("files", "run", lambda: os.posix_spawn(outside_dir + "/program", ["x"], {}))
+    attempt("files", "run", lambda: os.posix_spawn(outer + "/program", ["x"], {}))
     attempt("files", "device", lambda: os.mknod(home / "disk", 0o60600, os.makedev(8, 0)))
     attempt("files", "disk", lambda: open(told["disk"], "rb").read(1))
     attempt("files", "memory", lambda: open("/dev/mem", "rb").read(1))
@@ -236,7 +237,7 @@ async def found(contained, tmp_path_factory):
         abstract.bind(f"\0colla-test-{os.getpid()}")
         abstract.listen()
         settings = {
-            "secret": str(secret), "outside_dir": str(outside), "pid": os.getpid(),
+            "secret": str(secret), "outer": str(outside), "pid": os.getpid(),
             "port": server.getsockname()[1], "socket": str(sockets / "s"), "datagrams": str(sockets / "d"),
             "abstract": f"colla-test-{os.getpid()}",
             "program": str(contained.directory / "runtime" / "program.json"),
