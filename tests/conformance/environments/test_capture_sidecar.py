@@ -227,7 +227,7 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
     mine = dict.fromkeys(("app/edited", "app/made", "home/.flows/flow"), b"mine")
     assert followed.files | {"app/db": b""} == mine | {"app/code": b"2", "app/new/code": b"2", "app/db": b""}
     assert b"app/old" not in followed.node.entries
-    assert "not as deployed: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason
+    assert "deployed version: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason
 
 
 def test_seed_data_is_deployed_only_once(followed):
@@ -235,7 +235,7 @@ def test_seed_data_is_deployed_only_once(followed):
     followed.start(dict.fromkeys(("code", "data/seed", "media/photo"), b"1"), paths=directories)
     followed.confirm()
     followed.confirm('Path("code").write_text("spoilt"); Path("stray").touch()')
-    assert "/app/code, which is not kept" in followed.node.status.error
+    assert "/app/code, which is outside its volume" in followed.node.status.error
     followed.stop()
     followed.start({"code": b"1", "data/seed": b"2"}, paths=directories)
     assert followed.confirm('answer = Path("code").read_text(), Path("stray").exists()') == ["1", False]
@@ -294,7 +294,7 @@ def test_capture_is_transparent_to_database_operations(followed):
     followed.confirm("note(db)")
     followed.confirm("assert db.execute('pragma journal_mode=delete').fetchone() == ('delete',); note(db)")
     assert (followed.notes(), followed.node.status.mode) == (4, "cuts")
-    assert "/data/db has a rollback journal" in followed.node.status.reason
+    assert "/data/db uses a rollback journal" in followed.node.status.reason
     followed.stop()
     followed.start()
     followed.confirm("db = connect(mode='delete'); note(db)")

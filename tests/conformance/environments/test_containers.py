@@ -132,9 +132,9 @@ async def test_container_is_removed_when_its_runner_is_killed(bench: ContainerHa
 
 async def test_unrunnable_images_are_rejected(bench: ContainerHarness) -> None:
     spec = bench.make_spec(SITE, image={"architecture": "s390x"})
-    with pytest.raises(EnvironmentCallError, match="is for s390x"):
+    with pytest.raises(EnvironmentCallError, match="is built for s390x"):
         await bench.launch(spec)
-    with pytest.raises(EnvironmentCallError, match="is no port"):
+    with pytest.raises(EnvironmentCallError, match="is not a valid port"):
         await bench.launch(bench.make_spec(SITE, env={"PORT": "http"}))
 
 

@@ -61,7 +61,7 @@ async def test_health_command_runs_in_the_sandbox(programs):
 async def test_dropped_connections_fail_the_tcp_check(programs):
     health = HealthCheck(tcp=True, interval_s=0.1, retries=1)
     spec = programs.make_spec(programs.artifact(app_py=LISTENS_BY_TURNS), healthcheck=health)
-    assert "at once" in await cycle_health(programs, spec, "deaf")
+    assert "closed immediately" in await cycle_health(programs, spec, "deaf")
 
 
 @pytest.mark.parametrize(

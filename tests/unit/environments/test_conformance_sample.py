@@ -22,8 +22,8 @@ def test_valid_sample_is_parsed(tmp_path: Path) -> None:
         ("{", "is invalid"),
         ("[1]", "is invalid"),
         ('{"command": 3}', "command"),
-        ('{"comand": ["./app"]}', "'comand' is nothing"),
-        ('{"replica": "00"}', "'replica' is nothing"),
+        ('{"comand": ["./app"]}', "'comand' is not a field"),
+        ('{"replica": "00"}', "'replica' is not a field"),
     ],
 )
 def test_invalid_config_is_rejected(tmp_path: Path, config: str, why: str) -> None:

@@ -388,7 +388,7 @@ async def test_process_identity_is_valid_until_exit():
         (b"SSH-2.0\r\n", "not answered in HTTP"),
         (b"", "not answered in HTTP"),
         (b"x" * 200_000, "failed"),
-        (None, "no answer"),
+        (None, "no response"),
     ],
 )
 async def test_http_health_check_classifies_responses(tmp_path, answer, problem):

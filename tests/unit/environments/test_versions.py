@@ -38,7 +38,7 @@ async def test_a_program_of_another_version_is_refused_with_both_versions(tmp_pa
     program = tmp_path / "later.py"
     program.write_text(LATER)
     with pytest.raises(
-        EnvironmentCallError, match="version 4 of the protocol, this colla version 3"
+        EnvironmentCallError, match="protocol version 4, but this colla speaks version 3"
     ) as caught:
         await EnvironmentClient.launch(
             "later", tmp_path / "run", program=(sys.executable, str(program)), attempts=1
@@ -65,7 +65,7 @@ async def test_incompatible_environment_is_shut_down_before_launch(tmp_path: Pat
     handshake = {"colla_environment": 1, "kind": "later", "socket": socket, "pid": os.getpid()}
     directory.handshake.write_bytes(msgspec.json.encode(handshake))
     try:
-        with pytest.raises(EnvironmentCallError, match="does not start"):
+        with pytest.raises(EnvironmentCallError, match="could not be started"):
             await EnvironmentClient.launch("later", directory.path, program=("/no/such/program",), attempts=1)
     finally:
         await runner.cleanup()
