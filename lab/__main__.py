@@ -19,7 +19,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["--help", "-h"]},
 )
 for experiment in (chaos, volumes, paper, scale, presence, membership):
-    experiment.add(app)
+    experiment.register_commands(app)
 
 if __name__ == "__main__":
     app(prog_name="python -m lab")

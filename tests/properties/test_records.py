@@ -143,9 +143,9 @@ def apply_operation(group: Any, lab: ModuleType, operation: tuple[str, int, Any,
     elif what == "gone":
         boxes[one].write(two, b"", lab.TOMBSTONE, request=serial)
     elif what == "open" and one != two:
-        boxes[one].open(boxes[two])
+        boxes[one].open_session(boxes[two])
     elif what == "meet" and one != two:
-        boxes[one].open(boxes[two])
+        boxes[one].open_session(boxes[two])
         group.run()
     elif what == "perform":
         for _ in range(min(two, len(boxes[one].queue))):

@@ -24,10 +24,10 @@ def test_checkers_catch_mutation(mutation: Mutation, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    ("scene", "seed"), SCENARIOS, ids=lambda value: getattr(value, "__name__", str(value))
+    ("scenario", "seed"), SCENARIOS, ids=lambda value: getattr(value, "__name__", str(value))
 )
-def test_scenario_passes_without_mutation(scene, seed) -> None:
-    scene(seed)
+def test_scenario_passes_without_mutation(scenario, seed) -> None:
+    scenario(seed)
 
 
 def test_documentation_lists_every_mutation() -> None:

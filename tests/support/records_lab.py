@@ -330,7 +330,7 @@ class Lab:
 
     def meet(self, one: Box, other: Box) -> None:
         """Run one anti-entropy session without faults."""
-        one.decode_frame(other)
+        one.open_session(other)
         self.run()
 
     def meet_all(self) -> None:

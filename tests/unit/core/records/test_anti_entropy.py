@@ -47,7 +47,7 @@ def session_results(box: Any) -> list[tuple[bool, bool]]:
 def test_nodes_in_sync_exchange_two_messages(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
-    first.open(second)
+    first.open_session(second)
     assert run_exchange(group) == ["Opening", "Closing"]
     assert session_results(first) == session_results(second) == [(True, True)]
 
@@ -57,7 +57,7 @@ def test_both_nodes_receive_missing_records(lab: ModuleType) -> None:
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")), lab.forge(5, 2, lab.key("b")))
     add_records(second, lab.forge(6, 1, lab.key("c")))
-    first.open(second)
+    first.open_session(second)
     said = run_exchange(group)
     assert said.count("Delta") == 2 and said.count("Finished") == 2 and "InventoryRequest" not in said
     assert len(lab.contents(first.book)) == 3 and lab.contents(first.book) == lab.contents(second.book)
@@ -75,7 +75,7 @@ def test_long_delta_is_paginated(lab: ModuleType) -> None:
             for number in range(1, 6)
         ],
     )
-    first.open(second)
+    first.open_session(second)
     said = run_exchange(group)
     assert said.count("Delta") == 3
     assert session_results(second) == [(True, True)]
@@ -87,7 +87,7 @@ def test_delta_respects_byte_limit(lab: ModuleType) -> None:
     first, second = group.boxes
     add_records(first, *[lab.forge(5, number, lab.key(str(number)), b"x" * 4000) for number in range(1, 8)])
     add_records(first, lab.forge(5, 8, lab.key("large"), b"x" * 30_000))
-    first.open(second)
+    first.open_session(second)
     sizes = []
     group.perform_all()
     while group.wire:
@@ -103,7 +103,7 @@ def test_truncated_delta_advances_frontier_to_last_record(lab: ModuleType) -> No
     group = lab.Lab(2, config=RecordConfig(delta_records_max=3))
     first, second = group.boxes
     add_records(first, *[lab.forge(5, number, lab.key(str(number))) for number in range(1, 9)])
-    second.open(first)
+    second.open_session(first)
     group.perform_all()
     while not lab.contents(second.book):
         group.deliver()
@@ -123,7 +123,7 @@ def test_records_after_gap_are_exchanged(lab: ModuleType) -> None:
     first, second = group.boxes
     add_records(first, lab.forge(5, 3, lab.key("c")), lab.forge(5, 4, lab.key("d")))
     add_records(second, lab.forge(5, 4, lab.key("d")), lab.forge(5, 6, lab.key("f")))
-    first.open(second)
+    first.open_session(second)
     said = run_exchange(group)
     assert said.count("Inventory") == 2
     assert len(lab.contents(first.book)) == 3
@@ -136,7 +136,7 @@ def test_long_inventory_is_paginated(lab: ModuleType) -> None:
     first, second = group.boxes
     add_records(first, *[lab.forge(5, number, lab.key(str(number))) for number in range(2, 20)])
     add_records(second, *[lab.forge(5, number, lab.key(str(number))) for number in range(3, 24, 2)])
-    first.open(second)
+    first.open_session(second)
     run_exchange(group)
     assert lab.contents(first.book) == lab.contents(second.book)
     assert len(lab.contents(first.book)) == 20
@@ -152,7 +152,7 @@ def test_missing_record_below_equal_frontiers_is_found(lab: ModuleType) -> None:
     first.book.receive([three.signed], (segment,), (NOTES,))
     second.book.receive([two.signed, three.signed], (segment,), (NOTES,))
     assert first.book.summary((NOTES,)) == second.book.summary((NOTES,))
-    first.open(second)
+    first.open_session(second)
     run_exchange(group)
     assert lab.contents(first.book) == lab.contents(second.book)
     assert len(lab.contents(first.book)) == 2
@@ -162,7 +162,7 @@ def test_session_completes_despite_concurrent_writes(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")))
-    first.open(second)
+    first.open_session(second)
     group.perform_all()
     serial = 0
     while group.wire:
@@ -187,7 +187,7 @@ def test_only_topics_allowed_by_both_nodes_are_synced(lab: ModuleType) -> None:
         lab.forge(5, 1, lab.key("a")),
         lab.forge(5, 1, lab.key("s"), topic="secrets", log=lab.log_of(5, 1)),
     )
-    first.sessions.open(second.id, ("secrets", NOTES), group.now)
+    first.sessions.open_session(second.id, ("secrets", NOTES), group.now)
     first.take_up()
     run_exchange(group)
     assert len(second.book.all_records(NOTES)) == 1
@@ -220,7 +220,7 @@ def test_records_of_other_topics_are_rejected(lab: ModuleType) -> None:
     first, second = group.boxes
     first.book.register("secrets", lab.accept)
     record = lab.forge(5, 1, lab.key("s"), topic="secrets")
-    first.open(second)
+    first.open_session(second)
     (opening,) = [effect.message for effect in first.queue if isinstance(effect, SendToPeer)]
     first.queue.clear()
     first.receive(
@@ -237,7 +237,7 @@ def test_session_is_refused_without_shared_topic(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
     second.sessions.topics = ()
-    first.open(second)
+    first.open_session(second)
     assert run_exchange(group) == ["Opening", "Closing"]
     assert session_results(first) == [(False, False)] and session_results(second) == []
 
@@ -246,7 +246,7 @@ def test_session_closes_when_peer_loses_access(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")))
-    first.open(second)
+    first.open_session(second)
     group.perform_all()
     group.deliver()
     group.perform_all()
@@ -262,7 +262,7 @@ def test_simultaneous_opens_result_in_one_session(lab: ModuleType, who: tuple[in
     for place in who:
         add_records(group.boxes[place], lab.forge(5 + place, 1, lab.key(str(place))))
     for place in who:
-        group.boxes[place].open(group.boxes[1 - place])
+        group.boxes[place].open_session(group.boxes[1 - place])
     run_exchange(group)
     assert lab.contents(group.boxes[0].book) == lab.contents(group.boxes[1].book)
     assert [session_results(box) for box in group.boxes] == [[(True, True)], [(True, True)]]
@@ -275,10 +275,10 @@ def test_lost_opening_does_not_block_peer(lab: ModuleType) -> None:
         first, second = group.boxes[place], group.boxes[1 - place]
         add_records(first, lab.forge(5, 1, lab.key("a")))
         group.lose = lambda sender, receiver, message: True
-        first.open(second)
+        first.open_session(second)
         group.run()
         group.lose = lambda sender, receiver, message: False
-        second.open(first)
+        second.open_session(first)
         run_exchange(group)
         assert lab.contents(first.book) == lab.contents(second.book)
         assert len(lab.contents(second.book)) == 1
@@ -287,9 +287,9 @@ def test_lost_opening_does_not_block_peer(lab: ModuleType) -> None:
 def test_opening_session_is_idempotent(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
-    first.open(second)
-    first.open(second)
-    first.sessions.open(first.id, (NOTES,), group.now)
+    first.open_session(second)
+    first.open_session(second)
+    first.sessions.open_session(first.id, (NOTES,), group.now)
     assert run_exchange(group) == ["Opening", "Closing"]
 
 
@@ -297,11 +297,11 @@ def test_restarted_peer_gets_new_session(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")))
-    second.open(first)
+    second.open_session(first)
     group.perform_all()
     group.deliver()
     second = group.restart(second)
-    second.open(first)
+    second.open_session(first)
     run_exchange(group)
     assert lab.contents(first.book) == lab.contents(second.book)
     assert session_results(second) == [(True, True)]
@@ -313,7 +313,7 @@ def test_any_lost_message_only_delays_convergence(lab: ModuleType, lost: int) ->
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")), lab.forge(7, 3, lab.key("z")))
     add_records(second, lab.forge(6, 1, lab.key("b")))
-    first.open(second)
+    first.open_session(second)
     group.perform_all()
     for _ in range(lost):
         group.deliver()
@@ -332,7 +332,7 @@ def test_slow_peer_does_not_time_out_while_it_progresses(lab: ModuleType) -> Non
     group = lab.Lab(2, config=RecordConfig(delta_records_max=1))
     first, second = group.boxes
     add_records(first, *[lab.forge(5, number, lab.key(str(number))) for number in range(1, 8)])
-    second.open(first)
+    second.open_session(first)
     group.perform_all()
     run, group.run = group.run, group.perform_all
     while group.wire:
@@ -348,7 +348,7 @@ def test_slow_peer_does_not_time_out_while_it_progresses(lab: ModuleType) -> Non
 def test_resume_from_sleep_ends_all_sessions(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
-    first.open(second)
+    first.open_session(second)
     assert [ended.complete for ended in first.sessions.on_resumed(60.0, group.now)] == [False]
     assert not first.sessions.is_open(second.id)
 
@@ -360,7 +360,7 @@ def test_open_sessions_are_limited(lab: ModuleType) -> None:
     for number, other in enumerate(others):
         first.receive(other.id, SessionOpen(number, (NOTES,), b""))
     assert isinstance(first.queue[-1].message, SessionClose)
-    first.sessions.open(others[2].id, (NOTES,), group.now)
+    first.sessions.open_session(others[2].id, (NOTES,), group.now)
     assert not first.sessions.is_open(others[2].id)
 
 
@@ -379,7 +379,7 @@ def test_interrupted_session_does_not_permit_writing(lab: ModuleType) -> None:
     group = lab.Lab(2, opened=False)
     first, second = group.boxes
     add_records(second, lab.forge(5, 1, lab.key("a")))
-    first.open(second)
+    first.open_session(second)
     group.perform_all()
     group.deliver()
     group.perform_all()
@@ -402,7 +402,7 @@ def open_session(lab: ModuleType, config: RecordConfig | None = None) -> tuple[A
     group = lab.Lab(2, config=config)
     first, second = group.boxes
     add_records(first, lab.forge(5, 1, lab.key("a")))
-    first.open(second)
+    first.open_session(second)
     (opening,) = [effect.message for effect in first.queue if isinstance(effect, SendToPeer)]
     first.queue.clear()
     return first, second, opening.session

@@ -578,7 +578,7 @@ def test_fork_recovery_survives_immediate_crash(lab: ModuleType) -> None:
     """The new log and the records rewritten into it are persisted atomically."""
     group = make_forked_log(lab, [("a", b"lost a")], [("a", b"new a")])
     first, second = group.boxes
-    first.open(second)
+    first.open_session(second)
     while not any(kind == "log_forked" for kind in first.notices):
         group.perform_all()
         if group.wire:

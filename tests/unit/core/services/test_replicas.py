@@ -64,7 +64,7 @@ def at(seconds: float) -> Instant:
         ({"denied_members": ("otto",)}, "member_denied"),
         ({"denied_members": (OTHER.hex(),), "members": (OTHER.hex(),)}, "member_denied"),
         ({"members": ("otto",)}, "member_not_allowed"),
-        ({"only_labels": (("gpu", "yes"), ("site", "club"))}, "label_not_allowed"),
+        ({"allowed_labels": (("gpu", "yes"), ("site", "club"))}, "label_not_allowed"),
         ({"denied_labels": (("site", "home"),)}, "label_denied"),
         ({"strangers": "container"}, "isolation"),
         ({"strangers": "nothing-executed"}, "isolation"),
@@ -81,7 +81,7 @@ def test_contribution_policy_refusals_have_error_codes(changes: dict[str, object
     "changes",
     [
         {"denied_members": ("anna",)},
-        {"only_labels": (("site", "home"), ("gpu", "yes"))},
+        {"allowed_labels": (("site", "home"), ("gpu", "yes"))},
         {"denied_labels": (("site", "club"), ("gpu", "yes"))},
         {"strangers": "bubblewrap"},
         {"strangers": "none"},
