@@ -61,7 +61,7 @@ def read(tmp_path: Path) -> Read:
             (path := tmp_path / "shop" / name).parent.mkdir(parents=True, exist_ok=True)
             path.write_text(content)
         if after is not None:
-            known = {"before": after.plan.specification, "held": after.secrets} | known
+            known = {"previous": after.plan.specification, "stored_secrets": after.secrets} | known
         return read_compose(tmp_path / "shop" / "compose.yaml", ComposeInputs(**known))
 
     return reading
@@ -90,7 +90,7 @@ def test_compose_file_becomes_a_pod_with_volumes(read: Read) -> None:
     project = read(BLOG)
     said, (blog, db) = project.plan.specification, programs(project)
     assert (said.name, said.volume.paths, said.ports) == ("shop", (VOLUMES,), (ContainerPort("blog", 2368),))
-    assert said.limits.processes <= UNTRUSTED_PROCESSES_MAX, "the computers of friends take it"
+    assert said.limits.processes <= UNTRUSTED_PROCESSES_MAX, "untrusted nodes accept it"
     assert blog.depends_on == {"db": "healthy"}
     assert [(m.kind, m.source, m.target) for m in db.mounts] == [
         ("volume", "rows", "/var/lib/postgresql/data")
@@ -109,13 +109,13 @@ def test_passwords_are_generated_once_equal_everywhere_and_secret(read: Read) ->
     assert sorted(first.secrets) == list(first.plan.specification.secrets)
     assert read(BLOG).secrets != first.secrets
     for held in (first.secrets, dict.fromkeys(first.secrets)):
-        again = read(BLOG, depends_on=first, stored_secrets=held, gateway_port=9)
+        again = read(BLOG, after=first, stored_secrets=held, gateway_port=9)
         assert (again.secrets, again.plan.specification) == ({}, first.plan.specification)
 
 
 def test_base_url_is_passed_to_the_program(read: Read) -> None:
     assert resolved_env(read(BLOG))["URL"] == "http://shop.localhost:8642/home"
-    named = read(BLOG, raw=DeployOptions(domains=("example.org",)))
+    named = read(BLOG, options=DeployOptions(domains=("example.org",)))
     assert (named.plan.specification.base_url, resolved_env(named)["SITE_DOMAIN"]) == (
         "https://example.org",
         "example.org",
@@ -136,11 +136,11 @@ def test_a_dotenv_is_kept_and_its_passwords_stay(read: Read, tmp_path: Path) -> 
         "ZONE": "Oslo",
         "PORT": "81",
     } and "tulip" not in public(first)
-    changed = read(text, {".env": "DB_PASS=rose\nZONE=Rome"}, depends_on=first)
+    changed = read(text, {".env": "DB_PASS=rose\nZONE=Rome"}, after=first)
     assert changed.secrets == {"ZONE": "Rome"} and "DB_PASS stays" in changed.plan.warnings[0]
     assert changed.images["images/0"].name == "web:3"
     assert (
-        read(text, depends_on=first, raw=DeployOptions(env={"DB_PASS": "rose"})).secrets["DB_PASS"] == "rose"
+        read(text, after=first, options=DeployOptions(env={"DB_PASS": "rose"})).secrets["DB_PASS"] == "rose"
     )
 
 
@@ -188,9 +188,9 @@ def test_missing_values_are_generated_or_requested(read: Read) -> None:
     assert project.generated == ("DB_PASSWORD",) and "SMTP_PASSWORD" not in resolved_env(project)
     with pytest.raises(CollaError, match=r"- TAG.*\n- LICENCE: from the shop"):
         project.check_required_variables()
-    answered = read(text, raw=DeployOptions(env={"TAG": "1", "LICENCE": "x", "MORE": "y"}))
+    answered = read(text, options=DeployOptions(env={"TAG": "1", "LICENCE": "x", "MORE": "y"}))
     assert resolved_env(answered)["MORE"] == "y" and "MORE" not in resolved_env(answered, 1)
-    assert programs(read(text, depends_on=answered)) == programs(answered)
+    assert programs(read(text, after=answered)) == programs(answered)
 
 
 def test_yaml_scalars_are_not_coerced(read: Read) -> None:
@@ -217,7 +217,7 @@ def test_yaml_scalars_are_not_coerced(read: Read) -> None:
             "extra_hosts",
             {"a": "10.0.0.1", "b": "::1"},
         ),
-        ("healthcheck: {disable: true}", "health", HealthCheck()),
+        ("healthcheck: {disable: true}", "healthcheck", HealthCheck()),
         ("cap_drop: [ALL], cap_add: [chown], privileged: false", "capabilities", ("CHOWN",)),
         ("shm_size: 1gb", "shm_bytes", 1 << 30),
     ],
@@ -265,7 +265,7 @@ def test_overrides_includes_extends_anchors_and_profiles(read: Read) -> None:
         project.images[web.image_dir].name == "web" and project.volumes == ("./more/data", "b") and db.mounts
     )
     assert project.plan.specification.ports == (ContainerPort("web", 81),)
-    assert len(programs(read(text, raw=DeployOptions(env={"COMPOSE_PROFILES": "debug"})))) == 3
+    assert len(programs(read(text, options=DeployOptions(env={"COMPOSE_PROFILES": "debug"})))) == 3
 
 
 def test_bind_mounts_become_content_or_seeded_volumes(read: Read) -> None:
@@ -281,17 +281,17 @@ def test_bind_mounts_become_content_or_seeded_volumes(read: Read) -> None:
         "/d": "volume+seed",
         "/t": "tmpfs",
     } | dict.fromkeys(("/n", "/x", "/anon"), "volume")
-    assert "./new" in read(text, {"new/app.py": ""}, depends_on=first).volumes, "what was kept stays kept"
-    assert "./src" in read(text, raw=DeployOptions(volume_paths=("./src",))).volumes
+    assert "./new" in read(text, {"new/app.py": ""}, after=first).volumes, "an existing volume stays a volume"
+    assert "./src" in read(text, options=DeployOptions(volume_paths=("./src",))).volumes
 
 
 def test_volume_option_must_match_a_mount(read: Read) -> None:
     text = one_service("volumes: ['./state/a:/a', 'db:/var/db']")
     for directory in ("state/a", "./state", ".", "state/a/b", "db", "/var/db/", "/a/b"):
-        assert read(text, raw=DeployOptions(volume_paths=(directory,))).volumes
+        assert read(text, options=DeployOptions(volume_paths=(directory,))).volumes
     for directory in ("./stat", "/data", "/var"):
-        with pytest.raises(CollaError, match=f"keep {directory}: the file mounts no such folder"):
-            read(text, raw=DeployOptions(volume_paths=(directory,)))
+        with pytest.raises(CollaError, match=f"volume {directory}: the file mounts no such directory"):
+            read(text, options=DeployOptions(volume_paths=(directory,)))
 
 
 def test_nested_mounts_share_a_stable_volume(read: Read) -> None:
@@ -299,7 +299,7 @@ def test_nested_mounts_share_a_stable_volume(read: Read) -> None:
     part, whole = programs(read(both))[0].mounts
     assert part.source == f"{whole.source}/b"
     for first, then in ((both, inner), (inner, both)):
-        assert programs(read(then, depends_on=read(first)))[0].mounts[0] == programs(read(first))[0].mounts[0]
+        assert programs(read(then, after=read(first)))[0].mounts[0] == programs(read(first))[0].mounts[0]
 
 
 def test_images_are_staged_once_without_secrets(read: Read, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -349,9 +349,7 @@ def test_a_repository_is_fetched_to_be_built(
 
 def test_the_key_of_a_certificate_is_secret_and_renewed(read: Read) -> None:
     text = one_service("volumes: ['./tls.key:/k']")
-    renewed = read(
-        text, depends_on=read(text, {"tls.key": "-----BEGIN a"}), files={"tls.key": "-----BEGIN b"}
-    )
+    renewed = read(text, after=read(text, {"tls.key": "-----BEGIN a"}), files={"tls.key": "-----BEGIN b"})
     assert list(renewed.secrets.values()) == ["-----BEGIN b"] and "BEGIN" not in public(renewed)
 
 

@@ -80,7 +80,7 @@ def test_exec_failure_is_diagnosed_from_the_file(
 )
 def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dict[str, str]) -> None:
     cause = diagnose_failure(
-        "It ended with code 1.", lines, Specification(name="a", environment="process", env=env)
+        "It exited with code 1.", lines, Specification(name="a", environment="process", env=env)
     )
     assert ("--env URL=" in cause.hint) == (not env)
 
@@ -100,4 +100,4 @@ def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dic
 def test_containers_get_advice_that_they_can_follow(line: str, of_image: str, of_compose: str) -> None:
     for programs, step in (((), of_image), ((ContainerSpec("web"),), of_compose)):
         specification = Specification(name="a", environment="container", containers=programs)
-        assert step in diagnose_failure("It ended with code 1.", [line], specification).hint
+        assert step in diagnose_failure("It exited with code 1.", [line], specification).hint

@@ -75,7 +75,7 @@ ARCHIVES: dict[str, dict[str, bytes | str]] = {
 @pytest.mark.parametrize("mode", ["w", "w:gz"])
 def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: str, mode: str) -> None:
     archive = write(tmp_path / "image.tar", ARCHIVES[kind], mode)
-    directory = tmp_path / "folder"
+    directory = tmp_path / "directory"
     directory.mkdir()
     unpack_image(archive, directory)
     (entry,) = json.loads((directory / "manifest.json").read_bytes())
@@ -103,7 +103,7 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
 )
 def test_invalid_image_is_rejected(tmp_path: Path, files: dict[str, bytes | str], why: str) -> None:
     archive = write(tmp_path / "image.tar", files)
-    directory = tmp_path / "folder"
+    directory = tmp_path / "directory"
     directory.mkdir()
     with pytest.raises(CollaError, match=why) as failed:
         unpack_image(archive, directory)

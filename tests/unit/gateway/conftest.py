@@ -218,8 +218,8 @@ class FakeGroup:
 
     def with_replicas(self, *replicas: FakeReplica, **changes: Any) -> ResolvedService:
         values: dict[str, Any] = {
-            "wanted": 2,
-            "raw": self.raw,
+            "desired_replicas": 2,
+            "raw_tcp": self.raw,
             "locations": tuple(one.location for one in replicas),
             **changes,
         }
@@ -311,11 +311,11 @@ async def open_access(group: FakeGroup) -> AsyncIterator[Callable[..., Awaitable
     opened: list[GatewayHarness] = []
 
     async def make(
-        patience: UpstreamTimeouts | None = None,
-        page: DashboardHandler | None = None,
+        timeouts: UpstreamTimeouts | None = None,
+        dashboard: DashboardHandler | None = None,
         **listener_options: Any,
     ) -> GatewayHarness:
-        gateway = Gateway(group, group, Random(1), patience, page)
+        gateway = Gateway(group, group, Random(1), timeouts, dashboard)
         port = await gateway.listen(ListenerConfig(port=0, **listener_options))
         client = aiohttp.ClientSession(auto_decompress=False, timeout=aiohttp.ClientTimeout(total=30))
         opened.append(GatewayHarness(group, gateway, port, client))

@@ -18,7 +18,7 @@ from colla.gateway.lan import LAN_ADDRESS, TOKEN_PATH, LanGateway, TokenHolder
 from colla.gateway.server import ListenerConfig
 from colla.gateway.tunnels import SocketStream
 
-AT_HOME = "127.0.0.2"
+ON_LAN = "127.0.0.2"
 HOLDERS = {
     "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10),
     "all": TokenHolder("all", "circle", (), 1e10),
@@ -34,7 +34,7 @@ async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 
 @pytest.fixture
 async def lan() -> AsyncIterator[Any]:
-    program = await asyncio.start_server(mirror, AT_HOME, 0)
+    program = await asyncio.start_server(mirror, ON_LAN, 0)
 
     async def tunnel(*_: object) -> SocketStream:
         return SocketStream(*await asyncio.open_connection(*program.sockets[0].getsockname()))
@@ -47,13 +47,13 @@ async def lan() -> AsyncIterator[Any]:
         open=tunnel,
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),
-        opened=lambda: opened,
+        list_accessible_services=lambda: opened,
     )
-    with socket.create_server((AT_HOME, 0)) as free:
+    with socket.create_server((ON_LAN, 0)) as free:
         port = free.getsockname()[1]
     gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
-    await gateway.open([AT_HOME])
-    urls = gateway.list_service_urls(HOLDERS["all"], AT_HOME) | {"front": f"http://{AT_HOME}:{port}"}
+    await gateway.open([ON_LAN])
+    urls = gateway.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
     yield SimpleNamespace(gateway=gateway, opened=opened, cookie=f"colla-pass-{port}=sesame", **urls)
     await gateway.close()
     program.close()
@@ -62,14 +62,14 @@ async def lan() -> AsyncIterator[Any]:
 async def send_request(url: str, method: str = "GET", **headers: str) -> tuple[int, str]:
     sent = {name.replace("_", "-"): value for name, value in headers.items()}
     async with (
-        aiohttp.TCPConnector(local_addr=(AT_HOME, 0)) as here,
+        aiohttp.TCPConnector(local_addr=(ON_LAN, 0)) as here,
         aiohttp.request(method, url, headers=sent, allow_redirects=False, connector=here) as answer,
     ):
         return answer.status, f"{answer.headers}{await answer.text()}"
 
 
 async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
-    for url in (lan.primary_container, lan.wiki):
+    for url in (lan.front, lan.wiki):
         for headers in (
             {},
             {"Accept": "text/html"},
@@ -78,11 +78,11 @@ async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
         ):
             status, text = await send_request(url, **headers)
             assert status in (401, 403) and "wiki" not in text and "circle" not in text
-    _, listed = await send_request(lan.primary_container, Cookie=lan.cookie)
+    _, listed = await send_request(lan.front, Cookie=lan.cookie)
     assert lan.wiki in listed and "diary" not in listed and "<phone>" not in listed
     assert (await send_request(lan.diary, Cookie=lan.cookie))[0] == 401
-    status, text = await send_request(lan.primary_container, Host="colla.local")
-    assert status == 307 and lan.primary_container in text
+    status, text = await send_request(lan.front, Host="colla.local")
+    assert status == 307 and lan.front in text
 
 
 async def test_token_is_stripped_but_app_credentials_are_kept(lan: Any) -> None:
@@ -117,14 +117,14 @@ async def test_token_from_outside_the_lan_needs_https(lan: Any, monkeypatch: pyt
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
     for headers in ({}, {"X_Forwarded_Proto": "https"}):
         assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC, **headers))[1]
-        assert "wiki" not in (await send_request(lan.primary_container, Authorization=BASIC, **headers))[1]
+        assert "wiki" not in (await send_request(lan.front, Authorization=BASIC, **headers))[1]
 
 
 async def test_ports_track_tokens_and_addresses(lan: Any) -> None:
     del lan.opened[b"diary"]
-    for ips, shut in (([AT_HOME], lan.diary), ([], lan.wiki), ([], lan.primary_container)):
+    for ips, shut in (([ON_LAN], lan.diary), ([], lan.wiki), ([], lan.front)):
         await lan.gateway.reconcile(ips)
         with pytest.raises(aiohttp.ClientConnectorError):
             await send_request(shut)
-    await lan.gateway.reconcile([AT_HOME])
-    assert (await send_request(lan.primary_container, Cookie=lan.cookie))[0] == 200
+    await lan.gateway.reconcile([ON_LAN])
+    assert (await send_request(lan.front, Cookie=lan.cookie))[0] == 200

@@ -275,11 +275,11 @@ async def test_error_page_is_shown_after_two_seconds(access, group, fault, statu
 
 async def test_a_service_without_replicas_is_starting(open_access, group):
     access = await open_access(SHORT_TIMEOUTS)
-    group.locate_only(notice="No computer offers containers.")
+    group.locate_only(notice="No node offers containers.")
     async with access.ask(headers={"Accept": "text/html"}) as answer:
         page = await answer.text()
         assert answer.status == 503 and answer.headers["Retry-After"] == "2"
-    assert "No computer offers containers." in page and "colla why blog" in page
+    assert "No node offers containers." in page and "colla why blog" in page
     starting = await group.add(responding_with("here"), located=False)
     group.fresh = group.with_replicas(starting)
     assert await _read(access) == "here"
@@ -306,7 +306,7 @@ async def test_slow_program_times_out(open_access, group):
     await group.add(hanging)
     started = now_s()
     async with access.ask() as answer:
-        assert answer.status == 504 and "node1: no answer in time" in await answer.text()
+        assert answer.status == 504 and "node1: timed out" in await answer.text()
     assert 1.1 <= now_s() - started < 3.0
 
 

@@ -29,7 +29,7 @@ async def test_urls_are_rewritten_in_both_directions(access, group, times):
         headers = {"Location": f"{BASE_URL}/in?next={BASE_URL}/"}
         return web.Response(text=page_at(BASE_URL) * times, content_type="text/html", headers=headers)
 
-    group.locate_only(await group.add(program), home=BASE_URL)
+    group.locate_only(await group.add(program), base_url=BASE_URL)
     asked = f"http://blog.localhost:{access.port}"
     headers = {"Origin": asked, "Referer": f"{asked}/form", "Accept": "text/html"}
     async with access.ask(method="POST", headers=headers) as answer:
@@ -79,5 +79,5 @@ async def test_absolute_links_are_found_behind_a_redirect(access, group, link):
             raise web.HTTPFound(f"{BASE_URL}/login")
         return web.Response(text=f'<a href="{link}/a">')
 
-    group.locate_only(await group.add(program), home=BASE_URL)
+    group.locate_only(await group.add(program), base_url=BASE_URL)
     assert await access.gateway.links_to_base_url("blog") == bool(link)

@@ -124,7 +124,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
     try:
         taken = socket.create_server(("::1", 0), family=socket.AF_INET6)
     except OSError:
-        pytest.skip("this computer has no IPv6 on loopback")
+        pytest.skip("this machine has no IPv6 on loopback")
     told: list[LocalEvent] = []
     listeners, forwards = (
         GatewayListeners(FakeResolver(), FakeResolver(), told.append),

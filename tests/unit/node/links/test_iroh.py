@@ -104,7 +104,7 @@ async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) 
     (a, _), (b, _) = await bind(1), await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     await asyncio.sleep(0)
-    assert a.my_addresses() == (f"127.0.0.1:{a.port}",), "a stranger's word counts for nothing"
+    assert a.my_addresses() == (f"127.0.0.1:{a.port}",), "a untrusted's word counts for nothing"
     a.set_accepted(b.node_id, True)
     assert await learnt.get() == "192.0.2.77:4100"
     assert a.my_addresses() == ("192.0.2.77:4100", f"127.0.0.1:{a.port}")

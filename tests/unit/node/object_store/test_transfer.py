@@ -150,7 +150,7 @@ async def test_holder_that_fails_midway_is_replaced(
         nonlocal written
         written += len(data)
         if written > 2_500_000:
-            raise LinkError("the computer was unplugged")
+            raise LinkError("the node was unplugged")
         return data
 
     net.faults[A] = die

@@ -31,13 +31,13 @@ def state(number: int) -> list[FileChange]:
 
 async def write_forever(base: Path) -> None:
     volume_replica.MAINTENANCE_INTERVAL_S = volume_replica.RECENT_S = 0.02
-    async with three_hosts(base) as homes:
-        await homes[0].become_primary(*homes[1:])
-        program = await homes[0].launch()
-        await homes[0].wait_replicated_to(*homes)
-        for number in itertools.count(homes[0].volume_replica.head.position.number + 1):
+    async with three_hosts(base) as hosts:
+        await hosts[0].become_primary(*hosts[1:])
+        program = await hosts[0].launch()
+        await hosts[0].wait_replicated_to(*hosts)
+        for number in itertools.count(hosts[0].volume_replica.head.position.number + 1):
             await program.commit(*state(number))
-            print(*(homes[0].acked[home.node].number for home in homes), flush=True)
+            print(*(hosts[0].acked[host.node].number for host in hosts), flush=True)
 
 
 async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -> bool:
@@ -52,10 +52,10 @@ async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -
         child.kill()
     told = (lines[-1] + (await child.communicate())[0]).split(b"\n")[-2].split()
     power.lose_unsynced(base, rng if seed % 2 else None)
-    async with three_hosts(base) as homes:
-        has = [(await home.do(FenceVolume, b"")).contents.position.number for home in homes]
-        for home, number in zip(homes, has, strict=True):
-            assert await home.tree() == apply_changes({}, state(number) if number else [])
+    async with three_hosts(base) as hosts:
+        has = [(await host.do(FenceVolume, b"")).contents.position.number for host in hosts]
+        for host, number in zip(hosts, has, strict=True):
+            assert await host.tree() == apply_changes({}, state(number) if number else [])
     return all(number >= int(said) for number, said in zip(has, told, strict=True))
 
 

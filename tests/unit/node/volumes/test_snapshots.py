@@ -282,7 +282,7 @@ async def test_handmade_tar_can_be_imported(tmp_path):
         ("other/a", None, "is outside the volume"),
         ("data/../a", None, "is outside the volume"),
         (".colla/a", None, "none of"),
-        ("data/a", 1024, "not whole"),
+        ("data/a", 1024, "truncated"),
         ("data/a", 9, "not a tar"),
     ],
 )

@@ -55,13 +55,13 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     assert not defects
 
 
-async def restart(home: VolumeHost, damaged: bytes = b"") -> VolumeContents:
-    await home.data.close()
+async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
+    await host.data.close()
     if damaged:
-        path = home.volume_replica.directory / volume_replicas.STORE_FILE
+        path = host.volume_replica.directory / volume_replicas.STORE_FILE
         flip_bit(path, path.read_bytes().index(damaged))
-    home.start()
-    return (await home.do(FenceVolume, b"")).contents
+    host.start()
+    return (await host.do(FenceVolume, b"")).contents
 
 
 async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: Path) -> None:
@@ -80,8 +80,8 @@ async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: 
 async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
     a, b, c, program = group
     go, syncs = threading.Event(), []
-    for home in (a, b):
-        home.volume_replica.store.sync = lambda home=home: (syncs.append(home), go.wait())
+    for host in (a, b):
+        host.volume_replica.store.sync = lambda host=host: (syncs.append(host), go.wait())
     try:
         held = [await program.answer(*file(b"note", b"%d" % number)) for number in range(9)]
         await eventually(lambda: a.acked[c.node].number == b.volume_replica.head.position.number == 10)
@@ -187,9 +187,9 @@ async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> 
         wire.FetchStateRequest(SERVICE, a.volume_replica.head.position),
     )
 
-    async def answered(home: VolumeHost, opening: wire.ReplicationMessage) -> bool:
+    async def answered(host: VolumeHost, opening: wire.ReplicationMessage) -> bool:
         try:
-            async with home.volume_replica.connect(b.node, opening) as line:
+            async with host.volume_replica.connect(b.node, opening) as line:
                 if opening is fetching:
                     await line.send(wire.ReceiverDigest(b""))
                 return bool(await line.receive(wire.ReplicationMessage))
@@ -388,9 +388,9 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
     for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
 
-    def photo(home: VolumeHost) -> Path:
+    def photo(host: VolumeHost) -> Path:
         return (
-            home.volume_replica.directory
+            host.volume_replica.directory
             / warm_cache.CACHE_DIRECTORY
             / protocol.READY_DIR.decode()
             / protocol.ready_file_name(b"data/photo")
