@@ -165,7 +165,7 @@ def changed(data: bytes, at: int, text: bytes) -> bytes:
         (changed(tar(file("a", 10, size="1")), 512, b"9999 size=1"), "malformed extended header"),
         (tar(file("a", 10)) + tar(file("b", 10)) + bytes(300), "middle of a header"),
         (tar() + bytes(3 * MIB), "after its end"),
-        (gzip.compress(tar(file("a", 10)), mtime=0)[:60], "damaged"),
+        (gzip.compress(tar(file("a", 10)), mtime=0)[:60], "corrupt"),
         (b"\x28\xb5\x2f\xfd" + bytes(600), "zstd"),
     ],
 )
