@@ -137,7 +137,9 @@ def test_a_dotenv_is_kept_and_its_passwords_stay(read: Read, tmp_path: Path) -> 
         "PORT": "81",
     } and "tulip" not in public(first)
     changed = read(text, {".env": "DB_PASS=rose\nZONE=Rome"}, after=first)
-    assert changed.secrets == {"ZONE": "Rome"} and "DB_PASS stays" in changed.plan.warnings[0]
+    assert (
+        changed.secrets == {"ZONE": "Rome"} and "DB_PASS keeps its original value" in changed.plan.warnings[0]
+    )
     assert changed.images["images/0"].name == "web:3"
     assert (
         read(text, after=first, options=DeployOptions(env={"DB_PASS": "rose"})).secrets["DB_PASS"] == "rose"

@@ -48,7 +48,7 @@ def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         build_image(context, tmp_path / "built", said.append, args={"PORT": "81"}, target="good")
         built = read_image(tmp_path / "built")
         assert (built.ports, built.health.command) == ((81,), ("/bin/sh", "-c", "true"))
-        with pytest.raises(CollaError, match=r"(?s)does not build.*missing"):
+        with pytest.raises(CollaError, match=r"(?s)The build of .* failed.*missing"):
             build_image(context, tmp_path / "broken", said.append, args={"PORT": "81"})
     said.clear()
     pull_image("busybox:1", tmp_path / "again", said.append)

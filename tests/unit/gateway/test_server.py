@@ -372,8 +372,8 @@ async def test_a_failure_that_repeats_is_logged_once_in_a_while(caplog: pytest.L
             gateway._log_undelivered("web: no_replica: ")
         gateway._log_undelivered("web: all_failed: ")
     assert [record.message for record in caplog.records] == [
-        "undelivered: web: no_replica",
-        "undelivered: web: all_failed",
+        "request to a service failed: web: no_replica",
+        "request to a service failed: web: all_failed",
     ]
 
 

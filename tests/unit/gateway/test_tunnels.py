@@ -247,7 +247,7 @@ def test_port_is_selected_by_number_or_container(group):
     assert tuple(find_port(located, words) for words in ("web", "7007/udp", "db:5432", "5433")) == PORTS
     with pytest.raises(CollaError, match="no port 7/tcp") as failed:
         find_port(located, "7/tcp")
-    assert failed.value.hint == "Say one of these: web, game:7007/udp, db:5432, old:5433."
+    assert failed.value.hint == "Choose one of these ports: web, game:7007/udp, db:5432, old:5433."
     with pytest.raises(CollaError, match="more than one port 5432"):
         find_port(located, "5432")
 

@@ -270,7 +270,7 @@ async def test_error_page_is_shown_after_two_seconds(access, group, fault, statu
         assert answer.status == status and answer.headers["X-Colla-Error"] == code
         assert answer.headers["Retry-After"] == "2"
     assert 1.9 <= now_s() - started < 3.5
-    assert "blog does not answer" in page and "node1" in page and 'http-equiv="refresh"' in page
+    assert "blog is not responding" in page and "node1" in page and 'http-equiv="refresh"' in page
 
 
 async def test_a_service_without_replicas_is_starting(open_access, group):

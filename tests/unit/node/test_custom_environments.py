@@ -44,7 +44,7 @@ async def test_detach_removes_setting_and_runtime_directory(tmp_path: Path) -> N
     await owner.programs.remove("lisp")
     assert owner.given[-1] == ("static",) and owner.settings.current.custom_environments == ()
     assert not (tmp_path / "run" / "lisp").exists()
-    with pytest.raises(CollaError, match="No environment 'lisp'"):
+    with pytest.raises(CollaError, match="no custom environment 'lisp'"):
         await owner.programs.remove("lisp")
 
 

@@ -169,7 +169,7 @@ async def test_exec_runs_on_requested_node(group: FakeCluster) -> None:
             ServiceExecOutput(node, "ls -l"),
             ServiceExecOutput(node, exit_code=3),
         ]
-    with pytest.raises(CollaError, match="No replica of it runs on c"):
+    with pytest.raises(CollaError, match="No replica of the service is running on c"):
         await run(group, "a", "c")
 
 

@@ -90,7 +90,7 @@ async def test_upload_size_and_file_count_are_limited(
     await upload_store.receive_file(UPLOAD_ID, ["a"], pieces(b"1234"))
     with pytest.raises(CollaError, match="GiB"):
         await upload_store.receive_file(UPLOAD_ID, ["b"], pieces(b"1234", b"5"))
-    with pytest.raises(CollaError, match="At most 2 files"):
+    with pytest.raises(CollaError, match="at most 2 files"):
         await upload_store.receive_file(UPLOAD_ID, ["c"], pieces())
 
 

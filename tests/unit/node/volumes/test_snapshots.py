@@ -296,9 +296,9 @@ def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
         VolumeArchive(tmp_path / "a.tar", ["/data"], keep_owners=False)
 
 
-def make_snapshot(at_s: int, occasion="hourly") -> VolumeSnapshot:
+def make_snapshot(at_s: int, trigger="hourly") -> VolumeSnapshot:
     named = ObjectNameBody(str(at_s), at_s.to_bytes(32), 10, 0, 0, False, dependencies=((b"shared", 100),))
-    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, occasion, 1, NO_POSITION))
+    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, trigger, 1, NO_POSITION))
 
 
 def test_retention_keeps_hourly_daily_and_weekly_snapshots():
@@ -307,7 +307,7 @@ def test_retention_keeps_hourly_daily_and_weekly_snapshots():
         snapshots.insert(0, make_snapshot(now_s))
         for one in select_expired(snapshots, now_s, 10**6):
             snapshots.remove(one)
-    ages = [now_s - one.note.at_s for one in snapshots]
+    ages = [now_s - one.metadata.at_s for one in snapshots]
     for step, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4)):
         assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count + 1))
     assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
@@ -395,7 +395,7 @@ async def serve_request(asker: bytes, role: Role, data, *said) -> SnapshotChanne
     ("asker", "role"), [(b"ben", Role.MEMBER), (b"eve", Role.ADMINISTRATOR), (b"anna", Role.GUEST)]
 )
 async def test_serving_node_enforces_authorization(asker, role, what):
-    with pytest.raises(CollaError, match="The data of wiki are"):
+    with pytest.raises(CollaError, match="allowed to run wiki|may not manage the volume of wiki"):
         await (await serve_request(asker, role, None, SnapshotRequest(b"wiki", what))).receive(
             SnapshotResponse
         )
