@@ -157,7 +157,7 @@ class EnvironmentClient:
             except (_ServerUnreachableError, EnvironmentCallError) as error:
                 problem = error
         await self._disconnect()
-        message = f"The environment {self._kind} could not be started: {problem}"
+        message = f"The environment {self._kind} could not be started: {str(problem).rstrip('.')}."
         raise EnvironmentCallError("environment_gone", message, f"See {self._directory.log}.", retryable=True)
 
     async def _attach(self) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 from pathlib import Path
-from colla.environments.control_groups import enter_user_scope
+from colla.environments.cgroups import enter_user_scope
 enter_user_scope(Path("groups"), Path("own"))
 print("goes on")
 """
