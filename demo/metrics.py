@@ -155,7 +155,8 @@ def print_report(
     for name, *cells in rows:
         out.print_verbatim("  ".join([name.ljust(name_width), *map(str.rjust, cells, widths)]))
     out.print_text("")
-    out.print_text("DETECTED is the time to notice the failure; RECOVERED, to run all replicas again.")
+    out.print_text("DETECTED: the time until the killed node was declared offline.")
+    out.print_text("RECOVERED: the time until all replicas ran again. Replacement starts before detection.")
     out.print_text(
         f"{total.failed} of {total.sent} requests failed. Latency: median {total.p50_ms:.0f} ms, p99 "
         f"{total.p99_ms:.0f} ms, maximum {total.longest_ms:.0f} ms."

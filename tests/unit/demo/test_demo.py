@@ -175,7 +175,7 @@ def test_the_piped_report_has_aligned_headings(capsys: pytest.CaptureFixture[str
         "one dies     3.2 s      7.0 s   ≤ 6 s         2       1",
         "two die          –      0.0 s   ≤ 6 s         1       0",
     ]
-    assert "1 of 4 requests failed" in lines[6] and "3.0 s" in lines[7]
+    assert "1 of 4 requests failed" in lines[7] and "3.0 s" in lines[8]
     metrics.print_report(
         CommandOutput(), acts, act_stats, summarize_requests(log.records, 0, 99), 3.0, verbose=True
     )
