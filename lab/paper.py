@@ -98,7 +98,7 @@ TARGETS = {1: 0.95, 2: 0.995}
 MESSAGE_BUDGET_FACTOR = 2.0
 """The `paper` profile may send at most this many times the messages of the `plain` profile."""
 CONDITIONS = {"a": "catalogs", "b": "masters", "c": "replicas", "d": "locations"}
-NAME_COLUMNS = ("profile", "election", "setting", "computers")
+NAME_COLUMNS = ("profile", "election", "setting", "nodes")
 HIDDEN_TABLES = ("runs",)
 """The tables that are written to files but are too long to print."""
 ITERATIONS_DRAWN = 5
@@ -853,7 +853,7 @@ def make_targets_table(groups: Sequence[ResultSeries]) -> ResultTable:
             times = mean([result.messages for result in group.results]) / base
             met = "yes" if times <= MESSAGE_BUDGET_FACTOR else "no"
             rows.append((*name, "messages, times plain", times, MESSAGE_BUDGET_FACTOR, met))
-    return ResultTable("Targets", ("election", "computers", "what", "measured", "target", "met"), tuple(rows))
+    return ResultTable("Targets", ("election", "nodes", "what", "measured", "target", "met"), tuple(rows))
 
 
 def _describe_target_status(found: Proportion, wanted: float) -> str:

@@ -67,9 +67,9 @@ RECOVERED_S = 90.0
 CAPACITY = ExecutorCapacity(4.0, 0.0, 8 << 30, 0, 10 << 30, 1, 64)
 # A member may claim any term up to TERM_MAX, which has its own test. Larger terms do not decode.
 EXTREMES: tuple[Any, ...] = (
-    0, 1, -1, 2**31, TERM_MAX + 1, 2**63 - 1, -(2**63), 2**64 - 1, 0.0, -1.0, 1e308, -1e308, float("inf"), float("-inf"),
-    float("nan"), "", "x", "\x00\x1b[31m\u202e", "é" * 300, b"", b"\x00", b"\xff" * 16, b"\x80" * 32, b"z" * 33,
-    b"q" * 5000, None, True, False, [], [[]], {}, {"": 0},
+    0, 1, -1, 2**31, TERM_MAX + 1, 2**63 - 1, -(2**63), 2**64 - 1, 0.0, -1.0, 1e308, -1e308,
+    float("inf"), float("-inf"), float("nan"), "", "x", "\x00\x1b[31m\u202e", "é" * 300, b"", b"\x00",
+    b"\xff" * 16, b"\x80" * 32, b"z" * 33, b"q" * 5000, None, True, False, [], [[]], {}, {"": 0},
 )  # fmt: skip
 
 

@@ -63,7 +63,7 @@ class ByzantineAttack(HostObserver):
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if isinstance(effect, SendToPeer) and isinstance(effect.message, KeysResponse | Offer):
             among = host is self.attacker or effect.to in [one.node for one in self.named]
-            self.require(among, f"keys and replicas go to named computers only: {effect}")
+            self.require(among, f"keys and replicas go to allowed nodes only: {effect}")
 
     def require(self, condition: bool, what: str) -> None:
         if not condition:

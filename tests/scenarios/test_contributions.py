@@ -102,7 +102,7 @@ def test_a_drain_moves_replicas_first(new_scenario):
         fewest = min(fewest, group.count_serving(web))
         return not draining.environment.replicas
 
-    group.run_until(moved, 20.0, "the draining computer is empty")
+    group.run_until(moved, 20.0, "the draining node is empty")
     assert fewest == 3, "another replica serves before this one stops"
     scenario.settle(20.0)
 
@@ -120,7 +120,7 @@ def test_drain_without_target_keeps_replica_running(new_scenario):
 
 
 @ONE_SEED
-@pytest.mark.parametrize("less", [{"cpus": 0.0}, {"replicas_max": 0}, {"strangers": "nothing-executed"}])
+@pytest.mark.parametrize("less", [{"cpus": 0.0}, {"replicas_max": 0}, {"min_isolation": "nothing-executed"}])
 def test_reduced_contribution_stops_replica_at_once(new_scenario, less):
     """Each reason for refusal has its own unit test. This covers one reason of each kind."""
     scenario = new_scenario(5)

@@ -33,7 +33,7 @@ def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario
     group.run_until(lambda: not linked(removed), CUT_OFF_S, "it has no link left")
     assert not any(belongs(one, removed) for one in group.hosts)
     assert not any(one.core.presence.is_present(removed.node) for one in group.hosts if one is not removed)
-    group.run_until(lambda: group.count_serving(his) == 0, 5.0, "its service stops, on its own computer too")
+    group.run_until(lambda: group.count_serving(his) == 0, 5.0, "its service stops, on its own node too")
     assert "moved away" in removed.core.admission.exclusion_reason()
     adopted = group.call(group[0], TransferService(his, member_of(group, group[1])))
     assert isinstance(adopted, ServiceWritten)

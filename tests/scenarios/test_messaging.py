@@ -264,9 +264,9 @@ def test_receipts_are_shared_by_a_members_nodes(new_scenario):
     group = scenario.group
     second = group.join_own_host(group[2])
     group.run(5.0)
-    message = send(group, group[0], (group[2],), "for both of your computers")
+    message = send(group, group[0], (group[2],), "for both of your nodes")
     group.run(3.0)
-    assert inbox(group[2]) == inbox(second) == ["for both of your computers"]
+    assert inbox(group[2]) == inbox(second) == ["for both of your nodes"]
     receipts = [record.key.kind for record in group[0].core.record_set.all_records("receipts")]
     assert receipts == ["delivered"]
     group.call(second, MarkRead((message,)))
@@ -332,7 +332,7 @@ def test_each_group_event_is_recorded_once(new_scenario):
     kinds = [kind for kind, _, _ in events_seen["n0"]]
     assert kinds.count("joined") == 5 and kinds.count("created") == 1
     texts = [text for _, text, _ in events_seen["n0"]]
-    assert "m4 joined with n4" in texts and "m0 added the computer n5" in texts
+    assert "m4 joined with n4" in texts and "m0 added the node n5" in texts
     assert "repaired" in kinds and "runs" in kinds
 
 

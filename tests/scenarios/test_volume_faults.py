@@ -483,7 +483,7 @@ def test_random_faults(number: int) -> None:
 @pytest.mark.parametrize(
     "number",
     [
-        pytest.param(18603, id="an answer outlives its program, and another computer writes meanwhile"),
+        pytest.param(18603, id="a response outlives its program while another node writes"),
         pytest.param(14118, id="a response outlives its program while its volume replica is corrupted"),
         pytest.param(21334, id="the owner pauses just as the primary lease lets a program start"),
     ],

@@ -6,7 +6,7 @@ regenerate the transcripts with `UPDATE_TRANSCRIPTS=1 pytest tests/transcripts` 
 
 Commands:
 - `nodes 3 [key=value ...]` creates nodes a, b and c, with overrides for `RecordConfig`.
-- `a writes KEY BODY` and `a eliminates KEY` write a record or a tombstone and gossip it.
+- `a writes KEY BODY` and `a deletes KEY` write a record or a tombstone and gossip it.
 - `a opens b` starts an anti-entropy session.
 - `deliver [N]` and `deliver all` deliver in-flight messages. `lose [N]` drops them.
 - `time SECONDS` advances the clock and fires timers.
@@ -86,7 +86,7 @@ class Transcript:
                 self._nodes(int(count), dict(bound.split("=") for bound in bounds))
             case [who, "writes", name, body]:
                 self._box(who).write(name, body.encode(), request=1)
-            case [who, "eliminates", name]:
+            case [who, "deletes", name]:
                 self._box(who).write(name, b"", self._lab.TOMBSTONE, request=1)
             case [who, "opens", other]:
                 self._box(who).open_session(self._box(other))
@@ -241,9 +241,7 @@ class Transcript:
         if isinstance(message, MulticastEnvelope):
             inner = self._message(self._group.codec.decode(message.payload))
             onward = "".join(f" {self._node_name(node)}" for node in message.recipients)
-            return (
-                f"Carried from {self._node_name(message.origin)}{' for' + onward if onward else ''}: {inner}"
-            )
+            return f"MulticastEnvelope from {self._node_name(message.origin)}{' for' + onward if onward else ''}: {inner}"
         fields = (self._field(name, getattr(message, name)) for name in message.__struct_fields__)
         return " ".join([type(message).__name__, *(field for field in fields if field)])
 

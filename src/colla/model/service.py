@@ -138,7 +138,8 @@ PORTS_MAX = 32
 VOLUMES = "/volumes"
 """The only directory in a pod's volume. Each named volume of its containers is a subdirectory."""
 DEFAULT_CAPABILITIES = (
-    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP",
+    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
 )  # fmt: skip
 """The Linux capabilities that root has by default in a container's user namespace, as in Podman."""
 EXTRA_CAPABILITIES = (

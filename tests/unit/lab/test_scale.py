@@ -90,8 +90,8 @@ def traffic(messages: float) -> NodeTraffic:
 def test_tables_and_figure_cover_all_sizes(tmp_path, cost):
     costs = [
         ScaleResult(
-            nodes, election, 1.0, traffic(nodes), traffic(100.0), traffic(120.0 + nodes), (0.1, 0.2), (3.0,), (3.5,),
-            0, 200.0, 5.0, 1 << 20,
+            nodes, election, 1.0, traffic(nodes), traffic(100.0), traffic(120.0 + nodes), (0.1, 0.2),
+            (3.0,), (3.5,), 0, 200.0, 5.0, 1 << 20,
         )
         for nodes in (10, 100)
         for election in ElectionKind

@@ -28,7 +28,6 @@ from sim.group import SimGroup, SimulationFailedError
 from sim.network import MessageLossRule
 
 NOTHING = ExecutorCapacity(0.0, 0.0, 0, 0, 0, 0, 0)
-from colla.model.record import TOPIC_CATALOG
 
 
 @pytest.fixture

@@ -12,15 +12,15 @@ from colla.core.contract.time import Instant
 from sim.world import EPOCH_S, SimClock, SimWorld
 
 SIMULATION_SCRIPT = """
-from colla.core.contract.views import Election
-from colla.sim.group import SimGroup
+from colla.core.contract.views import ElectionKind
+from sim.group import SimGroup
 
-group = SimGroup(seed=5, election=Election({election!r}))
+group = SimGroup(seed=5, election=ElectionKind({election!r}))
 group.grow(4)
 web = group.deploy("web", replicas=2)
 group.run(3.0)
-group.crash(group.master_of(web))
-group.partition(group.computers[:2], group.computers[2:])
+group.crash(group.get_master(web))
+group.partition(group.hosts[:2], group.hosts[2:])
 group.run(8.0)
 group.heal()
 group.run(8.0)

@@ -222,7 +222,7 @@ class AccessTokens:
         """Write the record that issues an access token.
 
         Raises:
-            CollaError: `bad_pass` for an invalid name, lifetime or service list, or `not_a_member`.
+            CollaError: `bad_token` for an invalid name, lifetime or service list, or `not_a_member`.
         """
         self._context.require_member()
         name = request.name.strip()

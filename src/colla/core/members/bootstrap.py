@@ -56,7 +56,7 @@ def bootstrap_group(
         member=MemberId(member.public),
         member_name=check_name("member", member_name),
         node=NodeId(node.public),
-        node_name=check_name("computer", node_name),
+        node_name=check_name("node", node_name),
         random=rng.randbytes(16),
         certificate=bytes(SIGNATURE_BYTES),
     )

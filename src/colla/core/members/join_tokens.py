@@ -93,7 +93,7 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
         Raises:
             CollaError: `bad_name` if a name is not a valid DNS label.
         """
-        check_name("computer", node_name)
+        check_name("node", node_name)
         if not self.own_node:
             check_name("member", member_name)
         secret = SecretKey(self.seed)

@@ -610,7 +610,7 @@ class MembershipAdmin:
         if self._own_member().id != info.member:
             self._require_admin("rename other members' nodes")
         others = [one.name for one in self._membership.nodes()]
-        return self._build_rename(node, False, info.name, check_name("computer", name), others)
+        return self._build_rename(node, False, info.name, check_name("node", name), others)
 
     def appoint_acting_admin(self) -> RoleChangeBody | None:
         """Return the body that appoints this node's member administrator if it is the acting one, or else

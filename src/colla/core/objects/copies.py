@@ -543,10 +543,10 @@ class CopyReceiver:
 
     Transitions of one requested object:
         -                  StoreCopyRequest, no space          -> -                  rejected
-        -                  StoreCopyRequest, enough space      -> waiting, fetching  fetching if a slot is free
+        -                  StoreCopyRequest, enough space      -> waiting, fetching  starts if a slot is free
         waiting            a slot is free                      -> fetching
-        waiting            StoreCopyRequest, CopyProgressDue   -> waiting            requester added; progress sent
-        fetching           StoreCopyRequest, CopyProgressDue   -> fetching           requester added; progress sent
+        waiting            StoreCopyRequest, CopyProgressDue   -> waiting            progress sent to requester
+        fetching           StoreCopyRequest, CopyProgressDue   -> fetching           progress sent to requester
         waiting, fetching  ObjectFetched, ObjectStored         -> held               all requests succeed
         waiting, fetching  FetchFailed                         -> -                  all requests are rejected
         held               StoreCopyRequest                    -> held               immediate response

@@ -348,10 +348,10 @@ class DiskShares:
             one: size for one, (_, size) in self._granted.items()
         } | self._local_objects.contributed_objects()
         sizes.pop(wanted, None)
-        room = share.disk_bytes - size_bytes
+        available_bytes = share.disk_bytes - size_bytes
         return any(
             account is None
-            or sum(size for one, size in sizes.items() if account in accounts.get(one, ())) <= room
+            or sum(size for one, size in sizes.items() if account in accounts.get(one, ())) <= available_bytes
             for account in accounts.get(wanted, [self._context.quota_member(member)])
         )
 

@@ -171,7 +171,7 @@ class ObjectRequests:
         """Write the record that binds a path to an object, and respond when it is durable.
 
         Raises:
-            CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_sealed` if a
+            CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_encrypted` if a
                 service's object has no key.
         """
         binding = request.binding

@@ -49,7 +49,7 @@ class PresenceTable:
 
     Transitions of one node's presence:
         -          a valid announcement                              -> present    the node appeared
-        present    its watchers agree on its silence, or gossip      -> suspected  it is notified and may refute
+        present    its watchers agree on its silence, or gossip      -> suspected  it is told and may refute
         present    its goodbye                                       -> left
         suspected  a newer announcement, or the suspicion expires    -> present    refuted
         suspected  `refutation_s` passed without direct contact      -> absent

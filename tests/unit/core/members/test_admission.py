@@ -277,9 +277,9 @@ def test_expired_used_and_unknown_join_tokens_are_rejected() -> None:
     unknown = encode_join_token(make_join_token(group[0], group, seed=bytes(32)))
     for join_token, code in (
         (expired, "clocks_differ"),
-        (used, "ticket_used"),
-        (unknown, "ticket_unknown"),
-    ):  # pinned
+        (used, "ticket_used"),  # pinned
+        (unknown, "ticket_unknown"),  # pinned
+    ):
         joiner = group.prepare_join(join_token)
         joiner.start()
         group.run(LIMITS.join_timeout_s + 3.0)

@@ -185,7 +185,7 @@ def test_overwriting_object_of_other_member_requires_replace(nodes: list[NamesNo
     second.sync_from(ada)
     assert error_code(ben.names.bind, named("plan", "his"), BEN) == "name_taken"
     assert error_code(ben.names.remove, "plan", BEN) == "name_taken"
-    second.put("plan", "from my other computer")
+    second.put("plan", "from my other node")
     ben.names.remove("plan", BEN, replace=True)
 
 

@@ -187,7 +187,7 @@ def test_only_topics_allowed_by_both_nodes_are_synced(lab: ModuleType) -> None:
         lab.forge(5, 1, lab.key("a")),
         lab.forge(5, 1, lab.key("s"), topic="secrets", log=lab.log_of(5, 1)),
     )
-    first.sessions.open_session(second.id, ("secrets", NOTES), group.now)
+    first.sessions.open(second.id, ("secrets", NOTES), group.now)
     first.take_up()
     run_exchange(group)
     assert len(second.book.all_records(NOTES)) == 1
@@ -289,7 +289,7 @@ def test_opening_session_is_idempotent(lab: ModuleType) -> None:
     first, second = group.boxes
     first.open_session(second)
     first.open_session(second)
-    first.sessions.open_session(first.id, (NOTES,), group.now)
+    first.sessions.open(first.id, (NOTES,), group.now)
     assert run_exchange(group) == ["Opening", "Closing"]
 
 
@@ -360,7 +360,7 @@ def test_open_sessions_are_limited(lab: ModuleType) -> None:
     for number, other in enumerate(others):
         first.receive(other.id, SessionOpen(number, (NOTES,), b""))
     assert isinstance(first.queue[-1].message, SessionClose)
-    first.sessions.open_session(others[2].id, (NOTES,), group.now)
+    first.sessions.open(others[2].id, (NOTES,), group.now)
     assert not first.sessions.is_open(others[2].id)
 
 

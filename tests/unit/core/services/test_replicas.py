@@ -60,14 +60,14 @@ def at(seconds: float) -> Instant:
         ({"agents": ()}, "no_executor"),
         ({"environments": ("wasm",)}, "environment_not_given"),
         ({"own_only": True}, "own_only"),
-        ({"members": ("anna", "f" * 64)}, "member_not_allowed"),
+        ({"allowed_members": ("anna", "f" * 64)}, "member_not_allowed"),
         ({"denied_members": ("otto",)}, "member_denied"),
-        ({"denied_members": (OTHER.hex(),), "members": (OTHER.hex(),)}, "member_denied"),
-        ({"members": ("otto",)}, "member_not_allowed"),
+        ({"denied_members": (OTHER.hex(),), "allowed_members": (OTHER.hex(),)}, "member_denied"),
+        ({"allowed_members": ("otto",)}, "member_not_allowed"),
         ({"allowed_labels": (("gpu", "yes"), ("site", "club"))}, "label_not_allowed"),
         ({"denied_labels": (("site", "home"),)}, "label_denied"),
-        ({"strangers": "container"}, "isolation"),
-        ({"strangers": "nothing-executed"}, "isolation"),
+        ({"min_isolation": "container"}, "isolation"),
+        ({"min_isolation": "nothing-executed"}, "isolation"),
     ],
 )
 def test_contribution_policy_refusals_have_error_codes(changes: dict[str, object], code: str) -> None:
@@ -83,9 +83,9 @@ def test_contribution_policy_refusals_have_error_codes(changes: dict[str, object
         {"denied_members": ("anna",)},
         {"allowed_labels": (("site", "home"), ("gpu", "yes"))},
         {"denied_labels": (("site", "club"), ("gpu", "yes"))},
-        {"strangers": "bubblewrap"},
-        {"strangers": "none"},
-        {"strangers": "container", "members": (OTHER.hex(),)},
+        {"min_isolation": "bubblewrap"},
+        {"min_isolation": "none"},
+        {"min_isolation": "container", "allowed_members": (OTHER.hex(),)},
     ],
 )
 def test_unrelated_policy_rules_do_not_refuse_service(changes: dict[str, object]) -> None:

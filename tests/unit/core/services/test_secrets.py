@@ -171,7 +171,7 @@ def test_received_key_is_stored_encrypted_until_unused(nodes: list[SecretsNode],
     again = SecretsNode(lab, 2, ben.durable).sync_from(ada)
     assert again.read_secrets(service) == {"KEY": "value"}
     stolen = SecretsNode(lab, 3, ben.durable).sync_from(ada)
-    assert stolen.read_secrets(service) == {}, "another computer cannot open its cells"
+    assert stolen.read_secrets(service) == {}, "another node cannot decrypt its local entries"
     kept_s = SecretsConfig().kept_s
     again.keyring.expire_keys([service], NOW)
     again.keyring.expire_keys([], Instant(1.0, 1.0))
