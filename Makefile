@@ -57,7 +57,7 @@ docs-site: $(INSTALLED) ## build the documentation site in dist/site; a broken l
 	@$(BIN)/mkdocs build --strict
 
 screenshots: $(INSTALLED) ## record the images in docs/pictures from a real group (needs Chromium)
-	@PYTHONPATH=tests/support $(BIN)/python tools/screenshots.py
+	@PYTHONPATH=.:tests/support $(BIN)/python tools/screenshots.py
 
 a11y-setup: $(INSTALLED) ## download axe-core for the dashboard's accessibility test (needs npm)
 	@cd .venv && npm pack --silent axe-core@4.14.1 >/dev/null \
