@@ -157,8 +157,8 @@ def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     followed.confirm('(data / "z").write_bytes(os.urandom(60_000))')
     followed.confirm('(data / "z").rename(data / "a")')
     followed.do('(data / "b").write_bytes(os.urandom(60_000))')
-    assert "bytes_max" in followed.node.flush()
-    assert "bytes_max" in followed.node.status.error
+    assert "exceeds its limit" in followed.node.flush()
+    assert "exceeds its limit" in followed.node.status.error
     followed.confirm('(data / "a").unlink()')
     assert {path: len(data) for path, data in followed.files.items()} == {"data/b": 60_000}
     assert not followed.node.status.error
