@@ -142,7 +142,7 @@ def test_response_heads_are_parsed():
 async def test_unbounded_heads_lines_and_interim_responses_are_rejected():
     with pytest.raises(BadResponseError, match="too long"):
         await read_answer([b"HTTP/1.1 200 OK\r\n", *[b"A: " + b"b" * 30_000] * 4])
-    with pytest.raises(BadResponseError, match="interim"):
+    with pytest.raises(BadResponseError, match="too many 1xx"):
         await read_answer([b"HTTP/1.1 100 Continue\r\n\r\n"] * 20)
     with pytest.raises(BadResponseError, match="too long"):
         ChunkedDecoder().feed(b"1;" + b"x" * 10_000)

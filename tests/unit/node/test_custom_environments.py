@@ -50,5 +50,5 @@ async def test_detach_removes_setting_and_runtime_directory(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("command", [(), ("x\0",), ("x" * 5000,), ("x",) * 65])
 async def test_invalid_command_is_rejected(tmp_path: Path, command: tuple[str, ...]) -> None:
-    with pytest.raises(CollaError, match="no command"):
+    with pytest.raises(CollaError, match="The command is empty, too long"):
         await EnvironmentOwner(tmp_path).programs.add(command)

@@ -34,7 +34,7 @@ def test_connect_back_code_accepts_only_few_direct_addresses(where: str) -> None
         (INSIDE, FOUR, "mine", "in the inviter's LAN", False),
         (FOUR, FOUR, "", "does not open a port", False),
         (FOUR, INSIDE, "", "does not open a port", True),
-        (FOUR, INSIDE, "theirs", "are off", False),
+        (FOUR, INSIDE, "theirs", "are now offline", False),
         (SIX, FOUR, "", "only public addresses are IPv6", True),
         (SIX, SIX, "", "does not open a port", False),
     ],

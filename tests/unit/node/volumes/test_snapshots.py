@@ -148,7 +148,7 @@ async def test_small_packs_are_compacted(pack, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "lie", [{"pack": 1}, {"offset": 99}, {"place": 2**40}, {"hash": bytes(packs.HASH_BYTES)}]
+    "lie", [{"pack": 1}, {"offset": 99}, {"sequence": 2**40}, {"hash": bytes(packs.HASH_BYTES)}]
 )
 async def test_invalid_index_is_rejected(pack, store, lie):
     index = await pack([TOP, *file(ODD, b"text")])
@@ -251,7 +251,7 @@ def test_tar_with_extreme_headers_is_rejected(tmp_path, said):
     info.pax_headers = said
     with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
         tar.addfile(info)
-    with pytest.raises(CollaError, match="out of range"):
+    with pytest.raises(CollaError, match="invalid size|out of range"):
         VolumeArchive(tmp_path / "a.tgz", ["/data"], keep_owners=False)
 
 
