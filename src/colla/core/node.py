@@ -355,7 +355,9 @@ class Core:
         return self.context.node_name(node)
 
     def display_name(self, service: Service) -> str:
-        """Return the name under which the service resolves: its short name, or `name--member`."""
+        """Return the name under which the service resolves: `name`, or `name--owner` if another service has
+        it.
+        """
         return (
             service.name if service.has_short_name else f"{service.name}--{self.member_name(service.owner)}"
         )

@@ -31,7 +31,11 @@ ISOLATIONS: Final = ("none", "landlock", "bubblewrap", "container", "webassembly
 
 
 class AgentKind(enum.StrEnum):
-    """The five kinds of agent. A node runs any subset of them."""
+    """The roles that a node can take on for the group. A node runs any subset of them.
+
+    `user` finds services for local clients, `repository` stores copies of files, `group` admits and
+    monitors nodes, `dispatcher` schedules services, and `executor` runs their replicas.
+    """
 
     USER = "user"
     REPOSITORY = "repository"
@@ -66,6 +70,9 @@ class Contribution(msgspec.Struct, frozen=True):
 
     State: `paused` refuses new replicas and stops running ones at once. `draining` refuses new replicas and
     lets running ones move first.
+
+    Other fields: `labels` are (key, value) pairs that services can require, such as `site`. `gateway` is
+    the address on which the node serves the group's services to clients that run no node, or "" for none.
     """
 
     agents: tuple[AgentKind, ...] = (AgentKind.USER,)

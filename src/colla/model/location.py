@@ -24,10 +24,11 @@ One election per millisecond would take 34 years to reach it, so a higher term i
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The right to master one service. Ballots are totally ordered by (epoch, term, proximity, node id).
+    """A fencing token for the master of a service, which is the node that schedules its replicas.
 
-    `epoch` is the activation epoch that the service's owner signed, so a new activation outranks all earlier
-    terms.
+    The higher ballot wins. Ballots are ordered by their fields in this order: `epoch` grows each time the
+    service is activated, `term` grows with each election, `proximity` is the rendezvous hash of the node
+    for the service, and `node` is the claiming node.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -71,7 +72,10 @@ class ReplicaPhase(enum.StrEnum):
 
 
 class Replica(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one replica, as its executor reports it. `version` is the service version that it runs."""
+    """The state of one replica, as its executor reports it. `version` is the service version that it runs.
+
+    `detail` is a status message for users, such as the reason for a failure, or "".
+    """
 
     id: ReplicaId
     service: ServiceId

@@ -72,7 +72,7 @@ class BadManifestError(CollaError):
     """A manifest is invalid (`bad_manifest`) or was written by a newer colla (`manifest_too_new`)."""
 
     def __init__(self, message: str, code: str = "bad_manifest", hint: str = "") -> None:
-        super().__init__(code, message, hint)
+        super().__init__(code, message, hint or "Upload the object again from its original files.")
 
 
 class BadPathError(CollaError):
@@ -502,7 +502,7 @@ def build_directory(files: Mapping[str, tuple[bytes, bool]]) -> tuple[BuiltObjec
 def check_size(path: str, size: int) -> None:
     """Raise `CollaError` (`file_too_large`) if a file of `size` bytes is too large for an object."""
     if size > FILE_BYTES_MAX:
-        limit = f"The maximum file size is {FILE_BYTES_MAX >> 30} GiB."
+        limit = f"The maximum file size is {FILE_BYTES_MAX >> 30} GiB. Split the file or leave it out."
         named = f"The file {path!r}" if path else "The file"
         raise CollaError("file_too_large", f"{named} is too large.", limit)
 

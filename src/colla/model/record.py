@@ -58,7 +58,10 @@ class RecordKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class LogName(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Identifies a log of records by its authoring node, its random id and its topic."""
+    """Identifies an append-only log of records by the node that writes it, a random id and a topic.
+
+    A topic is a category of the group's replicated metadata, such as membership or messages.
+    """
 
     node: NodeId
     id: LogId
@@ -66,14 +69,26 @@ class LogName(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class SeenEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A version vector entry: the author had seen this key's records in the log `log` up to `number`."""
+    """One entry of a record's version vector, which tells overwrites from concurrent writes.
+
+    The record's author had seen the records of the same key in `log` up to the sequence number `number`.
+    """
 
     log: LogId
     number: int
 
 
 class RecordPayload(msgspec.Struct, frozen=True, array_like=True):
-    """The signed content of a record. `number` counts from 1 within the log, and the topic defines `body`."""
+    """The signed content of a record, which is one entry in its author's append-only log.
+
+    Attributes:
+        log: The log that the record belongs to.
+        number: The record's sequence number in that log, from 1.
+        key: What the record is about. Later records of a key replace earlier ones.
+        stamp: The timestamp that picks the winner among concurrent records of the key.
+        seen: A version vector of the key's records that the author knew.
+        body: The encoded value, whose format the log's topic defines.
+    """
 
     log: LogName
     number: int

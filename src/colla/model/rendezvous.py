@@ -30,7 +30,7 @@ def rank_nodes_by_hash(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
 def rank_nodes_across_members(
     subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
 ) -> list[NodeId]:
-    """Return the nodes in rendezvous order, interleaved by owner.
+    """Return the nodes ordered by rendezvous hash for `subject`, interleaved by the member who owns them.
 
     Each member's nearest node comes first, then each member's second nearest node, and so on.
     """

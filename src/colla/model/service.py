@@ -86,7 +86,10 @@ class ResourceLimits(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> dict[LimitName, float]:
-        """The limits to enforce, by name. Zero values are omitted, and so is a CPU value below one core."""
+        """The limits to enforce, as a map from `memory_bytes`, `processes` and `cpus` to their values.
+
+        Zero values are omitted, and so is a CPU value below one core.
+        """
         found: dict[LimitName, float] = {"memory_bytes": self.memory_bytes, "processes": self.processes}
         return {name: value for name, value in found.items() if value} | (
             {"cpus": self.cpus} if self.cpus >= 1.0 else {}
@@ -397,10 +400,13 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
 
 
 class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A user's decision on which node's data a volume starts from.
+    """A user's decision on which node's data a volume starts from, at the first deploy or a forced failover.
 
-    It is written at the first deploy, and with a higher `epoch` at each forced failover. `began_ms`
-    identifies the run of `bootstrap_node` at that time, as in its announcement.
+    Attributes:
+        epoch: A number that grows with each forced failover and outranks all earlier primaries.
+        bootstrap_node: The node whose data the volume starts from.
+        began_ms: When that node's process had started (Unix time in milliseconds), which reveals a later
+            restart.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
@@ -446,8 +452,8 @@ class Service(msgspec.Struct, frozen=True):
     @property
     def consistency(self) -> Literal["consistent", "available"]:
         """The consistency mode of the service's volume, which defaults to `consistent`."""
-        keeps = self.specification.volume
-        return keeps.consistency if keeps is not None and keeps.consistency is not None else "consistent"
+        volume = self.specification.volume
+        return volume.consistency if volume is not None and volume.consistency is not None else "consistent"
 
     @property
     def unset_secrets(self) -> tuple[str, ...]:
@@ -476,8 +482,8 @@ class Service(msgspec.Struct, frozen=True):
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
     def allows_node(self, node: NodeId, member: MemberId | None) -> bool:
-        """Return whether the node, which `member` owns, may master, run and locate the service and get its
-        keys.
+        """Return whether the service's owner lets `node` schedule and run the service and get its secrets.
+        `member` is the node's owner, or None if it has none.
 
         The member's role may impose further restrictions (`core/contract/roles.py`).
         """
@@ -493,6 +499,8 @@ def is_disputed(rivals: Sequence[Service]) -> bool:
 
     This is the case if the first rival would take it from another member's service that is restricted to
     specific nodes.
+
+    Each of `rivals` is a service that claims it, earliest claim first. Claim times can be forged.
     """
     others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
     return any(not one.specification.runs_on.allows_any for one in others)
@@ -605,5 +613,9 @@ def check_secret_names(names: Iterable[str]) -> tuple[str, ...]:
     """
     found = tuple(sorted({check_secret_name(name) for name in names}))
     if len(found) > SECRETS_MAX:
-        raise CollaError("too_many_secrets", f"A service can have at most {SECRETS_MAX} secrets.")
+        raise CollaError(
+            "too_many_secrets",
+            f"A service can have at most {SECRETS_MAX} secrets.",
+            f"List fewer than the current {len(found)}, for example by combining related values.",
+        )
     return found

@@ -64,11 +64,16 @@ NO_POSITION = VolumePosition()
 
 
 class VolumeBranch(msgspec.Struct, frozen=True):
-    """A diverged volume state that lost to another and was saved on one node's disk.
+    """A diverged state of a volume that lost to another, as after a partition, and was saved on one node.
 
-    That node chooses `name`. `answers` counts the responses that acknowledged writes which the surviving
-    state lacks. Times are Unix time in milliseconds. If `until_ms` is 0, the branch is kept until a user
-    deletes it.
+    Attributes:
+        name: The name that the saving node chose.
+        position: The last write that the saved state contains.
+        made_ms: When it was saved, as Unix time in milliseconds.
+        why: The reason for the divergence, as text for users.
+        answers: How many responses to clients acknowledged writes that the surviving state lacks.
+        until_ms: When it is deleted, as Unix time in milliseconds, or 0 to keep it until a user deletes
+            it.
     """
 
     name: Annotated[str, Meta(max_length=64)]
@@ -96,12 +101,19 @@ class VolumeContents(msgspec.Struct, frozen=True):
 
 
 class GateState(msgspec.Struct, frozen=True):
-    """The state of the output gate, which decides whether a program may receive requests and send responses.
+    """The state of the output gate, which holds a program's responses until its writes are replicated.
 
-    Output that depends on segment n of `ballot` may be sent when `closed_reason` returns "" and n <=
-    `confirmed`. Output that waits at a closed gate may keep waiting, even for a later ballot, unless `lost`
-    is true; it must then be discarded. `alone` means that the volume is in `available` mode and no standby is
-    caught up, so the local log alone confirms writes.
+    Output that depends on log segment n of `ballot` may be sent when `closed_reason` returns "" and n <=
+    `confirmed`.
+
+    Attributes:
+        ballot: The ballot under which this node is the volume's primary.
+        confirmed: The highest log segment number that is safely replicated, or -1 for none.
+        closed: Why the gate is closed, as text for users, or "" if it is open until `until_s`.
+        lost: Whether waiting output must be discarded. Otherwise it may keep waiting, even for a later
+            ballot.
+        alone: Whether the local log alone confirms writes, because the volume is in `available` mode and
+            no standby is caught up.
     """
 
     ballot: VolumeBallot = NO_VOLUME_BALLOT
@@ -126,6 +138,9 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
 
     The role `copy` is a non-voter, a `witness` stores no data, and a `former` volume replica is no longer
     updated. `contents` is None if the node did not respond. `behind_s` is its replication lag in seconds.
+
+    `behind_segments` is the same lag in log segments, and `trouble` describes a problem on the node, or is
+    "".
     """
 
     node: NodeId

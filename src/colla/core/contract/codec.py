@@ -34,6 +34,9 @@ class LivenessProof(msgspec.Struct, frozen=True):
 
     `nonce` is the sender's latest nonce. `echo` is the latest nonce that the sender got from the receiver, or
     0 for none.
+
+    Both travel in the header of every message. A node that gets its own recent nonce back knows that the
+    peer receives its messages.
     """
 
     nonce: int = 0

@@ -11,7 +11,7 @@ import msgspec
 
 
 class IterationConfig(msgspec.Struct, frozen=True):
-    """Settings for running every periodic mechanism once per fixed-length iteration.
+    """Settings for running all periodic tasks, such as failure detection, in lockstep rounds ("iterations").
 
     Production does not use iterations: `length_s` is 0. If `aligned` is true, iterations follow the wall
     clock and each mechanism runs at its `..._at_s` offset from the start of the iteration. Otherwise each
@@ -48,7 +48,7 @@ class IterationConfig(msgspec.Struct, frozen=True):
 
 
 class RecordConfig(msgspec.Struct, frozen=True):
-    """Settings for records, anti-entropy sessions and multicast."""
+    """Settings for replicating the group's metadata (signed records) by gossip and pairwise sync sessions."""
 
     body_bytes_max: int = 48 * 1024
     """The largest record body, in bytes."""
@@ -342,7 +342,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
 
 
 class ElectionConfig(msgspec.Struct, frozen=True):
-    """Settings for electing the master of a service: ballots, hashing and contention."""
+    """Timeouts and limits for electing a service's master, the node that schedules its replicas."""
 
     secondaries: int = 2
     """How many secondaries each master has.
@@ -522,7 +522,9 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
 
 
 class CopiesConfig(msgspec.Struct, frozen=True):
-    """Settings for the copies of objects on repository agents."""
+    """Settings for replicating objects (stored files and directories): the number of copies, and their
+    repair.
+    """
 
     copies: int = 3
     """The desired number of copies of each object."""
@@ -655,7 +657,7 @@ class GroupEventsConfig(msgspec.Struct, frozen=True):
 
 
 class AccessConfig(msgspec.Struct, frozen=True):
-    """Settings for the replica locations that a user agent caches."""
+    """Settings for service discovery: how a node looks up and caches where a service's replicas run."""
 
     location_ttl_s: float = 10.0
     """How long, in seconds after a query, a master keeps pushing location changes to the user agent."""

@@ -22,9 +22,10 @@ from colla.model.rendezvous import rank_nodes_across_members
 
 
 class LocalNodeState:
-    """This node's current contribution, role and attached environments.
+    """This node's own changing state: the resources that it offers, its owner's role and its environments.
 
-    Only the core's top level writes it.
+    An environment is a runtime for replicas, such as containers or processes. Only the core's top level
+    writes this state.
     """
 
     def __init__(
@@ -79,8 +80,10 @@ class LocalNodeState:
         isolation: tuple[tuple[str, str], ...],
         unbounded: tuple[str, ...] = (),
     ) -> None:
-        """Replace the attached environments, their isolation levels, and the kinds without resource
-        limits.
+        """Replace the list of execution environments that are running and healthy on this node.
+
+        `environments` holds their kinds, `isolation` holds (kind, isolation level) pairs, and `unbounded`
+        holds the kinds that cannot enforce resource limits.
         """
         self._attached = environments
         self.isolation = isolation
@@ -123,11 +126,11 @@ class Context:
         return [node for node in self.presence.present() if node != self.me]
 
     def dispatchers(self) -> tuple[NodeId, ...]:
-        """Return the online nodes that run a task dispatcher, sorted by id."""
+        """Return the online nodes that run a task dispatcher, the scheduler of services, sorted by id."""
         return self.presence.nodes_with_agent(AgentKind.DISPATCHER)
 
     def executors(self) -> tuple[NodeId, ...]:
-        """Return the online nodes that run an executor, sorted by id."""
+        """Return the online nodes that run an executor, the agent that runs replicas, sorted by id."""
         return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
 
     def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
@@ -177,7 +180,10 @@ class Context:
         return entry is not None and entry.announcement.disk_full
 
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
-        """Return the online repository agents in rendezvous order for the object, distinct members first."""
+        """Return the online nodes that store objects, in the order in which they should hold this one.
+
+        The order is by rendezvous hash, with the nodes of distinct members first.
+        """
         present = self.presence.nodes_with_agent(AgentKind.REPOSITORY)
         return rank_nodes_across_members(object_id, present, self.membership.owner_of)
 
@@ -185,12 +191,15 @@ class Context:
         """Return the member whose share of this node is charged for the resources that `member` uses.
 
         Returns None for the node's owner, who has no share limit.
+
+        A member who joined recently is charged to their inviter, so that invitations cannot multiply a
+        share.
         """
         owner = self.membership.owner_of(self.me)
         return None if member == owner else self.membership.charged_member(member, owner)
 
     def start_number_of(self, node: NodeId) -> int:
-        """Return the node's start number from its latest announcement, or 0 if it is unknown."""
+        """Return how many times the node has started, by its latest announcement, or 0 if that is unknown."""
         entry = self.presence.entry(node)
         return entry.announcement.start if entry is not None else 0
 

@@ -28,6 +28,8 @@ class SendToPeer(Effect, frozen=True):
     A message to this node itself is handled within the same step. The message is sent only after all earlier
     `Persist` effects are durable, unless it is `unbarriered`, which is for messages that depend on no write
     (presence, lookups). A `datagram` may be reordered. The core fills in `proof` as the last step.
+
+    `proof` is the pair of nonces by which the two nodes verify two-way connectivity.
     """
 
     to: NodeId
@@ -45,7 +47,11 @@ class WakeAt(Effect, frozen=True):
 
 
 class StoreRecord(msgspec.Struct, frozen=True, tag=True):
-    """A disk write that stores a record in `slot` (one per log and key), replacing the previous record."""
+    """A disk write that stores a signed record of the group's metadata, replacing any record in the same
+    slot.
+
+    `topic` is the category of metadata, such as membership, and `slot` is the record's storage key in it.
+    """
 
     topic: str
     slot: bytes
@@ -53,15 +59,15 @@ class StoreRecord(msgspec.Struct, frozen=True, tag=True):
 
 
 class DropRecord(msgspec.Struct, frozen=True, tag=True):
-    """A disk write that deletes the record in `slot`."""
+    """A disk write that deletes the record with the storage key `slot` from the metadata category `topic`."""
 
     topic: str
     slot: bytes
 
 
 class StoreLocalEntry(msgspec.Struct, frozen=True, tag=True):
-    """A disk write that stores a small, named, node-local value, such as a frontier, a ballot or a replica
-    id.
+    """A disk write that sets `name` to `value` in the node's own key-value store, which is never
+    replicated.
     """
 
     name: str
@@ -105,6 +111,8 @@ class StopReplica(Effect, frozen=True):
 
     An unknown replica counts as stopped. While this node is primary, the program's last writes reach the
     local volume replica (`SegmentStored`) before the outcome or `ReplicaExited` is reported.
+
+    `grace_s` is how many seconds the program gets to exit before it is killed.
     """
 
     id: int
@@ -235,6 +243,9 @@ class SaveBranch(VolumeEffect, frozen=True):
 
     Nothing happens if a branch at that position exists. The volume replica itself does not change. The
     runtime deletes the branch on its own at `until_ms` (Unix time in milliseconds; 0 means never).
+
+    `why` is the reason for users, and `answers` counts the responses to clients that acknowledged writes
+    which only this state has.
     """
 
     id: int
@@ -310,6 +321,8 @@ class LocalEvent(msgspec.Struct, frozen=True):
     """A node event for users and logs.
 
     `kind` is a stable identifier such as `replica_ready` or `took_over`.
+
+    `text` is the description for users. `service` and `node` say what it concerns, and may be empty.
     """
 
     kind: str

@@ -34,7 +34,10 @@ class CoreRequest(msgspec.Struct, frozen=True, tag=True):
 
 
 class WriteRequest(CoreRequest, frozen=True):
-    """A request that writes records to `topic`. It waits until this node is allowed to write."""
+    """The base class of requests that change the group's replicated metadata in the topic `record_topic`.
+
+    After a start, such a request waits until this node has synced with a peer or has found none.
+    """
 
     record_topic: ClassVar[str] = TOPIC_CATALOG
 
@@ -308,7 +311,8 @@ class VolumeReplicaFailed(CoreEvent, frozen=True):
 
 
 class WriteAcknowledged(CoreEvent, frozen=True):
-    """The primary sent `answers` responses to clients that acknowledged new writes.
+    """The primary of a service's volume sent responses to clients that acknowledged new writes. `answers` is
+    their number.
 
     A response counts if it is the first after a write made since the program became ready. When two histories
     diverge, the one with more such responses wins.
@@ -350,6 +354,8 @@ class PeerAccepted(InternalEvent, frozen=True):
     """The peer was verified as a member's node, so its messages are accepted.
 
     The event repeats if the peer restarts on the same link. `start` is the peer's start number.
+
+    A start number counts a node's starts, so a new value reveals a restart.
     """
 
     peer: NodeId
@@ -412,7 +418,7 @@ class RecordSetWritable(InternalEvent, frozen=True):
 
 
 class RoundBegan(InternalEvent, frozen=True):
-    """A periodic maintenance round began."""
+    """A periodic maintenance round began. One begins with each periodic sync of records between nodes."""
 
 
 class RecordsChanged(InternalEvent, frozen=True):

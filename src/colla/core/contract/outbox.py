@@ -36,9 +36,10 @@ OutcomeCallback = Callable[[EffectOutcome, Instant], None]
 
 
 class Outbox:
-    """Collects the effects that subsystems emit.
+    """Collects the effects (messages, disk writes, timers) that the core asks the runtime to perform.
 
-    Each node has one outbox, which is drained after every step.
+    Each node has one outbox, which is drained after every event. `start_number` counts the node's starts,
+    and keeps effect ids unique across restarts.
     """
 
     def __init__(self, start_number: int, *, disk_full: bool = False) -> None:
@@ -83,7 +84,11 @@ class Outbox:
     def send(
         self, to: NodeId, message: PeerMessage, *, unbarriered: bool = False, datagram: bool = False
     ) -> None:
-        """Emit a `SendToPeer` effect, whose docstring explains the flags."""
+        """Queue a message to the node `to`. Delivery is not guaranteed.
+
+        The message leaves only after all earlier disk writes are durable, unless it is `unbarriered`. A
+        `datagram` may be reordered.
+        """
         self._effects.append(SendToPeer(to, message, datagram=datagram, unbarriered=unbarriered))
 
     def wake_in(self, seconds: float, timer: Timer, now: Instant) -> None:
@@ -103,7 +108,10 @@ class Outbox:
         return request
 
     def notify(self, kind: str, text: str, *, service: bytes = b"", node: bytes = b"") -> None:
-        """Publish a node event, optionally about a service or a node."""
+        """Publish an event to this node's log and event stream, optionally about a service or a node.
+
+        `kind` is a stable identifier such as `replica_ready`, and `text` is the description for users.
+        """
         self._effects.append(Notify(LocalEvent(kind, text, ServiceId(service), NodeId(node))))
 
     def drain(self) -> list[Effect]:
@@ -197,8 +205,10 @@ class DeadlineTimer:
         self._at_s = inf
 
     def consume(self, epoch: int) -> bool:
-        """Return whether the timer that fired with `epoch` is the valid one, and if so, clear the
-        deadline.
+        """Return whether a timer that just fired is still the current one, and if so, clear the deadline.
+
+        `epoch` is the serial number that the fired timer carries. Each new deadline makes earlier ones
+        stale.
         """
         if epoch != self._epoch or self._at_s == inf:
             return False

@@ -64,7 +64,7 @@ class IterationSchedule:
         return self._config.is_enabled
 
     def wait_s(self, now: Instant) -> float:
-        """Return the number of seconds until the mechanism's next run, which is never 0."""
+        """Return the seconds until the next run, which is never 0. Call it only if `is_enabled` is true."""
         length_s = self._config.length_s
         clock_s = now.wall_s if self._config.aligned else now.boot_s
         wait_s = (self._offset_s - clock_s) % length_s

@@ -31,14 +31,21 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 
 
 class ElectionKind(enum.StrEnum):
-    """The algorithm that elects masters. The group's founding record selects one for the whole group."""
+    """The algorithm by which a group elects each service's master, the node that schedules its replicas.
+
+    With `hashing`, candidates try in the order of a rendezvous hash. With `contention`, the candidate that
+    draws the shortest random delay wins. The choice is fixed when the group is created.
+    """
 
     HASHING = "hashing"
     CONTENTION = "contention"
 
 
 class MemberInfo(msgspec.Struct, frozen=True):
-    """A current member of the group, according to the membership records. The member may have no nodes."""
+    """A current member of the group, according to the membership records. The member may have no nodes.
+
+    `role` is `administrator`, `member` or `guest`. A lower `seniority` means a longer-standing member.
+    """
 
     id: MemberId
     name: str
@@ -125,7 +132,10 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PresencePhase(enum.StrEnum):
-    """The liveness state of a node. A `SUSPECTED` node still counts as online."""
+    """The liveness state of a node. A `SUSPECTED` node still counts as online.
+
+    `ABSENT` means that the node stopped responding, and `LEFT` that it announced a clean shutdown.
+    """
 
     PRESENT = "present"
     SUSPECTED = "suspected"
@@ -138,6 +148,9 @@ class PresenceEntry(msgspec.Struct, frozen=True):
 
     `since_s` (boot clock) is when the node came online if it is present or suspected, and otherwise when
     `phase` began.
+
+    `announcement` is the node's latest description of itself, and `absences` holds the boot clock times of
+    its recent outages.
     """
 
     node: NodeId
@@ -216,10 +229,7 @@ class RecordsView(Protocol):
         """Return all stored records of the topic, sorted by (log, number)."""
 
     def content_hash(self, topic: str) -> bytes:
-        """Return a hash of all stored records of the topic, excluding frontiers.
-
-        It is cheap if nothing changed.
-        """
+        """Return a hash of all stored records of the topic, which is cached until one of them changes."""
 
 
 class CatalogView(Protocol):

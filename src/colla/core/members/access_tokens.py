@@ -63,7 +63,12 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
 
 
 class AccessToken(msgspec.Struct, frozen=True):
-    """An access token and its state at one point in time."""
+    """An access token and its state at one point in time.
+
+    `id` is its public key, `grant` its name, scope and expiry, and `member` its issuer. `record` and
+    `revocation` are the records that issued and revoked it. The state `void` means that the issuing node left
+    the group, or that two records issued the same token.
+    """
 
     id: bytes
     grant: AccessTokenBody
@@ -81,6 +86,8 @@ class CreateAccessToken(WriteRequest, frozen=True):
     """Request to issue an access token for `key`.
 
     The response is the number of nodes that store the record.
+
+    `key` is derived from the token's password, and `name` says who it is for. Empty `services` means all.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS

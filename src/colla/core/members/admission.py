@@ -790,7 +790,8 @@ class JoinAttempt:
     """The error code and text to report if the attempt times out."""
 
     def select_referrals(self, contacts: Sequence[JoinContact], addresses_max: int) -> list[JoinContact]:
-        """Choose which of the contacts in a rejection to dial, preferring each contact's first addresses.
+        """Choose which to dial of the other nodes that a node suggested when it rejected this node's join
+        request. Each contact's first addresses are preferred.
 
         At most `addresses_max` distinct addresses are chosen over the whole attempt.
         """

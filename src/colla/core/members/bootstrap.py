@@ -47,6 +47,9 @@ def bootstrap_group(
 ) -> BootstrappedGroup:
     """Create a new group by signing its bootstrap record with the founder's member and node keys.
 
+    `election` is the algorithm (`hashing` or `contention`) by which the group will elect each service's
+    master. Nothing is written to disk; the caller applies the returned writes.
+
     Raises:
         CollaError: `bad_name` if a name is not a valid DNS label.
     """

@@ -51,6 +51,8 @@ class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"
     """The body of a group's first record. The group id is the digest of this body.
 
     `certificate` is the founder's signature over the other fields, which certifies the founder's node.
+
+    `election` is the algorithm that elects each service's master, and `random` makes the group id unique.
     """
 
     group_name: _Name
@@ -115,7 +117,11 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AdmissionBody(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
-    """The body of a record that admits a node. `admitted_s` is Unix time on the admitting node's clock."""
+    """The body of a record that admits a node. `admitted_s` is Unix time on the admitting node's clock.
+
+    `claim` is the node's signed join request, and `past` identifies the administrative actions that the
+    admitting node knew.
+    """
 
     claim: JoinClaim
     admitted_s: float
@@ -147,7 +153,12 @@ PreservedAdmissions: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=
 
 
 class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
-    """The body of a record that changes a member's role, for all of its records after `log_positions`."""
+    """The body of a record that changes a member's role, for all of its records after `log_positions`.
+
+    `log_positions` says how far the author had seen the member's logs. `preserved_admissions` are the
+    joins through that member that stay valid, and `past` identifies the administrative actions that the
+    author knew.
+    """
 
     member: Annotated[MemberId, KEY]
     role: Role
@@ -160,6 +171,9 @@ class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="remov
     """The body of a record that permanently removes a member.
 
     Records that the member's nodes wrote up to `log_positions` stay valid, and later ones are invalid.
+
+    `preserved_admissions` are the joins through that member that stay valid, and `past` identifies the
+    administrative actions that the author knew. `removed_s` is Unix time.
     """
 
     member: Annotated[MemberId, KEY]
@@ -171,9 +185,11 @@ class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="remov
 
 
 class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
-    """The body of a record that permanently removes one node.
+    """The body of a record that permanently removes one node, at the Unix time `removed_s`.
 
-    Its records after `log_positions` are invalid.
+    The node's records after `log_positions`, the last that the author had seen, are invalid.
+    `preserved_admissions` are the joins through that node that stay valid, and `past` identifies the
+    administrative actions that the author knew.
     """
 
     node: Annotated[NodeId, KEY]
@@ -194,7 +210,11 @@ class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="rev
 
 
 class RenameBody(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
-    """The body of a record that renames a member or a node. The highest `revision` wins."""
+    """The body of a record that renames a member or a node. The highest `revision` wins.
+
+    `subject` is the id of the member (if `is_member`) or node, and `past` identifies the administrative
+    actions that the author knew.
+    """
 
     subject: Annotated[bytes, KEY]
     is_member: bool
@@ -458,13 +478,17 @@ class CausalGraph:
             self._compute_past(index)
 
     def past_of(self, index: int) -> ActionSet:
-        """Return the administrative actions in the causal past of the fact at `index`."""
+        """Return the administrative actions that the author of record `index` knew, as a bit set
+        of indexes.
+        """
         known = self._known[index]
         assert known is not None
         return known
 
     def closure(self, heads: Sequence[bytes]) -> ActionSet:
-        """Return the actions with the record digests `heads`, together with their causal past."""
+        """Return the actions with the digests `heads` and all actions before them, as a bit set
+        of indexes.
+        """
         known: ActionSet = 0
         for index in [self._indexes[one] for one in heads if one in self._indexes]:
             known |= self.past_of(index) | 1 << index

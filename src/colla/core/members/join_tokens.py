@@ -68,7 +68,11 @@ class JoinContact(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
-    """The decoded content of a join token's text. `author` is the node that wrote the token's record."""
+    """The decoded content of a join token's text. `author` is the node that wrote the token's record.
+
+    `seed` is the token's private key, `expires_s` is Unix time, and `contacts` are the nodes to dial. With
+    `own_node`, the token adds a node for an existing member instead of a new member.
+    """
 
     group: Annotated[GroupId, KEY]
     group_name: Annotated[str, Meta(min_length=1, max_length=63)]
@@ -133,7 +137,9 @@ def make_invitation(
     """
     inviter = membership.owner_of(identity.node)
     if inviter is None:
-        raise CollaError("not_a_member", "This node is not in the group.", "Join the group first.")
+        raise CollaError(
+            "not_a_member", "This node is not in the group.", "Join the group first. Use `colla join`."
+        )
     if not 0 < valid_s <= MembershipConfig().join_token_expiry_max_s:
         raise CollaError(
             "bad_expiry", "An invite can be valid for at most one year.", "Choose a shorter time."

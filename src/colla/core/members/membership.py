@@ -274,13 +274,14 @@ class Membership:
         return self._roster.acting_admin
 
     def heads(self) -> tuple[bytes, ...]:
-        """Return the digests of the latest known administrative actions, the causal past of the next
-        record.
+        """Return the digests of the latest known role changes, removals and revocations.
+
+        A new membership record lists them to show which of those actions its author had seen.
         """
         return self._roster.heads
 
     def admin_actions(self) -> tuple[MembershipFact, ...]:
-        """Return all stored administrative actions, valid or not."""
+        """Return all stored role changes, removals and join token revocations, valid or not."""
         return self._roster.admin_actions
 
     def valid_actions(self) -> tuple[bytes, ...]:
@@ -319,6 +320,9 @@ class Membership:
         tokens.
 
         The earliest admissions are chosen, up to each token's remaining uses.
+
+        Confirmation by the token's creator settles the race in which several nodes use the same token at
+        once.
         """
         known = self._unconfirmed_cache.get(author)
         if known is None:
@@ -485,7 +489,11 @@ class MembershipAdmin:
         if self._own_member().id != member or role.rank > Role(info.role).rank:
             self._require_admin("change roles")
         if info.role == role and member != self._membership.acting_admin:
-            raise CollaError("no_change", f"{info.name} already has the role {role.value}.")
+            raise CollaError(
+                "no_change",
+                f"{info.name} already has the role {role.value}.",
+                "Run `colla member ls` to see the roles.",
+            )
         if role is not Role.ADMINISTRATOR:
             self._check_not_last_admin(member, "Promote another member first")
         return self.build_role_change(member, role)
@@ -581,7 +589,11 @@ class MembershipAdmin:
                 "not_found", "There is no such invite.", "Run `colla invite ls` to list the invites."
             )
         if status.revoked:
-            raise CollaError("no_change", "The invite is already revoked.")
+            raise CollaError(
+                "no_change",
+                "The invite is already revoked.",
+                "Run `colla invite ls` to see the invites that are still open.",
+            )
         if self._membership.owner_of(author) != self._own_member().id:
             self._require_admin("revoke other members' invites")
         return TokenRevocationBody(
@@ -613,8 +625,10 @@ class MembershipAdmin:
         return self._build_rename(node, False, info.name, check_name("node", name), others)
 
     def appoint_acting_admin(self) -> RoleChangeBody | None:
-        """Return the body that appoints this node's member administrator if it is the acting one, or else
-        None.
+        """Return the record body that formally makes this node's owner an administrator, or None.
+
+        It applies only if the group has no administrator left and the owner, as the most senior member,
+        acts as one.
         """
         me = self._membership.owner_of(self._node)
         if me is None or me != self._membership.acting_admin:
@@ -703,7 +717,9 @@ class MembershipAdmin:
         self, subject: bytes, is_member: bool, current_name: str, name: str, taken: list[str]
     ) -> RenameBody:
         if name == current_name:
-            raise CollaError("no_change", f"The name is already {name!r}.")
+            raise CollaError(
+                "no_change", f"The name is already {name!r}.", "Choose a different name to rename it."
+            )
         if name in taken:
             raise CollaError(
                 "name_taken", f"The name {name!r} is already taken in this group.", "Choose another name."

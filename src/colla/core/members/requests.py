@@ -61,6 +61,9 @@ class JoinGroup(CoreRequest, frozen=True):
     """Request to join a group with a join token, on a node that is not admitted yet.
 
     The response is `GroupJoined`.
+
+    `member_seed` is the 32-byte seed of the new member's private key. It and `member_name` are ignored if
+    the token adds a node for an existing member.
     """
 
     join_token: str
@@ -118,7 +121,10 @@ class RenameNode(WriteRequest, frozen=True):
 
 
 class RevokeJoinToken(WriteRequest, frozen=True):
-    """Request to revoke a join token, so that it admits no more nodes. The response is `GroupChanged`."""
+    """Request to revoke a join token, so that it admits no more nodes. The response is `GroupChanged`.
+
+    `author` is the node that created the token, and `join_token` is the token's public key.
+    """
 
     author: NodeId
     join_token: bytes

@@ -184,6 +184,8 @@ class Departure(msgspec.Struct, frozen=True):
     """The reason why an admitted node or member no longer belongs.
 
     `code` is stable and `text` is for users.
+
+    `name` is its last name, and `at_s` is the Unix time of the removal, or 0.
     """
 
     code: str
@@ -507,8 +509,9 @@ class MembershipResolver:
                 self._break_cycle(_find_cycle(waits), tentative)
 
     def invalidators(self, index: int, needs: Sequence[RoleRequirement]) -> Iterator[int]:
-        """Yield the indexes of the actions that would invalidate the fact at `index`, whether or not they are
-        valid.
+        """Yield the indexes of the removals, demotions and revocations that would invalidate record `index`.
+
+        `needs` lists the roles on which that record relies. The yielded actions may themselves be invalid.
         """
         fact, known = self.facts[index], self.causal_graph.past_of(index)
         for requirement in needs:
@@ -926,6 +929,8 @@ def _reachable(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None
 class OwnershipEvidence:
     """The evidence that a node belongs to a member: the facts that state it, and the nodes that authorized
     them.
+
+    `parents` are those authorizing (node, member) pairs, and `depth` is the distance from the founder.
     """
 
     depth: int
@@ -1049,11 +1054,13 @@ class RoleTable:
         return node in self.nodes_of(member)[:nodes_max]
 
     def member_removals(self, member: MemberId, past: ActionSet) -> ActionSet:
-        """Return the valid actions in `past` that removed the member."""
+        """Return the valid removals of the member among the actions in `past`. Both are bit sets
+        of indexes.
+        """
         return self._member_removals.get(member, 0) & past
 
     def node_removals(self, node: NodeId, past: ActionSet) -> ActionSet:
-        """Return the valid actions in `past` that removed the node."""
+        """Return the valid removals of the node among the actions in `past`. Both are bit sets of indexes."""
         return self._node_removals.get(node, 0) & past
 
     def role_at(self, member: MemberId, past: ActionSet) -> Role:
@@ -1100,8 +1107,8 @@ class RoleTable:
         return min(current, key=lambda one: self.role_at(one, past) is Role.GUEST, default=None)
 
     def is_founder_admin(self, past: ActionSet) -> bool:
-        """Return whether the founder is still an administrator after `past`, which rules out an
-        acting one.
+        """Return whether the group's founder is still an administrator after the actions in the bit set
+        `past`.
         """
         founders = [one for one, evidence in self.evidence_by_ownership.items() if evidence.claim is None]
         return any(

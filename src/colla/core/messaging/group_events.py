@@ -184,9 +184,12 @@ class ListEvents(CoreRequest, frozen=True):
 
 
 class ListedEvent(msgspec.Struct, frozen=True):
-    """One event with its journal position.
+    """One event as it is listed to readers. `position` is its place in this node's order, for use as a
+    cursor.
 
-    Application events have JSON `data`; group events have `kind` and `text`.
+    Application events have JSON `data`; group events have `kind` and `text`. `author` and `member`
+    published it at `at_ms` (Unix time). `service`, `about_node` and `about_member` say what it concerns,
+    or are empty.
     """
 
     position: int
@@ -313,8 +316,8 @@ class GroupEvents:
 
     @handles(SessionEnded)
     def on_session_ended(self, *session: Any) -> None:
-        """Update the journal and publish queued events, since a session may move frontiers and allow
-        writes.
+        """Index newly readable events and publish queued ones after a sync with a peer, which may unblock
+        both.
         """
         now = session[-1]
         self._update_journal((), now)
@@ -617,7 +620,11 @@ class SubscriberCursors:
 
     def _require(self, name: str) -> int:
         if name not in self._positions:
-            raise CollaError("not_found", f"There is no subscriber named {name!r} on this node.")
+            raise CollaError(
+                "not_found",
+                f"There is no subscriber named {name!r} on this node.",
+                "Check the name. Listing events under a subscriber name creates it.",
+            )
         return self._positions[name]
 
     def _put(self, name: str, position: int) -> None:

@@ -79,6 +79,8 @@ class ListMessages(CoreRequest, frozen=True):
     """Request for this member's received or `sent` messages after position `after`.
 
     The response is `MessagePage`.
+
+    `unread` selects only unread ones. If there is none, the request waits up to `wait_s` seconds.
     """
 
     after: int = 0
@@ -160,7 +162,7 @@ class Mailbox:
         self._record_set = record_set
         self._writes = writes
         self._outbox = context.outbox
-        cells = context.durable.local_entries
+        local_entries = context.durable.local_entries
         self.journal = StreamJournal(
             "messages",
             (TOPIC_MESSAGES,),
@@ -180,9 +182,9 @@ class Mailbox:
         self._read: dict[bytes, None] = {}
         self._pending_receipts: dict[bytes, None] = {}
         """The messages for which a delivery receipt still has to be written."""
-        self._receipted = int.from_bytes(cells.get(RECEIPTED_ENTRY, b""))
+        self._receipted = int.from_bytes(local_entries.get(RECEIPTED_ENTRY, b""))
         self._timer_set = False
-        for name in sorted(cells):
+        for name in sorted(local_entries):
             if name.startswith(READ_PREFIX):
                 self._read[bytes.fromhex(name.removeprefix(READ_PREFIX))] = None
         self._rebuild_index()
@@ -348,7 +350,9 @@ class Mailbox:
 
     @handles(SessionEnded)
     def on_session_ended(self, *session: Any) -> None:
-        """Update the journal, since a session may move frontiers without adding records."""
+        """Index the messages that became readable because a sync with a peer closed gaps in their authors'
+        logs.
+        """
         self._update_journal((), session[-1])
 
     @handles(MembershipChanged)

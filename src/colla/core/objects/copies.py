@@ -91,7 +91,10 @@ class CopyProgressDue(Timer, frozen=True):
 
 
 class CopyPlacementDue(Timer, frozen=True):
-    """Timer to retry or time out the unanswered requests of one copy placement."""
+    """Timer to retry or time out the unanswered requests of one copy placement.
+
+    `nonce` identifies the placement. The timer is stale unless `round` is its latest.
+    """
 
     nonce: int
     round: int
@@ -150,7 +153,8 @@ class LocalObjects:
         return {object_id: size for object_id, size in self._sizes.items() if object_id not in self._own}
 
     def claim_for_group(self, object_id: ObjectId, capacity_bytes: int) -> bool:
-        """Count a local object as a copy stored for the group, if it fits in `capacity_bytes`.
+        """Start counting an object that a local user stored against the disk space offered to the group, if
+        the total stays within `capacity_bytes`.
 
         Returns:
             Whether the object is stored and now counts for the group.
@@ -545,8 +549,8 @@ class CopyReceiver:
         -                  StoreCopyRequest, no space          -> -                  rejected
         -                  StoreCopyRequest, enough space      -> waiting, fetching  starts if a slot is free
         waiting            a slot is free                      -> fetching
-        waiting            StoreCopyRequest, CopyProgressDue   -> waiting            progress sent to requester
-        fetching           StoreCopyRequest, CopyProgressDue   -> fetching           progress sent to requester
+        waiting            StoreCopyRequest, CopyProgressDue   -> waiting            progress is reported
+        fetching           StoreCopyRequest, CopyProgressDue   -> fetching           progress is reported
         waiting, fetching  ObjectFetched, ObjectStored         -> held               all requests succeed
         waiting, fetching  FetchFailed                         -> -                  all requests are rejected
         held               StoreCopyRequest                    -> held               immediate response
@@ -842,6 +846,9 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
     """The result of counting one object's copies.
 
     `in_use` means that a service needs it, so a surplus copy stays.
+
+    `ranked` are the online storage nodes in order of preference, and `holders` are those with a copy.
+    `exceeds_share` means that the local copy exceeds its member's share of this node's disk.
     """
 
     object: ObjectId

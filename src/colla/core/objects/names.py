@@ -75,6 +75,9 @@ class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     """The body of a record that binds a path to an object.
 
     `size_bytes` and `files` describe the content before encryption, as counted by the author.
+
+    `stored_bytes` is the size as stored. `encryption` lists the recipients of a member's encrypted object,
+    and `service_key` holds the encrypted key of a service's object. Without either, it is not encrypted.
     """
 
     path: Annotated[str, Meta(min_length=1, max_length=PATH_BYTES_MAX)]
@@ -104,8 +107,9 @@ class EncryptedContentKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `key` record: a service key, wrapped for every node that the author has shared it
-    with.
+    """A stored grant of the key that encrypts a service's objects, wrapped for each node that may read them.
+
+    `created_by_author` is true if the node that wrote the grant generated the key itself.
     """
 
     created_by_author: bool
@@ -113,8 +117,10 @@ class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrontierClosureBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `closed` record, with which a service's owner cancels a log's frontiers up to
-    `number`.
+    """A service owner's statement that a formerly allowed node's object names no longer count.
+
+    They had stayed valid up to the sequence number `number` in that node's log, until the owner reissued
+    them.
     """
 
     number: int
@@ -213,18 +219,19 @@ class ObjectNames:
         )
 
     def current_frontiers(self, service: ServiceId) -> Frontiers:
-        """Return (log name, highest record number) for each log that has valid name records of the
-        service.
+        """Return (log name, last sequence number) for each node's log that names objects of the service.
+
+        These positions are saved when the allowed nodes change, so that earlier writes stay valid.
         """
         records = [record for key in self.service_name_keys(service) for record in self._valid_records(key)]
         last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
         return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
 
     def open_frontiers(self, service: ServiceId) -> dict[bytes, int]:
-        """Return the service's frontiers that its owner has not closed, as log name -> record number.
+        """Return how far the service's object names stay valid in each log, as log name -> sequence number.
 
-        A frontier keeps the earlier records of a node valid after the node is no longer allowed to run the
-        service.
+        These positions keep a node's earlier writes valid after it is no longer allowed to run the
+        service. Those that the owner has canceled are omitted.
         """
         known = self._catalog.service(service)
         if known is None:

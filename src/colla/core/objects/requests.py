@@ -78,7 +78,11 @@ class NameObject(WriteRequest, frozen=True):
 
 
 class RemoveName(WriteRequest, frozen=True):
-    """Request to remove a path, with the same conditions as `NameObject`. The response is `ObjectNamed`."""
+    """Request to remove a path from the group's object store. The response is `ObjectNamed`.
+
+    With `expected`, the path must currently point to that object. With `replace`, the path may be removed
+    even if another member wrote it.
+    """
 
     path: str
     expected: ObjectId | None = None
@@ -171,7 +175,8 @@ class ObjectRequests:
         """Write the record that binds a path to an object, and respond when it is durable.
 
         Raises:
-            CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_encrypted` if a
+            CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_encrypted` if
+            a
                 service's object has no key.
         """
         binding = request.binding
@@ -216,6 +221,7 @@ class ObjectRequests:
             raise CollaError(
                 "too_many",
                 f"At most {self._config.counted_per_request_max} objects can be counted per request.",
+                f"Split the {len(request.objects)} objects over several requests.",
             )
         self._counter.begin(
             request.objects, lambda holders, now: self._respond(request_id, CopyCountResult(holders)), now

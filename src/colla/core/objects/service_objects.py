@@ -164,7 +164,9 @@ class ServiceObjects:
             return _cipher(key, binding.object).decrypt(0, True, binding.service_key.ciphertext)
         except DecryptionError:
             raise CollaError(
-                "not_recipient", f"{binding.path!r} cannot be decrypted.", "Write it again."
+                "not_recipient",
+                f"{binding.path!r} cannot be decrypted. Its stored key failed authentication.",
+                "Write it again.",
             ) from None
 
     # Follow-up records.

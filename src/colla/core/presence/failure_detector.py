@@ -112,7 +112,10 @@ class FailureDetector:
     # Neighbors and partners.
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the nodes to exchange heartbeats with for `purpose`, replacing the previous ones."""
+        """Set the nodes to exchange heartbeats with on behalf of a subsystem, replacing its previous ones.
+
+        `purpose` names the subsystem's use, such as "mastering". New nodes are probed at once.
+        """
         self._by_purpose[purpose] = tuple(node for node in nodes if node != self._own_id)
         if not nodes:
             del self._by_purpose[purpose]
@@ -129,7 +132,9 @@ class FailureDetector:
             self._update_links(now)
 
     def is_monitoring(self, node: NodeId) -> bool:
-        """Return whether `node` is a partner or is watched by this node."""
+        """Return whether this node expects heartbeats from `node`, as its monitor or on behalf of a
+        subsystem.
+        """
         return node in self._partners or node in self._watched
 
     def is_neighbor(self, node: NodeId) -> bool:
@@ -202,7 +207,7 @@ class FailureDetector:
     # Heartbeats and links.
 
     def probe_partner(self, peer: NodeId, now: Instant) -> None:
-        """Probe a new or newly linked partner, so that its first nonce echo arrives at once."""
+        """Probe `peer` if a subsystem asked for heartbeats with it, to prove two-way connectivity at once."""
         peer_state = self._heartbeats.get(peer)
         if not self._config.heartbeats:
             return
@@ -247,15 +252,15 @@ class FailureDetector:
         A high fraction indicates a fault on this node's side. A single late node does not, even among two or
         three.
         """
-        minded = self._monitored()
-        if not minded:
+        monitored = self._monitored()
+        if not monitored:
             return 0.0
         bad = 0
-        for node in minded:
+        for node in monitored:
             entry, peer_state = self._table.entry(node), self._heartbeats.get(node)
             suspected = entry is not None and entry.phase is PresencePhase.SUSPECTED
             bad += suspected or (peer_state is not None and peer_state.silence_s(now_s) >= self._late_s())
-        return bad / len(minded) if bad > 1 else 0.0
+        return bad / len(monitored) if bad > 1 else 0.0
 
     def detect_failures(self, now: Instant) -> list[NodeId]:
         """Probe the nodes that are late, and return those whose watchers agree that they are silent."""
@@ -308,9 +313,10 @@ class FailureDetector:
     # Agreement on silence.
 
     def on_refuted(self, subject: NodeId, now_s: float) -> None:
-        """Cancel the vote on a subject that proved to be alive.
+        """Cancel the vote on whether the node `subject` has failed, because it proved to be alive.
 
-        Without direct contact, stop reporting it for a while.
+        If this node reported it as silent and still has no direct contact, it stops reporting it for a
+        while.
         """
         vote = self._silence_votes.pop(subject, None)
         if (
@@ -335,17 +341,17 @@ class FailureDetector:
         row, peer_state = self._table.row(subject), self._heartbeats.get(subject)
         if row is None or not row.is_online or row.version[0] != message.start or peer_state is None:
             return
-        has_contact = peer_state.heard_s > NEVER and not self._is_silent(subject, now.boot_s)
+        has_contact = peer_state.last_message_s > NEVER and not self._is_silent(subject, now.boot_s)
         if (
             not self._config.heartbeats
             and has_contact
-            and now.boot_s - peer_state.heard_s >= self._config.silence_s
+            and now.boot_s - peer_state.last_message_s >= self._config.silence_s
         ):
             # The subject was not polled recently. Poll it now, and respond once the result is known.
             self._heartbeats.poll(subject, now, self._links.is_accepted(subject))
             has_contact = False
         if has_contact:
-            ago_ms = int((now.boot_s - peer_state.heard_s) * 1000)
+            ago_ms = int((now.boot_s - peer_state.last_message_s) * 1000)
             self._outbox.send(peer, ContactReport(subject, ago_ms), unbarriered=True)
         vote = self._vote_for(subject, now)
         vote.silent[peer] = now.boot_s
@@ -439,8 +445,8 @@ class FailureDetector:
     def _expire_votes(self, watched: dict[NodeId, None], now_s: float) -> None:
         for node, until_s in list(self._unresponsive_watchers.items()):
             peer_state = self._heartbeats.get(node)
-            heard = peer_state is not None and peer_state.heard_s >= peer_state.baseline_s
-            if until_s < now_s or heard or not self._table.is_online(node):
+            has_contact = peer_state is not None and peer_state.last_message_s >= peer_state.baseline_s
+            if until_s < now_s or has_contact or not self._table.is_online(node):
                 del self._unresponsive_watchers[node]
         for subject, vote in list(self._silence_votes.items()):
             own_part = subject in watched and self._is_silent(subject, now_s)
@@ -483,7 +489,7 @@ class HeartbeatTracker:
         none.
         """
         peer_state = self._peers.get(node)
-        return peer_state.heard_s if peer_state is not None else NEVER
+        return peer_state.last_message_s if peer_state is not None else NEVER
 
     def track(self, node: NodeId, baseline_s: float) -> HeartbeatPeer:
         """Return the state of `node`.
@@ -545,7 +551,7 @@ class HeartbeatTracker:
         """Record that a message of any kind arrived from `node`."""
         peer_state = self._peers.get(node)
         if peer_state is not None:
-            peer_state.heard_s = now_s
+            peer_state.last_message_s = now_s
 
     def on_heartbeat_or_probe(self, node: NodeId, message: Heartbeat | Probe, now: Instant) -> None:
         """Record a heartbeat or a probe, and respond to a probe at once."""
@@ -555,7 +561,7 @@ class HeartbeatTracker:
             if not wants_heartbeats:
                 return
             peer_state = self.track(node, now.boot_s)
-        peer_state.heard_s = now.boot_s
+        peer_state.last_message_s = now.boot_s
         if wants_heartbeats:
             peer_state.subscribed_until_s = now.boot_s + self._config.silence_s
         if isinstance(message, Probe):
@@ -570,13 +576,13 @@ class HeartbeatPeer:
     """
 
     baseline_s: float
-    heard_s: float = NEVER
+    last_message_s: float = NEVER
     subscribed_until_s: float = 0.0
     probed_s: float = -1.0
 
     def silence_s(self, now_s: float) -> float:
         """Return how many seconds the peer has been silent, excluding time in which this node was stalled."""
-        return now_s - max(self.heard_s, self.baseline_s)
+        return now_s - max(self.last_message_s, self.baseline_s)
 
     @property
     def expects_message(self) -> bool:
@@ -585,7 +591,7 @@ class HeartbeatPeer:
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
         """Return the seconds since the peer's last message, or since `baseline_s` if it has sent none."""
-        return max(0.0, now_s - (self.heard_s if self.heard_s > NEVER else self.baseline_s))
+        return max(0.0, now_s - (self.last_message_s if self.last_message_s > NEVER else self.baseline_s))
 
 
 @dataclass(slots=True)
@@ -601,7 +607,7 @@ class PolledPeer(HeartbeatPeer):
     @property
     def expects_message(self) -> bool:
         """Whether a probe is unanswered."""
-        return self.heard_s < self.polled_s
+        return self.last_message_s < self.polled_s
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
         """Return the age in seconds of the pending probe, or for an offline peer that of its last message."""

@@ -57,6 +57,8 @@ class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
     An announcement with a higher version refutes all claims about lower ones, like SWIM's incarnation
     numbers. Claims are unsigned, so those about a version that the node never announced are ignored. A claim
     that the node left takes effect at once, and so needs the node's own signature in `goodbye`.
+
+    `rank` encodes the phase: 0 is present, 1 suspected, 2 absent and 3 left.
     """
 
     node: NodeIdField
@@ -154,6 +156,8 @@ class SuspicionDue(Timer, frozen=True):
     """Timer that ends a node's time to refute a suspicion.
 
     It is stale if the node's version or phase has changed.
+
+    (`start`, `revision`) is that version. `stage` 0 can declare it offline, and 1 drops the suspicion.
     """
 
     node: NodeId

@@ -182,7 +182,7 @@ class Presence:
         return self._table.offline(self._membership.nodes())
 
     def is_neighbor(self, node: NodeId) -> bool:
-        """Return whether `node` is a ring neighbor.
+        """Return whether `node` monitors this node's heartbeats or is monitored by it.
 
         Only neighbors synchronize records with a node that returns.
         """

@@ -112,7 +112,7 @@ class PresenceTable:
     def apply_announcement(
         self, announcement: NodeAnnouncement, signed: SignedAnnouncement, now_s: float
     ) -> PresenceRow:
-        """Store a newer announcement and mark its node as present.
+        """Store a node's newer self-description, mark the node as online, and return its row.
 
         Agents that its owner's role forbids are dropped.
         """

@@ -73,7 +73,9 @@ SESSION_BITS = 48
 
 
 class SessionOpen(PeerMessage, frozen=True, tag="s+"):
-    """Starts an anti-entropy session for `topics`, with the sender's fingerprint of them."""
+    """Starts a sync of the records in `topics`, with a random `session` id and a hash of the sender's
+    records.
+    """
 
     session: int
     topics: tuple[str, ...]
@@ -81,7 +83,10 @@ class SessionOpen(PeerMessage, frozen=True, tag="s+"):
 
 
 class SessionSummary(PeerMessage, frozen=True, tag="s="):
-    """The sender's log frontiers for the session's `topics`. In the second round they include log hashes."""
+    """Tells a sync peer how far the sender has received each log of `topics` without gaps (`frontiers`).
+
+    `round` is 1 or 2. In the second round, each entry also has a hash of the log's content.
+    """
 
     session: int
     round: int
@@ -152,8 +157,8 @@ class PullFinished(PeerMessage, frozen=True, tag="s."):
 
 
 class SessionClose(PeerMessage, frozen=True, tag="s-"):
-    """Ends a session. It has the initiator's `fingerprint` if both sides are in sync, and otherwise a
-    `reason`.
+    """Ends a sync session. If both sides are in sync, it echoes the initiator's hash of the records in
+    `fingerprint`; otherwise it has a `reason`.
     """
 
     session: int
@@ -620,7 +625,7 @@ class AntiEntropyScheduler:
         self._recent_peers: dict[NodeId, None] = {}
 
     def start(self, now: Instant) -> None:
-        """Set the timers for the first-session timeout and for periodic anti-entropy."""
+        """Set the timers for periodic syncs, and for allowing writes if no peer is found after the start."""
         alone = len(self._context.membership.nodes()) <= 1
         self._outbox.wake_in(0.0 if alone else self._config.first_session_wait_s, FirstSessionTimeout(), now)
         self._schedule_round(now)

@@ -27,7 +27,10 @@ from colla.model.rendezvous import rank_nodes_by_hash
 
 
 class MulticastEnvelope(PeerMessage, frozen=True, tag="mc"):
-    """Wraps a multicast message from `origin`. The receiver handles it and forwards it to `recipients`."""
+    """Wraps a multicast message from `origin`. The receiver handles it and forwards it to `recipients`.
+
+    `payload` is the encoded message. With `unbarriered`, forwarding does not wait for pending disk writes.
+    """
 
     origin: NodeId
     payload: bytes
@@ -112,7 +115,7 @@ class RecordsPush(PeerMessage, frozen=True, tag="rn"):
 
 
 class RecordsAck(PeerMessage, frozen=True, tag="rh"):
-    """Tells an author that the sender durably stores these records of its log."""
+    """Tells an author that the sender durably stores the records with these sequence numbers in its `log`."""
 
     log: LogId
     numbers: tuple[int, ...]
@@ -128,8 +131,10 @@ class RecordsAckPending(PeerMessage, frozen=True, tag="rh.."):
 
 
 class AckPendingDue(Timer, frozen=True):
-    """Timer to send `message` to `author`, unless `persists` disk writes are done or `until_s` (boot clock)
-    has passed.
+    """A timer for telling `author` that its records have arrived but are still being written to disk.
+
+    `message` is sent unless this node has completed `persists` disk writes in total, or the boot clock has
+    passed `until_s`.
     """
 
     author: NodeId
@@ -180,8 +185,8 @@ class RecordWriter:
     A write completes when it is durable on min(2, online nodes), or after a timeout, and reports the number
     of copies. The author multicasts the records and asks a few recipients for a `RecordsAck`. That message
     leaves only after the records are on disk, because every `SendToPeer` waits for earlier `Persist` effects.
-    A
-    recipient with a slow disk extends the wait with `RecordsAckPending`. Nodes with full disks are not asked.
+    A recipient with a slow disk extends the wait with `RecordsAckPending`. Nodes with full disks are not
+    asked.
 
     Invariants: every submitted write completes exactly once, unless the node stops. Only durable copies
     count, including the local one. Nothing is written before the record set allows it.
@@ -225,7 +230,11 @@ class RecordWriter:
             CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
         if len(self._pending) >= self._config.writes_pending_max:
-            raise CollaError("busy", "Too many changes are pending.", "Try again in a few seconds.")
+            raise CollaError(
+                "busy",
+                "Too many changes are pending. They still wait for a disk or for other nodes.",
+                "Try again in a few seconds.",
+            )
         if not items:
             if on_done is not None:
                 on_done(1)

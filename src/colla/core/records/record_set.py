@@ -70,7 +70,8 @@ T = TypeVar("T")
 
 
 class RecordSet:
-    """Stores, signs, verifies and merges this node's records, and serves the queries of anti-entropy.
+    """This node's store of the group's replicated metadata, which consists of signed records. It signs this
+    node's writes, verifies and merges those of other nodes, and serves sync queries.
 
     It implements `views.RecordsView`. A topic must be registered before it is used.
     """
@@ -138,7 +139,7 @@ class RecordSet:
             record = parse_and_check_bounds(signed, self._config)
         except ValueError:
             return False
-        if topic.quota.earliest_logs or self._make_room_for_log(topic, record.log, _PendingChanges()):
+        if topic.quota.earliest_logs or self._free_slot_for_log(topic, record.log, _PendingChanges()):
             topic.add(record)
             held = topic.get_or_create_log(record.log)
             self._by_name[held.name] = held
@@ -195,9 +196,9 @@ class RecordSet:
         self._over_quota.clear()
 
     def allow_writes(self, topics: Sequence[str] | None = None) -> None:
-        """Allow writes to `topics`, or to all topics if None.
+        """Let this node write records to `topics`, or to all topics if None.
 
-        Called after the first session or its timeout.
+        Writes are blocked after a start until the first sync with a peer has finished or timed out.
         """
         for topic in self._topics if topics is None else topics:
             self._writable[topic] = None
@@ -243,9 +244,10 @@ class RecordSet:
     def contiguous_after(
         self, topic: str, after: Mapping[LogName, int]
     ) -> list[tuple[LogName, int, list[Record]]]:
-        """Return (log, frontier, new records) for each log whose frontier is beyond its position in `after`.
+        """Return the topic's records that follow a reader's position in each log without a gap.
 
-        The records lie between that position, 0 by default, and the frontier, in sequence order.
+        `after` maps each log to the last sequence number read, 0 by default. Each result is (log, last
+        gapless sequence number, new records in order). Logs that have not advanced are omitted.
         """
         return [
             (held.log, held.frontier, held.records_between(after.get(held.log, 0), held.frontier))
@@ -263,8 +265,8 @@ class RecordSet:
         )
 
     def family_sizes(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
-        """Return how many bytes of records `nodes` have in each subject family of `topic` (see
-        `RecordQuota`).
+        """Return the bytes of the records that `nodes` wrote in `topic`, by subject prefix, such as a service
+        id.
         """
         found: Counter[bytes] = Counter()
         for held in self._topic(topic).logs():
@@ -273,8 +275,9 @@ class RecordSet:
         return found
 
     def families_without_tombstone(self, topic: str) -> list[bytes]:
-        """Return the sorted subject families in which a new tombstone of this node would supersede
-        records.
+        """Return the sorted subject prefixes, such as service ids, with live records in this node's log.
+
+        This node can delete all its records of such a prefix in `topic` by writing one tombstone.
         """
         own = [held for held in self._topic(topic).logs() if self._own.is_current(held.log)]
         return sorted(family for held in own for family in held.family_sizes)
@@ -310,7 +313,7 @@ class RecordSet:
         bytes_max = min(self._config.body_bytes_max, self._topic(topic).quota.body_bytes_max)
         for key, body in items:
             if len(body) > bytes_max:
-                limit = f"The limit is {bytes_max} bytes."
+                limit = f"It has {len(body)} bytes. The limit is {bytes_max} bytes. Shorten the change."
                 raise CollaError("too_large", f"The record {key.kind!r} is too large.", limit)
         self._check_quota(topic, items)
         merge = _PendingChanges()
@@ -509,7 +512,7 @@ class RecordSet:
 
     def _apply(self, record: Record, merge: _PendingChanges) -> None:
         topic = self._topics[record.log.topic]
-        if not self._make_room_for_log(topic, record.log, merge):
+        if not self._free_slot_for_log(topic, record.log, merge):
             return
         held = topic.get_or_create_log(record.log)
         self._by_name[held.name] = held
@@ -527,7 +530,7 @@ class RecordSet:
         for old in replaced:
             self._drop(topic, old, merge)
 
-    def _make_room_for_log(self, topic: TopicRecords, log: LogName, merge: _PendingChanges) -> bool:
+    def _free_slot_for_log(self, topic: TopicRecords, log: LogName, merge: _PendingChanges) -> bool:
         """Return whether `log` may be stored, evicting another log of the same author if necessary."""
         if not topic.accepts_log(log):
             topic.has_dropped = True
@@ -630,16 +633,17 @@ class RecordSet:
         return tuple(self._topics)
 
     def fingerprint(self, topics: Sequence[str]) -> bytes:
-        """Return a hash of the frontiers and live records of `topics`.
+        """Return a hash of the records in `topics` and of how far each log has been received.
 
         Nodes with equal hashes are in sync.
         """
         return digest(b"".join(self._topic(topic).fingerprint() for topic in sorted(topics)))
 
     def summary(self, topics: Sequence[str], *, hashes: bool = False) -> tuple[LogFrontier, ...]:
-        """Return the frontier of every log in `topics`, sorted by log name within each topic.
+        """Return the sequence number up to which each log in `topics` has been received without gaps.
 
-        With `hashes`, each frontier includes the hash of the log's content.
+        The result is sorted by log name within each topic. With `hashes`, it includes each log's content
+        hash.
         """
         return tuple(
             LogFrontier(held.name, held.frontier, held.hash if hashes else b"")
@@ -653,7 +657,11 @@ class RecordSet:
         return b"" if held is None else held.hash
 
     def missing_segments(self, peer_frontiers: Sequence[LogFrontier]) -> list[LogSegment]:
-        """Return the log ranges that a peer has and this node lacks, judging by the peer's frontiers."""
+        """Return the ranges of sequence numbers that a peer has and this node lacks.
+
+        `peer_frontiers` says how far the peer has received each log. Authors that are over quota are
+        skipped.
+        """
         found = []
         for frontier in peer_frontiers:
             held = self._by_name.get(frontier.log)
@@ -688,7 +696,8 @@ class RecordSet:
         return SegmentBatch(tuple(segments), tuple(records))
 
     def inventory_page(self, log: bytes, after: int, topics: Sequence[str]) -> InventoryPage:
-        """Return one page of the inventory of the log named `log`, starting after record number `after`.
+        """List one page of the (sequence number, digest) pairs of the log named `log`, after the number
+        `after`.
 
         The page is empty if the log is unknown or not in `topics`.
         """
@@ -775,7 +784,10 @@ def _validity(topic: TopicRecords, record: Record) -> str:
 
 
 def is_log_position_entry(entry_name: str) -> bool:
-    """Return whether a local entry tracks a log position, and so is invalid if records may have been lost."""
+    """Return whether a key of the node's local store holds a sequence number of a record log.
+
+    Such entries must be discarded if records may have been lost, because they would claim too much.
+    """
     return entry_name.startswith((OWN_LOG_ENTRY_PREFIX, FRONTIER_ENTRY_PREFIX))
 
 
@@ -789,8 +801,12 @@ def _frontier_entry_name(topic: str, held: StoredLog) -> str:
 
 
 class OwnLogState(msgspec.Struct, array_like=True):
-    """One of this node's logs: its id, its last used number, and the number up to which peers are known to
-    store it.
+    """The state of the log to which this node appends its records in one topic.
+
+    Attributes:
+        id: The log's random id.
+        number: The last sequence number used, or 0.
+        confirmed: The sequence number up to which another node is known to store the log.
     """
 
     id: LogId
@@ -798,7 +814,7 @@ class OwnLogState(msgspec.Struct, array_like=True):
     confirmed: int = 0
 
     def to_write(self, topic: str) -> StoreLocalEntry:
-        """Return the write that persists this state as the own log of `topic`."""
+        """Return the disk write that saves this state as that of this node's current log in `topic`."""
         return StoreLocalEntry(OWN_LOG_ENTRY_PREFIX + topic, msgspec.msgpack.encode(self))
 
 
@@ -873,9 +889,10 @@ class OwnLogs:
                     del ahead[own.confirmed]
 
     def confirm_all(self, topic: str) -> bool:
-        """Mark the whole own log of `topic` as stored by a peer.
+        """Mark all records that this node wrote in `topic` as stored by a peer.
 
-        Return whether that still has to be persisted.
+        Returns True if that differs from the state on disk, so that the caller must persist
+        `to_write(topic)`.
         """
         own = self._logs.get(topic)
         if own is None:
@@ -885,7 +902,10 @@ class OwnLogs:
         return self._confirmed_on_disk.get(topic, 0) != own.confirmed
 
     def to_write(self, topic: str) -> StoreLocalEntry:
-        """Return the write that persists the numbers of this node's log in `topic`."""
+        """Return the disk write that saves the last used and last replicated sequence numbers in `topic`.
+
+        The caller must persist it, because this method already counts the numbers as saved.
+        """
         self._confirmed_on_disk[topic] = self._logs[topic].confirmed
         return self._logs[topic].to_write(topic)
 
@@ -919,7 +939,9 @@ class RecordByteQuotas:
 
     @property
     def reserve_bytes(self) -> int:
-        """The part of a member's quota that is reserved for updating existing subjects."""
+        """The bytes of a member's quota that only updates may use, so that a full quota still
+        allows changes.
+        """
         return self._member_bytes_max // RESERVE_DIVISOR
 
     def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:

@@ -47,7 +47,7 @@ RecordValidator = Callable[[Record], None]
 
 
 class TopicRecords:
-    """All stored logs of one topic, with an index by key.
+    """All records that this node stores in one topic (a category of metadata), by author's log and by key.
 
     `validate` raises `ValueError` for a record whose body is invalid in this topic.
     """
@@ -105,8 +105,10 @@ class TopicRecords:
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
     def count_subjects(self, node: NodeId, sample_subject: bytes) -> int:
-        """Return the number of distinct subjects in the logs of `node` that are in the family of
-        `sample_subject`.
+        """Return how many distinct subjects, such as service ids, `node` has written records about.
+
+        If the topic's quota groups subjects by prefix, only those with the prefix of `sample_subject`
+        count.
         """
         logs = self._logs_of.get(node, ())
         if len(logs) == 1:
@@ -114,13 +116,14 @@ class TopicRecords:
         return len({subject for held in logs for subject in held.subjects(sample_subject)})
 
     def count_new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
-        """Return how many of the distinct `subjects` appear in no log of `node`."""
+        """Return how many of the distinct `subjects`, such as service ids, `node` has no record about yet."""
         logs = self._logs_of.get(node, ())
         return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
 
     def is_family_tombstone(self, log: LogName, key: RecordKey) -> bool:
-        """Return whether `key` is a tombstone that deletes a subject family from `log`, and so is exempt from
-        quotas.
+        """Return whether a record with `key` would delete all of the log's subjects with a common prefix.
+
+        Such a tombstone frees space, so it is exempt from quotas.
         """
         held = self._logs.get(log)
         return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
@@ -187,9 +190,10 @@ class TopicRecords:
         return sorted(self._by_key.get(key, ()), key=_sort_key)
 
     def keys(self, kind: str) -> tuple[RecordKey, ...]:
-        """Return all keys of the given kind, sorted.
+        """Return all record keys of the given kind, such as `spec`, sorted.
 
-        Empty for a stream, whose keys are not indexed by kind.
+        The result is empty in a topic with retention limits (a stream), whose keys are not indexed by
+        kind.
         """
         return tuple(sorted(self._by_kind.get(kind, ())))
 
@@ -204,7 +208,7 @@ class TopicRecords:
         return self._contents
 
     def fingerprint(self) -> bytes:
-        """Return a hash of all stored records and all frontiers."""
+        """Return a hash of all stored records and of how far each log has been received without gaps."""
         parts = [held.name + held.frontier.to_bytes(8) + held.hash for held in self.logs()]
         return digest(self.name.encode() + b"".join(parts))
 
@@ -235,6 +239,9 @@ class StoredLog:
       applied at once but does not move the frontier.
     - The last record of a log is always stored, so the frontier never exceeds the highest stored number.
     - In a stream, no record at or below the floor is stored, and the frontier is never below the floor.
+
+    The frontier is the sequence number up to which the log has been received without gaps. A stream is a
+    topic that keeps only the newest records, and its floor is the number up to which they were dropped.
     """
 
     def __init__(
@@ -294,7 +301,9 @@ class StoredLog:
         return self._hash
 
     def is_superseded(self, record: Record) -> bool:
-        """Return whether a stored record or the stream's floor makes `record` obsolete."""
+        """Return whether `record` is obsolete, because a stored record replaces it or it is too old to
+        retain.
+        """
         if self._retention is not None:
             return record.number <= self.floor
         if (
@@ -340,7 +349,11 @@ class StoredLog:
         return dropped + self._enforce_quota(record.key.subject)
 
     def subjects(self, sample_subject: bytes) -> Collection[bytes]:
-        """Return the log's subjects that are in the same family as `sample_subject`."""
+        """Return the subjects, such as service ids, that this log has records about.
+
+        If the quota groups subjects by prefix, only those with the prefix of `sample_subject` are
+        returned.
+        """
         return self._families.get(self._family(sample_subject), {})
 
     def _family(self, subject: bytes) -> bytes:
@@ -390,9 +403,7 @@ class StoredLog:
         return dropped
 
     def mark_applied(self, number: int) -> None:
-        """Note that a verified record with this number was applied, and advance the frontier if it is the
-        next one.
-        """
+        """Note that the record with this sequence number was applied, and extend the log's gapless prefix."""
         if number == self._contiguous + 1:
             self._contiguous = number
             self._absorb_ahead()
@@ -400,7 +411,7 @@ class StoredLog:
             self._ahead[number] = None
 
     def advance(self, after: int, through: int) -> None:
-        """Advance the frontier, given that all live records with `after` < number ≤ `through` were applied.
+        """Extend the log's gapless prefix, given that all live records in (`after`, `through`] were applied.
 
         It moves at most to the highest stored record, so an unsigned claim of a peer cannot move it further.
         """
@@ -419,7 +430,7 @@ class StoredLog:
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
     def inventory_page(self, after: int, entries_max: int) -> InventoryPage:
-        """Return at most `entries_max` inventory entries after record number `after`.
+        """List the (sequence number, digest) pairs of at most `entries_max` records after the number `after`.
 
         Entries with the same number stay on one page, unless they alone overflow it.
         """
@@ -490,13 +501,15 @@ class StreamRetention(msgspec.Struct, frozen=True):
     bytes_max: int
 
     def floor(self, newest: Record, highest: int) -> int:
-        """Return the floor that `newest` implies for a log whose highest number, including it, is
-        `highest`.
+        """Return the sequence number up to which a log's records are dropped once `newest` is stored.
+
+        `highest` is the log's highest sequence number, including `newest`. A result of 0 drops nothing.
         """
         return max(highest - self.records_max, seen_number(newest, newest.log.id))
 
     def truncation_marker(self, held: Sequence[Record], body_bytes: int) -> tuple[SeenEntry, ...]:
-        """Return the `seen` value for the next own record that keeps the log within `bytes_max`.
+        """Return the version vector by which this node's next record tells all nodes to drop older ones. The
+        vector names the newest record that no longer fits in `bytes_max`, and is `()` if all records fit.
 
         Args:
             held: The log's stored records in sequence order.
@@ -553,7 +566,7 @@ NO_QUOTA = RecordQuota()
 
 
 def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
-    """Return the quota for a key-value topic with at most `subjects_max` subjects per log."""
+    """Return a quota that lets one author's log hold records about at most `subjects_max` distinct ids."""
     return RecordQuota(subjects_max=subjects_max, subject_records_max=config.subject_records)
 
 
@@ -561,9 +574,10 @@ def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
 
 
 def undominated(records: Sequence[Record]) -> list[Record]:
-    """Return the records of one key that no other of them dominates, the winner first.
+    """Return the records of one key that none of the others overwrites, with the latest timestamp first.
 
-    Only malicious authors can create a cycle of domination. If no record is left, all count as concurrent.
+    Several results are concurrent writes. If malicious authors make all records overwrite each other in a
+    cycle, all are returned.
     """
     if len(records) > 1:
         concurrent = [one for one in records if not any(dominates(other, one) for other in records)]
@@ -572,12 +586,14 @@ def undominated(records: Sequence[Record]) -> list[Record]:
 
 
 def dominates(later: Record, earlier: Record) -> bool:
-    """Return whether the author of `later` had seen `earlier`. Both records must have the same key."""
+    """Return whether `later` overwrites `earlier`, because its author had seen it. Both must have the same
+    key.
+    """
     return later.digest != earlier.digest and seen_number(later, earlier.log.id) >= earlier.number
 
 
 def seen_number(record: Record, log: LogId) -> int:
-    """Return the entry for `log` in the record's version vector, or 0 if there is none."""
+    """Return the highest sequence number in `log` that the record's author had seen for its key, or 0."""
     for entry in record.seen:
         if entry.log == log:
             return entry.number

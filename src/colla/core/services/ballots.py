@@ -63,7 +63,7 @@ class BallotFloors:
         return self._obeyed.get(service, NO_BALLOT)
 
     def raise_to(self, service: ServiceId, ballot: Ballot) -> DiskWrite | None:
-        """Raise the service's floor to `ballot`.
+        """Make `ballot` the lowest ballot that this node accepts for the service (its floor).
 
         Returns:
             The write to persist, after which the caller must call `mark_persisted`. None if the floor is
@@ -93,14 +93,14 @@ class BallotFloors:
             self._obeyed.pop(service, None)
 
     def forget(self, service: ServiceId) -> DiskWrite | None:
-        """Drop the floor of a removed service, and return the write to persist, if any."""
+        """Drop the stored highest ballot of a removed service, and return the write to persist, or None."""
         self._obeyed.pop(service, None)
         if self._pledged.pop(service, None) is None:
             return None
         return DropLocalEntry(self._entry_name(service))
 
     def services(self) -> list[ServiceId]:
-        """Return all services that have a floor, sorted."""
+        """Return the sorted services for which this node remembers a highest ballot."""
         return sorted(self._pledged)
 
     def _entry_name(self, service: ServiceId) -> str:
@@ -108,7 +108,8 @@ class BallotFloors:
 
 
 def is_void(context: Context, service: ServiceId, ballot: Ballot) -> bool:
-    """Return whether the ballot is excessive and its node may not master the service, so it can be discarded.
+    """Return whether a ballot can be discarded, because its term is implausibly high and its node is not
+    authorized to be the service's master.
 
     An ordinary ballot of an unauthorized node stays a floor, because other nodes can outbid it.
     """

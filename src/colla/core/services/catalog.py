@@ -82,7 +82,8 @@ TRASHED_MS_MAX = 2**47
 
 
 class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `spec` and `before` records.
+    """The stored form of a service's current or previous specification (a `spec` or `before` record). `nonce`
+    and the creator's key hash to the service id, which proves who created it.
 
     `claimed` is the stamp at which the service first claimed its name, or None for this record's own stamp.
     The specification's `runs_on` is empty here, because `runs_on` records define it.
@@ -94,7 +95,11 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `wanted` record. Each activation sets `epoch` one higher than any earlier record."""
+    """The stored form of whether a service should run (the body of a `wanted` record).
+
+    Each activation sets `epoch` one higher than any earlier record. `trashed_ms` is when the service was
+    moved to the trash (Unix time in milliseconds), or 0.
+    """
 
     active: bool
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -324,7 +329,8 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 class ServiceCatalog:
-    """Implements `views.CatalogView`, and builds the records that change the catalog.
+    """The catalog of the group's services, merged from signed records. It also builds the records that change
+    it.
 
     Invariants:
 
@@ -553,7 +559,11 @@ class ServiceCatalog:
             message = "Only the service's owner or an administrator can transfer it."
             raise CollaError("not_owner", message, "Run `colla member ls` to see the administrators.")
         if not info.has_permission(Permission.OFFER):
-            raise CollaError("guest", f"{info.name} is a guest, and guests cannot own services.")
+            raise CollaError(
+                "guest",
+                f"{info.name} is a guest, and guests cannot own services.",
+                f"Ask an administrator to run `colla member role {info.name} member`.",
+            )
         allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
         return [(RecordKey(KIND_ADOPTED, service), encode_body(TransferBody(owner, allowed_nodes)))]
 
@@ -565,7 +575,11 @@ class ServiceCatalog:
         """
         self._require_changeable_entry(service, author)
         if len(delegates) > DELEGATES_MAX:
-            raise CollaError("too_many_delegates", f"A service can have at most {DELEGATES_MAX} delegates.")
+            raise CollaError(
+                "too_many_delegates",
+                f"A service can have at most {DELEGATES_MAX} delegates.",
+                f"List fewer than the current {len(delegates)} members.",
+            )
         if any(self._membership.member(one) is None for one in delegates):
             raise CollaError(
                 "not_found", "There is no such member.", "Run `colla member ls` to list the members."
@@ -796,7 +810,11 @@ class ServiceCatalog:
     ) -> None:
         _refuse_guests(self._membership, author)
         if service is None and not may_change(self._membership, author, specification.owner):
-            raise CollaError("not_owner", "You cannot create a service for another member.")
+            raise CollaError(
+                "not_owner",
+                "You cannot create a service for another member.",
+                "Deploy it yourself, then run `colla service transfer`.",
+            )
         check_specification(specification)
         if specification.name not in self._by_name:
             return

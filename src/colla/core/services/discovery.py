@@ -42,7 +42,7 @@ NO_LINES: tuple[PlacementReason, ...] = ()
 
 
 class LocationServer:
-    """The dispatcher's side of service discovery, which responds to the queries of user agents.
+    """The scheduler's side of service discovery, which tells other nodes where a service's replicas run.
 
     A subscription expires after `location_ttl_s` unless another query renews it. At most `subscribers_max`
     subscriptions are kept across all services, and those that expire first are evicted first.
@@ -230,7 +230,11 @@ class CachedLocations(msgspec.Struct):
 
 
 class PendingLookup(msgspec.Struct):
-    """An API request that is waiting for responses from dispatchers."""
+    """An API request that is waiting for responses from dispatchers.
+
+    With `explain`, it asks for the reasons behind the placement instead of for locations, and `without` is
+    a node whose failure to predict. It times out at `until_s` (boot clock).
+    """
 
     service: ServiceId
     explain: bool
@@ -280,8 +284,10 @@ class UserAgent:
         return known.master if known is not None else NO_NODE
 
     def look_for_master(self, service: ServiceId, now: Instant) -> NodeId:
-        """Return the service's cached master or b"", and start watching the service so that it is
-        known soon.
+        """Return the node known to schedule the service (its master), or b"" if none is known yet.
+
+        The call also starts refreshing the service's locations in the background, so a later call may
+        succeed.
         """
         self.watch(service, now)
         return self.master_of(service)

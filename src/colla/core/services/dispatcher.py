@@ -78,7 +78,7 @@ class ReviewDue(Timer, frozen=True):
 
 
 class MastershipDue(Timer, frozen=True):
-    """A timer for the master's periodic messages to its partners.
+    """A timer for a master's periodic messages to the executors and secondaries of its services.
 
     It is stale unless `epoch` is the latest.
     """
@@ -114,7 +114,8 @@ UserAgentQuery = LocateQuery | LocationFailed | ExplainQuery | KeysQuery
 
 
 class Dispatcher:
-    """The task dispatcher agent, which takes part in elections and supervises the services that it masters.
+    """The scheduler of services. It runs for master of each active service, and places and supervises the
+    replicas of those for which it is elected.
 
     It stays idle on a node that does not contribute a dispatcher.
     """

@@ -65,12 +65,16 @@ class ElectionRule(Protocol):
         """Return the boot clock time, in seconds, at which this dispatcher should try to become master."""
 
     def wait_s(self) -> float | None:
-        """Return a random contention delay in seconds, or None if this rule has no contention phase."""
+        """Return the random seconds that a candidate waits before it claims a service, or None if it does
+        not.
+        """
 
     def secondaries(
         self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
     ) -> tuple[NodeId, ...]:
-        """Return the secondaries that this node should choose as master, given the `current` ones."""
+        """Return the dispatchers that should mirror this master's state and succeed it, given the `current`
+        ones.
+        """
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         """Return the dispatcher to which this master should hand the service over, or None to keep it."""
@@ -127,8 +131,10 @@ class HashingElection:
     def rank_dispatchers(
         self, service: ServiceId, now_s: float, *, without: NodeId = NO_NODE
     ) -> list[NodeId]:
-        """Return the allowed online dispatchers: settled, then unsettled, then suspected, each
-        nearest first.
+        """Return the online candidates for master of the service, best first, leaving out the node `without`.
+
+        Nodes with a long uptime come first, then the others, then those suspected of having failed. Each
+        class is ordered by rendezvous hash.
         """
         presence = self._context.presence
         classes: tuple[list[NodeId], list[NodeId], list[NodeId]] = ([], [], [])
@@ -299,11 +305,11 @@ class MasterCandidacies:
         survey = mastership.survey
         if survey is None:
             return inf
-        heard = self._recently_seen_masters(survey, now)
+        seen_masters = self._recently_seen_masters(survey, now)
         is_new = self._masterships.record_unconfirmed(mastership.service, survey.highest_ballot(), now)
-        if heard:
-            hold_s = self._config.master_timeout_s - min(age_s for age_s, _ in heard)
-            self._notify_outranked_master(mastership, max(ballot for _, ballot in heard))
+        if seen_masters:
+            hold_s = self._config.master_timeout_s - min(age_s for age_s, _ in seen_masters)
+            self._notify_outranked_master(mastership, max(ballot for _, ballot in seen_masters))
             mastership.become_observer()
             if mastership.known_master is not None and mastership.known_master.claimed_s == -inf:
                 # Extend the trust in a master that is known only from other nodes' reports.
@@ -329,7 +335,9 @@ class MasterCandidacies:
         return inf
 
     def take_over(self, mastership: Mastership, now: Instant) -> None:
-        """Claim a service that its live master is handing over, without querying witnesses."""
+        """Start claiming a service that its master is handing over, skipping the check that the master is
+        dead.
+        """
         if mastership.phase is MastershipPhase.FOLLOWING:
             self._start_survey(
                 mastership, MasterVacancy(VacancyKind.RELEASED, now.boot_s, NO_NODE, False), (), now
@@ -381,7 +389,7 @@ class MasterCandidacies:
     # Witnesses.
 
     def on_inventory_response(self, peer: NodeId, answer: ReplicaInventory) -> list[Mastership]:
-        """Record an executor's inventory, and return the masterships whose survey advanced."""
+        """Record an executor's report of its replicas and their master, and return the affected elections."""
         touched = []
         for entry in answer.entries:
             mastership = self._masterships.get(entry.service)
@@ -392,7 +400,10 @@ class MasterCandidacies:
         return touched
 
     def on_witness_response(self, peer: NodeId, answer: MasterResponse) -> bool:
-        """Record a dispatcher's response about the master, and return whether a survey advanced."""
+        """Record when another dispatcher last had contact with a service's master.
+
+        Returns whether an election in progress had asked that dispatcher.
+        """
         mastership = self._masterships.get(answer.service)
         survey = mastership.survey if mastership is not None else None
         if survey is None or peer not in survey.dispatchers:
@@ -441,29 +452,29 @@ class MasterCandidacies:
 
         Any entry blocks a claim.
         """
-        heard, vacancy = [], survey.vacancy
-        for heard_age_s, ballot in survey.master_contacts():
+        seen_masters, vacancy = [], survey.vacancy
+        for contact_age_s, ballot in survey.master_contacts():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
                 # That node's own response, which is still expected, takes precedence.
                 continue
             asked_about_me = ballot.node == self._context.me
             known_lost = vacancy.kind is VacancyKind.RELEASED and ballot.node == vacancy.master
-            if heard_age_s <= self._config.master_timeout_s and not asked_about_me and not known_lost:
-                heard.append((heard_age_s, ballot))
-        return heard
+            if contact_age_s <= self._config.master_timeout_s and not asked_about_me and not known_lost:
+                seen_masters.append((contact_age_s, ballot))
+        return seen_masters
 
-    def _notify_outranked_master(self, mastership: Mastership, heard: Ballot) -> None:
+    def _notify_outranked_master(self, mastership: Mastership, seen_ballot: Ballot) -> None:
         """Tell a live master that this node knows a higher ballot, so that the master claims above it.
 
         The node that claimed the higher ballot may have failed before it reached any other node. This node
         could then neither follow nor replace the master, and would keep querying witnesses until gossip
         happened to pair the two.
         """
-        outranked = heard < mastership.ballot and heard.node != mastership.ballot.node
-        if outranked and heard.node in self._context.dispatchers_for(mastership.service):
+        outranked = seen_ballot < mastership.ballot and seen_ballot.node != mastership.ballot.node
+        if outranked and seen_ballot.node in self._context.dispatchers_for(mastership.service):
             known = MastershipEntry(mastership.service, mastership.ballot)
-            self._context.outbox.send(heard.node, MasterDelta((known,), False, False))
+            self._context.outbox.send(seen_ballot.node, MasterDelta((known,), False, False))
 
     # Contention. A candidate yields only to a smaller (delay, node id). In a model in which it yielded to any
     # message, most rounds elected nobody.

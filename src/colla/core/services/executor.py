@@ -181,7 +181,11 @@ class OrderHandler:
             self._send_inventory(node, orphans, now)
 
     def check_excessive_floors(self) -> None:
-        """Report each excessive ballot floor, which no master can outbid, or discard it if it is void."""
+        """Recover from stored master ballots whose term is so high that no honest node can outbid it.
+
+        Each is reported to nodes that can reactivate the service, or discarded if its node is not
+        authorized.
+        """
         for service in self.floors.services():
             ballot = self.floors.promised(service)
             report_excessive_ballot(self._context, service, ballot)
@@ -200,9 +204,9 @@ class OrderHandler:
         master, age_s = claimed.ballot.node, now.boot_s - claimed.at_s
         if self._context.start_number_of(master) > claimed.start:
             return -1.0
-        heard_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
+        contact_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
         stale = age_s > self._config.election.claim_stale_s
-        silence_s = age_s if heard_age_s is None or stale else min(age_s, heard_age_s)
+        silence_s = age_s if contact_age_s is None or stale else min(age_s, contact_age_s)
         echo_age_s = self._context.presence.echo_age_s(master, now.boot_s)
         if echo_age_s > self._config.election.echo_silence_s:
             return -1.0 if echo_age_s == inf else max(silence_s, echo_age_s)
@@ -725,7 +729,10 @@ class Executor:
         ).cpus
 
     def standby_services(self, now: Instant) -> list[SignedSpecification]:
-        """Return the active single-replica services that could fail over to this node without a download."""
+        """Return the active single-replica services that could fail over to this node without a download.
+
+        The result holds their specifications. `now` is used to skip services in restart backoff.
+        """
         lifecycle = self._lifecycle
         return [
             one.specification
@@ -744,7 +751,7 @@ class Executor:
         return self._lifecycle.capacity(lambda local: not local.is_stopping and local.service != service)
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
-        """Return the master that the service's local replica follows, or b"" if there is no local replica."""
+        """Return the node that schedules the service's local replica, or b"" if there is no local replica."""
         local = self._lifecycle.table.get(service)
         return self._orders.floors.durable_ballot(service).node if local is not None else NO_BALLOT.node
 

@@ -241,15 +241,15 @@ class MasterProtocol:
     def on_master_query(self, peer: NodeId, message: MasterQuery, now: Instant) -> None:
         """Tell a dispatcher how long ago this node last had contact with the service's master."""
         mastership = self._masterships.get(message.service)
-        heard_age_s = -1.0
+        contact_age_s = -1.0
         if mastership is not None and mastership.is_mine:
-            heard_age_s = 0.0
+            contact_age_s = 0.0
             # The peer may still consider itself a secondary and this node silent.
             self._send_state(peer, mastership, now)
         elif mastership is not None:
-            heard_age_s = self._masterships.master_silence_s(mastership, peer, now)
+            contact_age_s = self._masterships.master_silence_s(mastership, peer, now)
         ballot = self._ballot(message.service)
-        self._send(peer, MasterResponse(message.service, ballot, heard_age_s))
+        self._send(peer, MasterResponse(message.service, ballot, contact_age_s))
 
     def on_mastership_list(self, peer: NodeId, message: MastershipList, now: Instant) -> list[ServiceId]:
         """Handle a master's periodic list of the services for which this node is a secondary.
@@ -316,7 +316,9 @@ class MasterProtocol:
         self._send(peer, MasterDelta(chosen, False, True))
 
     def on_delta(self, peer: NodeId, message: MasterDelta, now: Instant) -> list[ServiceId]:
-        """Merge the masters that another dispatcher knows, and return the services to review."""
+        """Merge another dispatcher's gossip about who masters which service, and reply with what it lacks.
+        Returns the services whose known master changed, so that their elections must be reviewed.
+        """
         if message.mine and not self._context.has_liveness_proof(peer, now):
             self._send(peer, MasterSummary(b""))
             return []
@@ -415,9 +417,10 @@ class MasterProtocol:
             self._send(successor, HandoffHint(service, nodes))
 
     def on_handoff_hint(self, peer: NodeId, message: HandoffHint, now: Instant) -> tuple[NodeId, ...]:
-        """Return the hinted nodes if this node masters the service.
+        """Handle a former master's list of the nodes on which it started replicas of a service.
 
-        Otherwise forward the hint to the master, once.
+        Returns those nodes if this node is the master now. Otherwise it returns `()` and forwards the list
+        to the master, unless it was forwarded before.
         """
         master = self._masterships.master(message.service, now)
         if master == self._context.me:

@@ -60,7 +60,12 @@ SERVING = (ReplicaPhase.READY, ReplicaPhase.DRAINING)
 
 
 class MastershipPhase(enum.StrEnum):
-    """This dispatcher's phase for one service. The module docstring lists the transitions."""
+    """This dispatcher's progress toward being the master of one service.
+
+    It is `FOLLOWING` another master, `ASKING` whether that one is alive, `CONTENDING` with other
+    candidates, `CLAIMING` while its ballot is written, taking `INVENTORY` of the replicas, or `ACTING` as
+    master.
+    """
 
     FOLLOWING = "following"
     ASKING = "asking"
@@ -134,9 +139,9 @@ class Mastership(msgspec.Struct):
 
     @property
     def next_epoch_ballot(self) -> Ballot:
-        """The lowest ballot of the next activation.
+        """The lowest master ballot of the service's next activation.
 
-        Ballots from here on are invalid until the catalog shows it.
+        This and higher ballots are invalid until this node's catalog shows that activation.
         """
         return first_ballot(self.ballot.epoch + 1)
 
@@ -236,7 +241,9 @@ class MasterSurvey(msgspec.Struct):
     given_up: dict[NodeId, None] = {}
 
     def unanswered(self) -> list[NodeId]:
-        """Return the nodes whose responses are still expected, which never include the lost master."""
+        """Return the queried nodes whose responses are still expected, never including the master presumed
+        lost.
+        """
         waiting = [node for node in self.executors if node not in self.entries]
         waiting += [node for node in self.dispatchers if node not in self.witnesses]
         return [node for node in dict.fromkeys(waiting) if not self._is_given_up(node)]
@@ -310,7 +317,16 @@ class ReportedReplica(msgspec.Struct):
 
 
 class PendingOffer(msgspec.Struct):
-    """An offer of a replica to which the executor has not responded yet."""
+    """A master's request that an executor run a replica, to which the executor has not responded yet.
+
+    Attributes:
+        offer: The id that matches the response to the request.
+        version: The service version to run.
+        due_s: The boot clock time at which the request times out.
+        holders: The nodes from which the service's files can be fetched.
+        repeats: How many times the request was resent.
+        spare: Whether the replica stands in for one on a silent node.
+    """
 
     offer: int
     version: int

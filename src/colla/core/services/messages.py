@@ -104,7 +104,11 @@ class MastershipResponse(PeerMessage, frozen=True, tag="rule!"):
 
 
 class MasterState(PeerMessage, frozen=True, tag="know"):
-    """The state that a master sends to its secondaries on every change: the secondaries and the replicas."""
+    """The state that a master sends to its secondaries on every change: the secondaries and the replicas.
+
+    Secondaries are the dispatchers that are first in line to succeed the master. `revision` grows with
+    each change.
+    """
 
     service: ServiceId
     ballot: Ballot
@@ -236,6 +240,8 @@ class Offer(PeerMessage, frozen=True, tag="offer"):
     `live_replicas` counts the replicas that run elsewhere; the executor starts the services with the fewest
     first. `holders` are nodes that have the service's object. The offer carries no specification, because the
     executor reads it from its own catalog.
+
+    `ballot` is the master's fencing token, and `offer` is an id that the response repeats.
     """
 
     service: ServiceId
@@ -433,7 +439,8 @@ class FailureForecast(msgspec.Struct, frozen=True):
 class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
     """The master's explanation of why one node does or does not run a replica.
 
-    `verdict` is one of the words in docs/reference/status-values.md, such as `runs`, `chosen` or `unfit`.
+    `verdict` is one of the words in docs/reference/status-values.md, such as `chosen` or `refused`. A higher
+    `score` means a better candidate.
     """
 
     node: NodeId
@@ -443,7 +450,13 @@ class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
-    """The response to `ExplainQuery`. If the sender is not the master, only `master` is filled in."""
+    """The master's explanation of where a service's replicas run and why, for `colla why`. If the sender is
+    not the master, only `master` is filled in.
+
+    `term` is the master's election term, and `wanted` and `running` count replicas. `lines` has one
+    verdict per node, `history` the recent events as text, and `forecast` the predicted effect of a node
+    failure if the query asked for it.
+    """
 
     service: ServiceId
     nonce: int

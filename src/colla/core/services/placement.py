@@ -51,6 +51,9 @@ class ObservedReplica(msgspec.Struct, frozen=True):
     `acknowledged` is true if its executor follows the master's current ballot, and `serving` if it handles
     requests as far as the master knows. `rank` is its node's position in the placement order; the highest
     rank is stopped first.
+
+    It is `suspect` if its node is silent, `outdated` if it runs an old version, and `draining` if its node
+    is being drained.
     """
 
     node: NodeId
@@ -72,11 +75,14 @@ class ObservedReplica(msgspec.Struct, frozen=True):
 
 
 class ReconcileInput(msgspec.Struct, frozen=True):
-    """All inputs of `plan_replicas` for one service.
+    """The desired and observed state of one service, from which its master decides what to start and stop.
 
     `has_free_executor` is true if an executor could take another replica now. `expects_free_executor` is true
     if one that just failed or did not respond may do so soon. `short_for_long` is true if replicas have been
     missing for so long that no more executors are expected.
+
+    `offers` counts the unanswered requests to start a replica. `may_spare` allows an extra replica for one
+    on a silent node, and `trim_now` allows stopping surplus replicas.
     """
 
     wanted: int
@@ -242,7 +248,11 @@ def _outgoing_stops(
 
 
 class PlacementCandidate(msgspec.Struct, frozen=True):
-    """An online executor that is considered for a replica. `capacity` is None until it has reported one."""
+    """An online executor that is considered for a replica. `capacity` is None until it has reported one.
+
+    `has_object` says whether it already has the service's files, and `present_s` is how many seconds it
+    has been online.
+    """
 
     node: NodeId
     member: MemberId
@@ -358,7 +368,8 @@ def _load(capacity: ExecutorCapacity | None) -> float:
 def choose_executor(
     verdicts: Sequence[PlacementVerdict], rng: Random, best_choices: int
 ) -> PlacementVerdict | None:
-    """Pick randomly among the top `best_choices` fit executors with the best spread, or return None.
+    """Pick the node for a new replica at random among the `best_choices` best, or return None if none is
+    eligible. Only those whose owner and site have the fewest replicas of the service are considered.
 
     `verdicts` must be sorted best first.
     """
@@ -367,7 +378,10 @@ def choose_executor(
 
 
 def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
-    """Return the fit executors that tie for the best spread. `verdicts` must be sorted best first."""
+    """Return the eligible executors whose owner and site have the fewest replicas of the service.
+
+    `verdicts` must be sorted best first.
+    """
     fit = [verdict for verdict in verdicts if verdict.fit]
     return [verdict for verdict in fit if verdict.spread == fit[0].spread]
 

@@ -282,7 +282,9 @@ class ReplicaTable:
         return sorted(self._by_service.values(), key=lambda local: local.order)
 
     def count_starting(self, now_s: float) -> int:
-        """Return how many replicas currently occupy a start slot."""
+        """Return how many replicas count against the limit on concurrent starts at the boot clock time
+        `now_s`.
+        """
         return sum(
             1
             for local in self._by_service.values()
@@ -468,6 +470,9 @@ class ReplicaLifecycle:
 
         `reserved` is called when the writes are durable, with the replica, or with None if it was stopped in
         the meantime.
+
+        `live_replicas` counts the service's replicas elsewhere (fewer start sooner), and `holders` are the
+        nodes that have its files.
         """
         replica = ReplicaId(random_id(self._context.rng))
         local = self.table.add(replica, service, specification, ReplicaStage.RESERVING)
@@ -1008,8 +1013,9 @@ class AdmissionRefusal(msgspec.Struct, frozen=True):
 
 
 class OwnerPolicy(msgspec.Struct, frozen=True):
-    """The inputs of admission control: the node's owner, their contribution, and the attached
-    environments.
+    """What this node's owner (`member`) allows replicas to use, and the environments that can run them.
+
+    `isolation` holds (environment kind, isolation level) pairs.
     """
 
     contribution: Contribution

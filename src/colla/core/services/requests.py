@@ -41,6 +41,8 @@ class CreateService(WriteRequest, frozen=True):
     """A request to add a service to the catalog.
 
     The core sets its owner and version. Response: `ServiceWritten`.
+
+    `replicas` is the desired count, and `active` says whether to start the service at once.
     """
 
     specification: SignedSpecification

@@ -152,7 +152,7 @@ class SecretKeyring:
     """The content keys that this node can use: those wrapped for it in a secret, and those it received later.
 
     Received keys are stored on disk, sealed for this node's own key, so that a replica can restart after a
-    failure or a power cut even if no other node is online.
+    failure or a power loss even if no other node is online.
 
     Invariants: only keys that decrypt a current secret of the service are kept. Plaintext values are produced
     on demand and never stored. Received keys are deleted `kept_s` after the service's last local replica was
@@ -316,7 +316,11 @@ class SecretWriter:
             check_secret_name(name)
             size = len(value.text.encode())
             if not value.text or "\0" in value.text:
-                raise CollaError("bad_secret", f"The value of {name} is empty or contains a NUL character.")
+                raise CollaError(
+                    "bad_secret",
+                    f"The value of {name} is empty or contains a NUL character.",
+                    "Set a nonempty text value. Encode binary data, for example as base64.",
+                )
             if size > self._config.value_bytes_max:
                 text = f"The value of {name} is longer than {self._config.value_bytes_max} bytes."
                 raise CollaError(
@@ -324,7 +328,11 @@ class SecretWriter:
                 )
             sizes[name] = size
         if len(sizes) > SECRETS_MAX:
-            raise CollaError("too_many_secrets", f"A service can have at most {SECRETS_MAX} secrets.")
+            raise CollaError(
+                "too_many_secrets",
+                f"A service can have at most {SECRETS_MAX} secrets.",
+                "Remove unused secrets with `colla secret rm`.",
+            )
         if sum(sizes.values()) > self._config.service_bytes_max:
             text = (
                 f"All secrets of {service.name} together would exceed {self._config.service_bytes_max} bytes."

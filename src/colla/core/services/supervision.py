@@ -378,8 +378,8 @@ class ReplicaSupervisor:
             return "unheard"
         if self._count_starting(node) >= self._config.starts_at_once:
             return "busy"
-        heard_age_s = self._context.presence.last_contact_age_s(node, now.boot_s)
-        return "doubtful" if heard_age_s is not None and self.last_contact.is_suspect(node, now) else ""
+        contact_age_s = self._context.presence.last_contact_age_s(node, now.boot_s)
+        return "doubtful" if contact_age_s is not None and self.last_contact.is_suspect(node, now) else ""
 
     def _may_become_free(self, mastership: Mastership, node: NodeId, now: Instant) -> bool:
         """Return whether a blocked node may accept an offer soon, so that no replica has to stop to make
@@ -874,7 +874,9 @@ class ReplicaSupervisor:
         return tuple(mastership.location(node) for node in reachable or serving or unhealthy)
 
     def verdicts(self, mastership: Mastership, now: Instant) -> list[PlacementVerdict]:
-        """Return the current placement verdict for every executor, best first."""
+        """Return, best first, whether each executor could run a replica of the service, with a score and a
+        reason.
+        """
         service = self._context.catalog.service(mastership.service)
         return self._verdicts(mastership, service, now) if service is not None else []
 

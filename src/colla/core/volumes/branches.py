@@ -16,9 +16,12 @@ from colla.model.ids import NodeId
 
 
 class BranchReason(msgspec.Struct, frozen=True):
-    """The reason why a volume state is saved as a branch.
+    """The reason why a diverged state of a volume is saved aside (as a branch) before it is overwritten.
 
     If `needs_attention` is true, users are notified and the branch is kept until a user deletes it.
+
+    `why` is text for users, and `answers` counts the responses to clients that acknowledged the lost
+    writes.
     """
 
     why: str
@@ -27,7 +30,8 @@ class BranchReason(msgspec.Struct, frozen=True):
 
 
 def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
-    """Return the ballot ranges in which `lineage` has writes that `other` lacks, newest first.
+    """Return the parts of the volume history `lineage` with writes that `other` lacks, newest first. Each
+    part is what one primary wrote under one ballot.
 
     In each returned range, `answers` counts only the responses that acknowledged those writes.
     """

@@ -147,7 +147,10 @@ class VolumeController:
         return self._subsystem.hosted_service(self.service)
 
     def voter_status(self, now: Instant) -> VoterStatus:
-        """Return the local voter's status, marked as bound to this node while this node is writing."""
+        """Return this node's promised ballot, configuration and log position for the volume.
+
+        While this node is writing as primary, the status says that it would vote only for itself.
+        """
         status = self.voter.status(self._subsystem.awake_s, now)
         return replace(status, bound_to=self._context.me) if self._is_writing(now) else status
 
@@ -295,7 +298,10 @@ class VolumeController:
 
     @property
     def has_pending_handover(self) -> bool:
-        """Whether this node is still the volume's primary, or a voter that the primary could replace."""
+        """Whether a node that is shutting down must still wait for another node to take over this volume.
+
+        It must while it is the primary, or while the primary or its successor may need its vote.
+        """
         configuration, me = self.voter.state.configuration, self._context.me
         if self.primary_state is not None:
             return True
@@ -568,7 +574,7 @@ class VolumeController:
 
 
 class VolumeSubsystem:
-    """Owns a `VolumeController` for each volume that involves this node. Implements `replicas.LocalVolumes`.
+    """Runs primary election and replication control for every volume that this node stores or votes on.
 
     `objects_bytes` returns how much of the contributed disk space objects use. `send_keys` sends the keys of
     a service's secrets to a standby.
@@ -681,8 +687,9 @@ class VolumeSubsystem:
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
 
     def on_program_changed(self, service: ServiceId, now: Instant) -> None:
-        """Schedule the volume's reconciliation for a separate step, because the executor is still in this
-        one.
+        """Schedule an immediate check of the service's volume after its local replica changed state.
+
+        The check runs from a timer, because the caller may be in the middle of changing that replica.
         """
         if service in self.controllers or self.programs.program_phase(service) is not ProgramPhase.NONE:
             self._ensure_controller(service, now).timer.set(now.boot_s, now)

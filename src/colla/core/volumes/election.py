@@ -40,7 +40,11 @@ ELECTING_REASON = "requesting votes to become primary"
 
 
 class ElectionResult(msgspec.Struct, frozen=True):
-    """The result of a won election: the ballot's first configuration, and the node whose state is adopted."""
+    """The result of a won election: the ballot's first configuration, and the node whose state is adopted.
+
+    `status` describes the data on that node, `source`. `with_tie_breaker` is true if the first voter,
+    which decides a tie between two halves, took part.
+    """
 
     configuration: VolumeConfiguration
     source: NodeId
@@ -249,8 +253,10 @@ class PrimaryElection:
             if node != context.me and one.bound_to == node:
                 return f"waiting for the primary lease, which {context.node_name(node)} holds"
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
-            unheard = self.ballot is None and quorum.unconfirmed_before_bootstrap(context, service, statuses)
-            return election_blocker(context, service, statuses) if unheard else ""
+            unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
+                context, service, statuses
+            )
+            return election_blocker(context, service, statuses) if unconfirmed else ""
         patient = not runs or now.boot_s - self._awake_s < self._config.start_bound_s
         return election_blocker(context, service, statuses, wait_for_newer=patient)
 
@@ -308,8 +314,10 @@ class PrimaryElection:
         return ballot.node == self._context.me and result.status.contents.position.ballot == ballot
 
     def apply_result(self, result: ElectionResult, now: Instant) -> None:
-        """Take the next step toward becoming primary: save a branch, fetch the state, or start the new
-        ballot.
+        """Take the next step toward becoming primary after the election is won.
+
+        The steps are saving diverged local data as a branch, fetching the newest state, and starting to
+        write under the new ballot. Nothing happens while a storage operation is in progress.
         """
         voter, wanted = self._voter, result.status.contents.position
         if voter.busy or not voter.fenced:

@@ -132,6 +132,9 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
 
     `bound_to` is the only node to which it would promise now, if it is bound. `is_current` is true if it has
     had contact with a primary since it started or woke, or has waited long enough for one.
+
+    `promised` is its highest promised ballot, `lineage` the history of its data, and `watermarks` the
+    progress that it knows each voter to have reached.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -147,6 +150,8 @@ class Prepare(PeerMessage, frozen=True, tag="pen?"):
     """A candidate's request for a promise to `ballot` (Paxos phase 1), or a pre-vote if `ballot` is None.
 
     `urgent` means that a program is waiting, so a primary without a program should hand over.
+
+    `attempt` matches responses to this request.
     """
 
     service: ServiceId
@@ -173,6 +178,9 @@ class LeaseRenew(PeerMessage, frozen=True, tag="pen*"):
     `voter_progress` holds a (configuration revision, segment number) pair for each voting node, in the order
     of the configuration with that `revision`; -1 means none. The configuration and `ancestors` are included
     until the receiver has acknowledged that revision.
+
+    `ballot_range` holds the primary's ballot and last log segment, `sent_ms` counts from when it became
+    primary, and `size_bytes` is the size of the volume.
     """
 
     service: ServiceId
@@ -246,9 +254,11 @@ class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
-    """The response to `VolumeStatusQuery`.
+    """A node's status of a volume, in response to the `VolumeStatusQuery` with the same `nonce`. `trouble`
+    describes a storage problem, or is "".
 
-    Only the primary sets `confirmed`, `closed` and `lags`. `deleted_ms` is when the sender's volume replica
+    Only the primary sets `confirmed` (the last safely replicated write), `closed` (why responses are held
+    back, or "") and `lags` (of the standbys). `deleted_ms` is when the sender's volume replica
     will be deleted (Unix time in milliseconds), or 0.
     """
 

@@ -112,9 +112,10 @@ def default_consistency(candidates: Sequence[VolumeCandidate], replica_count: in
 
 
 def may_vote(one: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
-    """Return whether the candidate may vote.
+    """Return whether the node `one` may vote in a volume's elections, given all nodes `willing` to store it.
 
-    Unstable nodes, such as laptops, vote only if no node is stable.
+    Nodes that are often offline, such as laptops, vote only if no willing node is online nearly all the
+    time.
     """
     return one.stable or not any(other.stable for other in willing)
 
@@ -131,7 +132,7 @@ def plan_placement(
     """Plan the next configuration, starting from one in which no voter change is in progress.
 
     Args:
-        awaited: How many volume replicas are offline but are not to be replaced yet.
+        reserved_slots: How many volume replicas are offline but are not to be replaced yet.
         primary_keeps_vote: Whether a primary that votes now stays a voter even if it is unwilling. The
             node that is to replace it then gets the data, but no vote yet.
     """

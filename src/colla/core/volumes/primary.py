@@ -43,6 +43,9 @@ class StandbyProgress(msgspec.Struct):
 
     `acked_s` is the send time of the latest lease renewal that the node acknowledged. The node has lacked
     `missing_segment` since `behind_since_s`.
+
+    `revision` and `stored_segment` are the latest configuration and log segment on its disk, or -1 for
+    none. A nonempty `trouble` is the reason why it asks to be replaced.
     """
 
     last_contact_s: float
@@ -108,8 +111,8 @@ class PrimaryState:
 
         An unlisted node gets them until it knows the configuration.
         """
-        has_room = len(self._peers) < 2 * LISTED_MAX or node in self.configuration.all_nodes
-        if node != self._context.me and node not in self._peers and has_room:
+        has_capacity = len(self._peers) < 2 * LISTED_MAX or node in self.configuration.all_nodes
+        if node != self._context.me and node not in self._peers and has_capacity:
             self._peers[node] = StandbyProgress(now.boot_s, behind_since_s=now.boot_s)
             self.advance_now(now)
 
@@ -472,7 +475,11 @@ class PrimaryState:
         return quorum.lease_start_s(self.configuration, acked_s | {self._context.me: self._renewed_s})
 
     def compute_gate(self, service: Service, now: Instant) -> GateState:
-        """Update the confirmed segment and the lease expiry, and return the resulting output gate state."""
+        """Return whether, and up to which log segment, the program's responses may be released to clients.
+
+        The call also advances `confirmed`, the last safely replicated segment, and recomputes the lease
+        expiry.
+        """
         kept = self._stored_segments()
         caught_up = [kept[node] for node in self._standbys if self.is_caught_up(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
@@ -510,8 +517,10 @@ class PrimaryState:
         woke_s, until_s = self._wake_window
         if now.boot_s >= until_s or self.configuration.consistent:
             return False
-        unheard = [node for node, peer in self._peers.items() if peer.acked_s < woke_s - TIMER_SLACK_S]
-        return bool(unheard) and (len(unheard) == len(self._peers) or any(map(self._is_online, unheard)))
+        unconfirmed = [node for node, peer in self._peers.items() if peer.acked_s < woke_s - TIMER_SLACK_S]
+        return bool(unconfirmed) and (
+            len(unconfirmed) == len(self._peers) or any(map(self._is_online, unconfirmed))
+        )
 
     def lags(self, now: Instant) -> tuple[ReplicationLag, ...]:
         """Return the replication lag of every other node that stores the volume."""

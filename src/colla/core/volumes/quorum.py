@@ -23,7 +23,10 @@ from colla.model.volume import NO_POSITION, VolumeBallot
 
 
 def is_eligible_voter(context: Context, service: ServiceId, node: NodeId) -> bool:
-    """Return whether the node may store or vote on the volume: it is an allowed node and not a guest's."""
+    """Return whether the node may store the service's volume or vote in its elections.
+
+    The service's owner must allow the node, and the node must not belong to a guest.
+    """
     role = context.membership.role_of(node)
     return (
         role is not None
@@ -33,9 +36,7 @@ def is_eligible_voter(context: Context, service: ServiceId, node: NodeId) -> boo
 
 
 def may_bootstrap(origin: VolumeOrigin, node: NodeId) -> bool:
-    """Return whether the node may create the epoch's first configuration, because the origin record
-    names it.
-    """
+    """Return whether `node` is the one that the last deploy or forced failover chose to start the volume."""
     return node == origin.bootstrap_node
 
 
@@ -191,6 +192,9 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
     """Return whether the voter has less than it was once known to have, as after a restore from an old disk.
 
     Such a voter may have forgotten promises too, so its vote does not count.
+
+    `watermarks` hold the progress that each voter was known to have reached. A voter without any
+    configuration also counts as stale.
     """
     if status.configuration is None:
         return True
@@ -228,6 +232,9 @@ def can_recover_corrupt_primary(
 
 
 def trusted_voters(statuses: Mapping[NodeId, VoterStatus]) -> list[NodeId]:
-    """Return the nodes whose votes count, because no node's watermarks show that they have a stale disk."""
+    """Return the nodes whose votes count, because their disks were neither lost nor restored from a backup.
+
+    Such a loss shows when a node reports less progress than any of `statuses` remembers for it.
+    """
     watermarks = [mark for status in statuses.values() for mark in status.watermarks]
     return [node for node, status in statuses.items() if not has_stale_disk(node, status, watermarks)]

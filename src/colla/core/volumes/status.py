@@ -67,7 +67,7 @@ def _manual_failover_hint(service: Service) -> str:
 def no_quorum_message(context: Context, service: Service, missing: Iterable[NodeId]) -> str:
     """Return the message for a lost quorum, naming the `missing` nodes.
 
-    A crashed node cannot be told from a network partition, so the message covers both cases.
+    A crashed node cannot be distinguished from a network partition, so the message covers both cases.
     """
     return (
         f"no quorum of its volume replicas is online (missing: {_names(context, missing)}). The missing "
@@ -136,7 +136,8 @@ class StatusQueryTimeout(Timer, frozen=True):
 
 
 class StatusQueryRound(msgspec.Struct):
-    """One round of status queries to all eligible nodes.
+    """One round of asking all eligible nodes for their status of a service's volume, with the `answers` so
+    far.
 
     `request` is the id of the waiting API request, if any.
     """

@@ -55,6 +55,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     `lineages` describes the current state and the state that is being received. `dismissed_ms` is when
     replication to this node ended because it was surplus or had no space, and `trashed_ms` is when the volume
     stopped being needed. Both are Unix time in milliseconds, or 0.
+
+    `promised` is the highest ballot promised, and `watermarks` hold each voter's highest known progress.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -178,7 +180,9 @@ class VolumeVoter:
 
     @property
     def lineage(self) -> Lineage:
-        """The lineage of the state that the local volume replica currently has."""
+        """The history of the local data: what each primary wrote, oldest first, or `()` if there
+        is no data.
+        """
         at = self.contents.position
         if at == NO_POSITION:
             return ()
@@ -186,7 +190,7 @@ class VolumeVoter:
         return (*ancestors, replace(last, number=at.number))
 
     def expect_lineage(self, lineage: Lineage) -> None:
-        """Add the lineage of a state that the fenced volume replica is about to receive.
+        """Remember the write history of the data that the local volume replica is about to receive.
 
         The caller must call `store` before the state arrives.
         """
@@ -199,7 +203,10 @@ class VolumeVoter:
         return configuration.revision if configuration is not None and configuration.ballot == ballot else -1
 
     def raise_watermarks(self, observed: Iterable[VoterWatermark]) -> None:
-        """Merge the observed progress of voting nodes into the watermarks, keeping the highest values."""
+        """Raise the highest progress that each voter is known to have reached, in memory only.
+
+        A voter that later reports less than this watermark has been restored from an old disk.
+        """
         highest = (
             {node: VoterWatermark(node) for node in self.state.configuration.voting}
             if self.state.configuration
@@ -346,6 +353,9 @@ class VolumeVoter:
     ) -> None:
         """Take the next step that the latest lease renewal requires, and acknowledge the renewal.
 
+        `leaving` (this node is shutting down) and `lacks_keys` (it cannot decrypt the service's secrets)
+        are reported to the primary in the acknowledgment.
+
         Args:
             storage_refusal: Given a size in bytes, returns why this node does not want to store it, or "".
         """
@@ -455,9 +465,10 @@ class VolumeVoter:
             self.store(replace(self.state, dismissed_ms=now.wall_ms), now)
 
     def prepare_overwrite(self, winner: Lineage, now: Instant) -> bool:
-        """Return whether the fenced local state may be overwritten by the state `winner`.
+        """Return whether the local data may now be overwritten by data with the write history `winner`.
 
-        If it may not, start saving the local state as a branch.
+        If writes would be lost, this starts saving the local data as a branch and returns False. Call it
+        again when that has finished.
         """
         at = self.contents.position
         loss = (
