@@ -263,7 +263,7 @@ print(len(output), problem)
 async def test_exit_codes(instances: Any) -> None:
     made = await instances(module(MODULES["fails"]))
     output, problem = made.call({}, b"")
-    assert (output, problem) == (b"Content-Type: text/plain\n\n", "it exited with code 3")
+    assert (output, problem) == (b"Content-Type: text/plain\n\n", "the module exited with code 3")
     assert (await instances(module(MODULES["silent"]))).call({}, b"") == (b"", "")
 
 
