@@ -94,10 +94,19 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
         ({"manifest.json": b"[]"}, "holds 0 images"),
         ({"manifest.json": b"{"}, "manifest.json is not right"),
         ({"manifest.json": saved("c.json")}, "0 layers"),
-        ({"manifest.json": saved("c.json", "l.tar"), "c.json": CONFIG}, "l.tar is not in it"),
-        ({"manifest.json": saved("c.json", "../../etc/passwd"), "c.json": CONFIG}, "is not in it"),
-        ({"manifest.json": saved("c.json", "l"), "c.json": CONFIG, "l": "l"}, "l is not in it"),
-        ({"manifest.json": saved("c.json", "l"), "c.json": CONFIG, "l": "/etc/passwd"}, "l is not in it"),
+        ({"manifest.json": saved("c.json", "l.tar"), "c.json": CONFIG}, "l.tar is missing from the archive"),
+        (
+            {"manifest.json": saved("c.json", "../../etc/passwd"), "c.json": CONFIG},
+            "is missing from the archive",
+        ),
+        (
+            {"manifest.json": saved("c.json", "l"), "c.json": CONFIG, "l": "l"},
+            "l is missing from the archive",
+        ),
+        (
+            {"manifest.json": saved("c.json", "l"), "c.json": CONFIG, "l": "/etc/passwd"},
+            "l is missing from the archive",
+        ),
         ({"index.json": json.dumps({"manifests": []}).encode()}, "holds 0 images"),
     ],
 )

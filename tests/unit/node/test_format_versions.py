@@ -23,7 +23,7 @@ from colla.node.daemon import NodeDaemon
 from colla.node.group_directory import create_group
 from colla.node.object_store import materializer
 from colla.node.record_store import RecordStore
-from colla.node.settings import read_settings
+from colla.node.settings import SETTINGS_VERSION, read_settings
 from colla.node.sqlite_salvage import WriteAheadLog
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
@@ -35,9 +35,9 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 
 
 @contextlib.contextmanager
-def refused_as_too_new(directory: Path) -> Iterator[None]:
+def refused_as_too_new(directory: Path, version: int = 2) -> Iterator[None]:
     before = read_files(directory)
-    with pytest.raises(CollaError, match=r"format version 2.*Upgrade colla") as caught:
+    with pytest.raises(CollaError, match=rf"format version {version}.*Upgrade colla") as caught:
         yield
     assert caught.value.code == "format_too_new"
     assert read_files(directory) == before
@@ -64,8 +64,8 @@ def test_unreadable_directory_version_is_not_taken_for_version_1(directory: Path
 
 async def test_newer_settings_are_refused(directory: Path) -> None:
     assert (directory / "settings.toml").read_text().startswith("format_version = ")
-    (directory / "settings.toml").write_text("format_version = 2\nnew_key = true\n")
-    with refused_as_too_new(directory):
+    (directory / "settings.toml").write_text(f"format_version = {SETTINGS_VERSION + 1}\nnew_key = true\n")
+    with refused_as_too_new(directory, SETTINGS_VERSION + 1):
         await NodeDaemon.open(directory)
 
 

@@ -36,7 +36,7 @@ class FakeEnvironment:
         self.followed = asyncio.Event()
         self.left = asyncio.Event()
 
-    async def stream_logs(
+    async def logs(
         self, replica: ReplicaId, follow: bool = False, after: int = 0
     ) -> AsyncIterator[ReplicaLogLine]:
         if not follow:
@@ -51,7 +51,7 @@ class FakeEnvironment:
         finally:
             self.left.set()
 
-    async def fetch_stats(self, replica: ReplicaId) -> ReplicaStats:
+    async def stats(self, replica: ReplicaId) -> ReplicaStats:
         return ReplicaStats(replica=replica.hex(), cpu_seconds=1.5, memory_bytes=7, processes=2)
 
     async def exec(self, replica: ReplicaId, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:

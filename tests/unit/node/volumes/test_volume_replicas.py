@@ -286,7 +286,7 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
         b.contributed_bytes = 900_000
     await program.commit(*file(b"film", randbytes(1_000_000)))
     (broke,) = await eventually(lambda: b.events_of(VolumeReplicaFailed))
-    assert "is full" in broke.why and not broke.corrupted
+    assert ("is full" if full == "the disk" else "is used up") in broke.why and not broke.corrupted
     assert await b.tree() == before and b.volume_replica.disk_bytes < 450_000
     b.contributed_bytes = 1 << 30
     await restart(b)
@@ -299,7 +299,7 @@ async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) 
     a.bytes_max = 400_000
     await program.commit(*file(b"more", PHOTO[:30_000]))
     assert await eventually(lambda: a.notices) == ["volume_nearly_full"]
-    with pytest.raises(CollaError, match="max"):
+    with pytest.raises(CollaError, match="exceeds the `size` limit"):
         await program.commit(FileEntry(b"hole", FILE, size=100_000))
 
 
