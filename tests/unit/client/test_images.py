@@ -92,7 +92,7 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
     [
         ({"a.txt": b""}, "it is not an image"),
         ({"manifest.json": b"[]"}, "holds 0 images"),
-        ({"manifest.json": b"{"}, "manifest.json is not right"),
+        ({"manifest.json": b"{"}, "manifest.json is invalid"),
         ({"manifest.json": saved("c.json")}, "0 layers"),
         ({"manifest.json": saved("c.json", "l.tar"), "c.json": CONFIG}, "l.tar is missing from the archive"),
         (

@@ -650,7 +650,7 @@ async def store_after_killed_put(
         patch.setattr(ChunkStore, "add", add)
         # A killed process neither releases chunks nor deletes journals.
         patch.setattr(ChunkStore, "release", lambda self, chunk: None)
-        patch.setattr(store_module.PutJournals, "end", lambda self, journal, goes_on: None)
+        patch.setattr(store_module.PutJournals, "end", lambda self, journal, resumable: None)
         with pytest.raises(SimulatedKill):
             await store.put(large, encrypted=sealed)
     await store.close()

@@ -251,7 +251,7 @@ def test_tar_with_extreme_headers_is_rejected(tmp_path, said):
     info.pax_headers = said
     with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
         tar.addfile(info)
-    with pytest.raises(CollaError, match="invalid size|out of range"):
+    with pytest.raises(CollaError, match=r"invalid size|out of range"):
         VolumeArchive(tmp_path / "a.tgz", ["/data"], keep_owners=False)
 
 
@@ -395,7 +395,7 @@ async def serve_request(asker: bytes, role: Role, data, *said) -> SnapshotChanne
     ("asker", "role"), [(b"ben", Role.MEMBER), (b"eve", Role.ADMINISTRATOR), (b"anna", Role.GUEST)]
 )
 async def test_serving_node_enforces_authorization(asker, role, what):
-    with pytest.raises(CollaError, match="allowed to run wiki|may not manage the volume of wiki"):
+    with pytest.raises(CollaError, match=r"allowed to run wiki|may not manage the volume of wiki"):
         await (await serve_request(asker, role, None, SnapshotRequest(b"wiki", what))).receive(
             SnapshotResponse
         )
