@@ -53,11 +53,14 @@ def document() -> dict[str, Any]:
         "info": {
             "title": "colla environment protocol",
             "version": str(PROTOCOL_VERSION),
-            "description": "An environment is a program that prints one line of JSON on stdout (Handshake) and serves"
-            " these calls over the Unix socket named in that line. Streams are NDJSON, with one value per line; an empty"
-            " line is a keepalive. A call with x-capability is served by environments that declare that capability."
-            " Paths under /v1/group are the workload API: the agent serves them on the socket in ReplicaSpec.workload_api,"
-            " and X-Colla-Token identifies the calling replica.",
+            "description": (
+                "An environment is a program that prints one line of JSON on stdout (Handshake) and serves "
+                "these calls over the Unix socket named in that line. Streams are NDJSON, with one value "
+                "per line; an empty line is a keepalive. A call with x-capability is served by environments "
+                "that declare that capability. Paths under /v1/group are the workload API: the agent serves "
+                "them on the socket in ReplicaSpec.workload_api, and X-Colla-Token identifies the "
+                "calling replica."
+            ),
         },
         "paths": paths,
         "components": {"schemas": dict(sorted(components.items()))},

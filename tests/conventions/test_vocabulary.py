@@ -32,8 +32,8 @@ EXEMPT_PATHS = (
     "tests/golden/0",
 )
 PINNED_TAG = re.compile(r'(\btag=|\bfield\(\s*name=)"[^"]*"')
-PINNED_LINE = "# pinned"
-"""Marks a line of Python whose string literals are stored or sent, or are an old key under test."""
+PINNED_LINE = re.compile("(#|//) pinned")
+"""Marks a line of code whose string literals are stored or sent, or are an old key under test."""
 STRING_LITERAL = re.compile(r""""[^"]*"|'[^']*'""")
 STORED_PATHS = re.compile(r"`[^` ]*(seats/|seat\.db|\.shelf|pen/)[^` ]*`")
 """The stored names that documentation may quote, in backticks."""
@@ -56,7 +56,7 @@ def find_violations(text: str) -> Iterator[tuple[int, str]]:
     for pattern in (PINNED_TAG, STORED_PATHS):
         text = pattern.sub(lambda match: "\n" * match[0].count("\n"), text)
     for number, line in enumerate(text.split("\n"), 1):
-        checked = STRING_LITERAL.sub("", line) if PINNED_LINE in line else line
+        checked = STRING_LITERAL.sub("", line) if PINNED_LINE.search(line) else line
         yield from ((number, word) for word in find_coined_words(checked))
 
 

@@ -1,4 +1,5 @@
-/* Preloaded by power.py: before a seat's file or the node's database is changed, notes in FILE.unsynced how to undo that; a sync forgets the notes. */
+/* power.py preloads this library. Before each change to a database of the node, it appends undo information to
+   FILE.unsynced. A sync discards that information. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -16,7 +17,7 @@ static pthread_mutex_t turn = PTHREAD_MUTEX_INITIALIZER;
 static int begin(int file) {
     char link[64], path[4200] = {0};
     sprintf(link, "/proc/self/fd/%d", file);
-    if (readlink(link, path, 4096) < 0 || !(strstr(path, "/seat.db") || strstr(path, "/group.db")) || strstr(path, "-shm")) return -1;
+    if (readlink(link, path, 4096) < 0 || !(strstr(path, "/seat.db") || strstr(path, "/group.db")) || strstr(path, "-shm")) return -1; // pinned
     int notes = open(strcat(path, ".unsynced"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     if (notes >= 0) pthread_mutex_lock(&turn);
     return notes;

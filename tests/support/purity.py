@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 # fmt: off
 AMBIENT = frozenset({
     "asyncio", "concurrent", "ctypes", "getpass", "glob", "io", "locale", "logging", "multiprocessing", "os",
-    "pathlib", "platform", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "sqlite3", "ssl",
+    "pathlib", "platform", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket",
+    "sqlite3", "ssl",
     "subprocess", "sys", "tempfile", "threading", "time", "urllib.request", "uuid", "warnings",
     "aiohttp", "anyio", "iroh", "platformdirs", "psutil", "rich", "segno", "typer", "zeroconf",
 })

@@ -40,7 +40,9 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
   echo "listen_addresses = '*'" >> "$PGDATA/postgresql.conf"
   pg_ctl -o "-c listen_addresses=''" -w start
   [ "$db" = postgres ] || createdb -U "$user" "$db"
-  for file in /docker-entrypoint-initdb.d/*.sql; do [ ! -e "$file" ] || psql -v ON_ERROR_STOP=1 -U "$user" -f "$file" "$db"; done
+  for file in /docker-entrypoint-initdb.d/*.sql; do
+    [ ! -e "$file" ] || psql -v ON_ERROR_STOP=1 -U "$user" -f "$file" "$db"
+  done
   pg_ctl -m fast -w stop
 fi
 """
@@ -48,10 +50,12 @@ MARIADB = f"""
 OWN="/var/lib/mysql /run/mysqld"
 {AS_ITS_USER}
 if [ ! -d /var/lib/mysql/mysql ]; then
-  mariadb-install-db --datadir=/var/lib/mysql --auth-root-authentication-method=normal --skip-test-db --force >/dev/null
+  mariadb-install-db --datadir=/var/lib/mysql --auth-root-authentication-method=normal \
+    --skip-test-db --force >/dev/null
   mariadbd --skip-networking &
   until mariadb -uroot -e 'SELECT 1' &>/dev/null; do kill -0 $!; sleep 1; done
-  mariadb -uroot -e "CREATE DATABASE $MYSQL_DATABASE; GRANT ALL ON $MYSQL_DATABASE.* TO '$MYSQL_USER'@'%' IDENTIFIED BY '$MYSQL_PASSWORD';
+  mariadb -uroot -e "CREATE DATABASE $MYSQL_DATABASE;
+    GRANT ALL ON $MYSQL_DATABASE.* TO '$MYSQL_USER'@'%' IDENTIFIED BY '$MYSQL_PASSWORD';
     SET PASSWORD = PASSWORD('${{MYSQL_ROOT_PASSWORD:?}}')"
   kill $!; wait
 fi
@@ -94,7 +98,8 @@ ENTRY = "usr/local/bin/docker-entrypoint.sh"
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 IMAGES: dict[str, dict[str, Any]] = {
     "postgres": {
-        "script": POSTGRES, "Cmd": ["postgres"], "port": 5432, "Volumes": {"/var/lib/postgresql/data": {}}, "StopSignal": "SIGINT",
+        "script": POSTGRES, "Cmd": ["postgres"], "port": 5432,
+        "Volumes": {"/var/lib/postgresql/data": {}}, "StopSignal": "SIGINT",
         "Env": [PATH, "PGDATA=/var/lib/postgresql/data", "LANG=C.UTF-8"],
     },
     "mariadb": {
@@ -102,16 +107,21 @@ IMAGES: dict[str, dict[str, Any]] = {
         "files": {"etc/mysql/my.cnf": "[mariadbd]\nskip-name-resolve\n"},
     },
     "redis": {
-        "script": (f'OWN=/data {AS_ITS_USER} set -- "$@" ' '--protected-mode no'), "Cmd": ["redis-server"], "port": 6379,
+        "script": f'OWN=/data {AS_ITS_USER} set -- "$@" --protected-mode no',
+        "Cmd": ["redis-server"], "port": 6379,
         "Volumes": {"/data": {}}, "WorkingDir": "/data",
     },
-    "nginx": {"Cmd": ["nginx", "-g", "daemon off;"], "port": 80, "StopSignal": "SIGQUIT", "files": {"etc/nginx/nginx.conf": NGINX}},
+    "nginx": {
+        "Cmd": ["nginx", "-g", "daemon off;"], "port": 80, "StopSignal": "SIGQUIT",
+        "files": {"etc/nginx/nginx.conf": NGINX},
+    },
     "wordpress": {
         "script": WORDPRESS, "Cmd": ["apache2", "-DFOREGROUND"], "port": 80, "Volumes": {"/var/www/html": {}},
         "WorkingDir": "/var/www/html", "StopSignal": "SIGWINCH",
         "files": {
             "etc/apache2/apache2.conf": APACHE, "usr/share/wordpress/wp-config.php": WP_CONFIG,
-            "etc/php.ini": ("extension=mysqlnd\nextension=mysqli\nextension=ctype\nzend_extension=opcache\n" "display_errors=0\nlog_errors=1\n"),
+            "etc/php.ini": ("extension=mysqlnd\nextension=mysqli\nextension=ctype\nzend_extension=opcache\n"
+                            "display_errors=0\nlog_errors=1\n"),
         },
     },
     "python": {"Cmd": ["python3"]},

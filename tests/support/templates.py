@@ -43,16 +43,19 @@ CATALOG = Path(
     os.environ.get("COLLA_TEMPLATES")
     or Path(__file__).parents[3] / "shared/data/coolify-service-templates.json"
 )
-MISSING = "there is no catalogue: COLLA_TEMPLATES names Coolify's service-templates.json"
+MISSING = "there is no app catalog: set COLLA_TEMPLATES to the path of Coolify's service-templates.json"
 STUB = rb"""#!/.stub/busybox sh
 B=/.stub/busybox
-if [ -e /dev/shm/name ]; then printf '%s\0' "$0" "$@" > /dev/shm/checking; exec $B mv /dev/shm/checking /dev/shm/checked; fi
+if [ -e /dev/shm/name ]; then
+  printf '%s\0' "$0" "$@" > /dev/shm/checking; exec $B mv /dev/shm/checking /dev/shm/checked
+fi
 set -- $STUB
 echo "$1" > /dev/shm/name
 trap 'exit 0' TERM INT
 for word; do case $word in
   listen=*) $B httpd -p "${word#*=}" -h /dev/shm;;
-  dial=*) until who=$($B wget -Y off -qO- "http://${word#*=}/name" 2>&-); do $B sleep 0.5; done; echo "$1 $word $who";;
+  dial=*) until who=$($B wget -Y off -qO- "http://${word#*=}/name" 2>&-); do $B sleep 0.5; done
+    echo "$1 $word $who";;
   end) exit 0;;
 esac; done
 $B sleep 9999 & wait
@@ -480,7 +483,7 @@ async def _run_and_compare(
             if " dial=" in line.text
         )
 
-    await eventually(lambda: len(dialed()) >= len(dials), "all neighbours answer")
+    await eventually(lambda: len(dialed()) >= len(dials), "all neighbors answer")
     found: list[tuple[str, Any, Any]] = [("dialled", dials, dialed())]
     engines = {}
     for name, service in model.services.items():
@@ -495,6 +498,6 @@ async def _run_and_compare(
     if fronts := [name for name in model.services if model.http_ports(name)]:
         reader, writer = await asyncio.open_unix_connection(place.endpoint)
         writer.write(b"GET /name HTTP/1.0\r\n\r\n")
-        found.append(("front door", True, (await reader.read()).decode().split()[-1] in fronts))
+        found.append(("main port", True, (await reader.read()).decode().split()[-1] in fronts))
         writer.close()
     return found + list(compare_across_containers(model, engines, declared))

@@ -241,7 +241,8 @@ class Transcript:
         if isinstance(message, MulticastEnvelope):
             inner = self._message(self._group.codec.decode(message.payload))
             onward = "".join(f" {self._node_name(node)}" for node in message.recipients)
-            return f"MulticastEnvelope from {self._node_name(message.origin)}{' for' + onward if onward else ''}: {inner}"
+            recipients = f" for{onward}" if onward else ""
+            return f"MulticastEnvelope from {self._node_name(message.origin)}{recipients}: {inner}"
         fields = (self._field(name, getattr(message, name)) for name in message.__struct_fields__)
         return " ".join([type(message).__name__, *(field for field in fields if field)])
 
