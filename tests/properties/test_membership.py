@@ -159,13 +159,13 @@ def join_token_text() -> str:
 def test_corrupted_join_token_never_parses_as_another(data: st.DataObject) -> None:
     original = join_token_text()
     characters = list(original)
-    for _ in range(data.draw_figure(st.integers(1, 3))):
-        at = data.draw_figure(st.integers(0, len(characters) - 1))
-        match data.draw_figure(st.sampled_from(["replace", "insert", "delete", "swap"])):
+    for _ in range(data.draw(st.integers(1, 3))):
+        at = data.draw(st.integers(0, len(characters) - 1))
+        match data.draw(st.sampled_from(["replace", "insert", "delete", "swap"])):
             case "replace":
-                characters[at] = data.draw_figure(st.characters(codec="utf-8"))
+                characters[at] = data.draw(st.characters(codec="utf-8"))
             case "insert":
-                characters.insert(at, data.draw_figure(st.characters(codec="utf-8")))
+                characters.insert(at, data.draw(st.characters(codec="utf-8")))
             case "delete":
                 del characters[at]
             case _:

@@ -53,11 +53,11 @@ def test_merge_is_independent_of_arrival_order(
 ) -> None:
     records = forged(lab, contents)
     expected = lab.twin(records, retention)
-    order = data.draw_figure(st.permutations(records + records[: len(records) // 2]))
+    order = data.draw(st.permutations(records + records[: len(records) // 2]))
     book = lab.make_book(9, retention=retention)
     start = 0
     while start < len(order):
-        size = data.draw_figure(st.integers(1, 4))
+        size = data.draw(st.integers(1, 4))
         received = book.receive([record.signed for record in order[start : start + size]])
         assert received.rejected == 0
         start += size
@@ -81,7 +81,7 @@ def test_equal_sets_have_equal_views_and_hashes(
     books = []
     for number in (8, 9):
         book = lab.make_book(number)
-        for record in data.draw_figure(st.permutations(records)):
+        for record in data.draw(st.permutations(records)):
             book.receive([record.signed])
         books.append(book)
     one, other = books
@@ -101,7 +101,7 @@ def test_forged_record_sets_converge_in_one_session(
     """One anti-entropy session makes any two nodes equal, even with forked or dishonest logs."""
     records = forged(lab, contents)
     pair = lab.Lab(2, retention=retention)
-    given_to = data.draw_figure(
+    given_to = data.draw(
         st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records))
     )
     for record, who in zip(records, given_to, strict=True):

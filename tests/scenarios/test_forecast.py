@@ -21,13 +21,13 @@ def test_forecast_failover_happens_within_five_seconds(new_scenario, members, re
     victim = group.get_serving_hosts(web)[0]
     idle = group.join_own_host(victim)
     group.run(5.0)
-    assert not forecast(group, web, idle).candidate_nodes
+    assert not forecast(group, web, idle).takers
     predicted = forecast(group, web, victim)
-    assert len(predicted.staying) == replicas - 1 and not predicted.blocked_by
+    assert len(predicted.staying) == replicas - 1 and not predicted.lacks
     group.crash(victim)
     group.run_until(lambda: group.count_serving(web) == replicas, 5.0)
     (new,) = {one.node for one in group.get_serving_hosts(web)} - set(predicted.staying)
-    assert new in dict(predicted.candidate_nodes)
+    assert new in dict(predicted.takers)
 
 
 @pytest.mark.parametrize("seed", [0])
@@ -45,7 +45,7 @@ def test_forecast_outage_happens(new_scenario, lacks, agents):
     group.join(replace(DEFAULT_CONTRIBUTION, agents=(AgentKind.USER, *agents)))
     group.run(10.0)
     predicted = forecast(group, web, group[0])
-    assert (predicted.staying, predicted.candidate_nodes, predicted.blocked_by) == ((), (), lacks)
+    assert (predicted.staying, predicted.takers, predicted.lacks) == ((), (), lacks)
     group.crash(group[0])
     group.run(20.0)
     assert group.count_serving(web) == 0

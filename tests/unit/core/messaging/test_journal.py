@@ -146,14 +146,14 @@ def test_any_arrival_order_gives_unique_positions_in_author_order(
     lab: ModuleType, data: st.DataObject
 ) -> None:
     records = [note(lab, author, number) for author in (1, 2) for number in range(1, 6)]
-    order = data.draw_figure(st.permutations(records + records[:4]))
+    order = data.draw(st.permutations(records + records[:4]))
     reader = JournalHarness(lab)
     seen: list[bytes] = []
     while order:
-        size = data.draw_figure(st.integers(1, 4))
+        size = data.draw(st.integers(1, 4))
         reader.deliver(*order[:size])
         order = order[size:]
-        if data.draw_figure(st.booleans()):
+        if data.draw(st.booleans()):
             reader.start()
         told = reader.read_bodies()
         assert told[: len(seen)] == seen, "what was told stays, and nothing comes before it"

@@ -108,7 +108,7 @@ class ObjectRequestHarness:
     def owner_of(self, one: NodeId) -> MemberId:
         return MemberId(one)
 
-    def node_name(
+    def bind(
         self, named: ObjectNameBody, author: MemberId, expected: ObjectId | None, *, replace: bool
     ) -> list[Any]:
         if self.refuse:
@@ -146,7 +146,7 @@ def test_local_copy_counts_only_within_disk_quota() -> None:
         refusal = StoreCopyResponse(OBJECT, cast(StoreCopyRequest, ask.message).nonce, False, "full")
         world.placing.on_response(node(1), refusal, NOW)
         (answer,) = answers(world.effects())
-        assert (answer.copies, answer.desired_copies, answer.reasons) == (
+        assert (answer.copies, answer.wanted, answer.reasons) == (
             1 if kept else 0,
             2,
             (f"{short_id(node(1))}: full",),
