@@ -35,7 +35,7 @@ import http.server, json, os
 class Board(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200); self.send_header("Content-Type", "text/html"); self.end_headers()
-        names = ("X-Colla-Member", "X-Colla-Pass", "Cookie")
+        names = ("X-Colla-Member", "X-Colla-Token-Name", "Cookie")
         self.wfile.write(json.dumps([self.headers[name] for name in names]).encode())
         if self.path == "/endless":
             self.rfile.read()

@@ -48,7 +48,7 @@ def test_token_proof_is_bound_to_gateway_and_service(monkeypatch: pytest.MonkeyP
     group.run(2.0)
     shown = make_gateway_proof(key, eve.node, wiki)
     headers = build_identity_headers(ada.core, eve.node, TunnelHeader(wiki, b"r", TokenCaller(shown)))
-    assert f"Member-Id: {group.get_owner(bob).id.hex()}\r\nX-Colla-Pass: phone" in headers
+    assert f"Member-Id: {group.get_owner(bob).id.hex()}\r\nX-Colla-Token-Name: phone" in headers
     for peer, service, claim in (
         (bob, wiki, shown),
         (eve, photos, shown),

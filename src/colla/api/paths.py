@@ -56,18 +56,18 @@ def find_group(base: Path, name: str | None) -> Path:
                 return path
         known = ", ".join(path.name for path in found) or "none"
         raise CollaError(
-            "unknown_group", f"This machine is not in a group called {name!r} (its groups: {known})."
+            "unknown_group", f"This computer is not in a group called {name!r} (its groups: {known})."
         )
     if not found:
         raise CollaError(
             "no_group",
-            "This machine is not in any group yet.",
+            "This computer is not in any group yet.",
             "Create one with `colla group create NAME`, or join one with `colla join`.",
         )
     if len(found) > 1:
         names = ", ".join(path.name for path in found)
         raise CollaError(
-            "which_group", f"This machine is in several groups: {names}.", "Choose one with `--group NAME`."
+            "which_group", f"This computer is in several groups: {names}.", "Choose one with `--group NAME`."
         )
     return found[0]
 

@@ -18,7 +18,7 @@ from colla.cli.command import (
     report_group_change,
 )
 from colla.cli.completion import complete_members
-from colla.cli.output import format_duration, format_list, format_size, format_time
+from colla.cli.output import format_cores, format_duration, format_list, format_size, format_time
 
 MemberArgument = Annotated[
     str, typer.Argument(metavar="MEMBER", help="The name of the member.", autocompletion=complete_members)
@@ -98,7 +98,8 @@ def _format_presence_row(report: MemberPresenceInfo) -> tuple[str, ...]:
     at_s = report.since_s if report.online else report.last_seen_s
     since = format_duration(max(0.0, time.time() - at_s)) if at_s else "–"
     contribution = (
-        f"{report.cpus:g} CPUs, {format_size(report.memory_bytes)}, {format_size(report.disk_bytes)} disk"
+        f"{format_cores(report.cpus)}, {format_size(report.memory_bytes)}, "
+        f"{format_size(report.disk_bytes)} disk"
     )
     return (
         name,

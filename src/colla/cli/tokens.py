@@ -65,9 +65,9 @@ async def create_token(
         response = await client.create_token(request)
     if not response.link:
         context.out.warn(
-            "Phones cannot reach this node, because it is not a LAN gateway. The password works "
-            "on every node "
-            "that is one. To make this node one, run `colla node contribute --gateway lan:8642`."
+            "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
+            "password works on every LAN gateway of the group. To open one on a node that is connected to a "
+            "LAN, run `colla node contribute --gateway lan:8642`."
         )
     if context.out.json:
         context.out.print_json(response)

@@ -64,7 +64,7 @@ from colla.model.ids import ServiceId
 LAN_ADDRESS = "home"
 """The listener address that stands for all current LAN addresses of this machine."""
 LOCAL_NAME = "colla.local"
-TOKEN_PATH = "/.colla/pass"
+TOKEN_PATH = "/.colla/token"
 """The path at which a browser submits a token.
 
 Links carry the password after `#`, which browsers do not send.

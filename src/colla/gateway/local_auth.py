@@ -30,7 +30,7 @@ from weakref import WeakKeyDictionary
 from aiohttp import web
 
 SESSION_COOKIE = "colla-session"
-TOKEN_COOKIE_PREFIX = "colla-pass-"
+TOKEN_COOKIE_PREFIX = "colla-token-"
 """The name prefix of cookies that hold an access token."""
 LOGIN_CODE_TTL_S = 300.0
 LOGIN_CODES_MAX = 64

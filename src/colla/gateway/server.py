@@ -410,7 +410,7 @@ CONDITIONAL_HEADERS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 """A write with one of these headers is never replayed, because the replay would get a 412 although the write
 succeeded.
 """
-STICKY_COOKIE_PREFIX = "colla-copy-"
+STICKY_COOKIE_PREFIX = "colla-replica-"
 """The name prefix of the sticky session cookie, which pins a client to a replica. Replicas never see it."""
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 

@@ -382,7 +382,7 @@ def _pick_directory_name(data_dir: Path, name: str) -> str:
         if numbered != ARCHIVE_DIRECTORY and not (data_dir / numbered).exists():
             return numbered
     raise CollaError(
-        "group_exists", f"This machine has too many groups named {name!r}.", "Leave one of them first."
+        "group_exists", f"This computer has too many groups named {name!r}.", "Leave one of them first."
     )
 
 

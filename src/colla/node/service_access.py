@@ -363,8 +363,8 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
                 return (
                     group
                     + issuer_headers
-                    + _format_header("Pass", quote(token.grant.name))
-                    + _format_header("Pass-Id", token.id.hex())
+                    + _format_header("Token-Name", quote(token.grant.name))
+                    + _format_header("Token-Id", token.id.hex())
                 )
             reason = "This access token is not valid for this service. Ask a member for a new one."
         case AnonymousCaller():

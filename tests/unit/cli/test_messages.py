@@ -176,7 +176,7 @@ def test_presence_is_listed_and_watched(colla: RunColla, node: Any) -> None:
     node.respond("GET presence", (presence("ana", me=True), presence("ben", online=False)))
     lines = [line.split("\t") for line in colla("member", "ls", "--presence").stdout.splitlines()]
     assert (
-        lines[0][:2] == ["ana (you)", "online"] and lines[0][3] == "vps" and lines[0][5].startswith("2 CPUs")
+        lines[0][:2] == ["ana (you)", "online"] and lines[0][3] == "vps" and lines[0][5].startswith("2 cores")
     )
     assert lines[1][:2] == ["ben", "offline"] and lines[1][2].startswith("seen ") and lines[1][4] == "old"
     assert len(json.loads(colla("member", "ls", "--presence", "--json").stdout)) == 2

@@ -54,7 +54,7 @@ async def lan() -> AsyncIterator[Any]:
     gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
     await gateway.open([ON_LAN])
     urls = gateway.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
-    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=f"colla-pass-{port}=sesame", **urls)
+    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=f"colla-token-{port}=sesame", **urls)
     await gateway.close()
     program.close()
 
@@ -89,7 +89,7 @@ async def test_token_is_stripped_but_app_credentials_are_kept(lan: Any) -> None:
     status, seen = await send_request(lan.wiki, "PUT", Authorization=BASIC)
     assert status == 200 and "Authorization" not in seen
     _, seen = await send_request(
-        lan.wiki, Cookie=f"own=1;{lan.cookie}; colla-pass-1=sesame", Authorization="Bearer own"
+        lan.wiki, Cookie=f"own=1;{lan.cookie}; colla-token-1=sesame", Authorization="Bearer own"
     )
     assert "own=1" in seen and "Bearer own" in seen and "sesame" not in seen
 
