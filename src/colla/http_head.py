@@ -30,7 +30,7 @@ HeaderList = list[tuple[str, str]]
 
 
 class MalformedHeadError(ValueError):
-    """The bytes are not a valid HTTP/1.0 or HTTP/1.1 head."""
+    """The bytes are not a valid HTTP/1.0 or HTTP/1.1 head (the start line and the headers)."""
 
 
 class HttpRequestHead(NamedTuple):

@@ -90,7 +90,13 @@ ZEROS: Final = bytes(BLOCK_BYTES)
 
 @dataclasses.dataclass
 class FreezeWindow:
-    """The deadline of one freeze, and the work that is deferred until the workload is thawed."""
+    """The state of one freeze: a short suspension of the workload while its changed files are read.
+
+    Attributes:
+        deadline_s: When the workload must be resumed, in seconds of `time.monotonic()`.
+        deferred: Work that is postponed until the workload runs again.
+        staged_bytes: How much file content was set aside in the staging file during this freeze.
+    """
 
     deadline_s: float
     deferred: list[Callable[[], None]] = dataclasses.field(default_factory=list)
@@ -98,7 +104,7 @@ class FreezeWindow:
 
 
 class CaptureEngine:
-    """Captures the changes of a volume for one connection to the node.
+    """Detects changes to a volume's files and sends them to the node, over one connection.
 
     All methods raise `OSError` on disk errors, and propagate what `send` raises.
     """
@@ -151,7 +157,10 @@ class CaptureEngine:
 
     @property
     def error(self) -> str:
-        """A user-facing message that says why no consistency point can be reached, or "" if one can."""
+        """A user-facing message that says why no consistency point can be reached, or "" if one can.
+
+        A consistency point is a moment at which the changes sent so far form a crash-consistent file tree.
+        """
         if self._over_quota:
             return (
                 f"The volume exceeds its limit ({self._bytes_max:,} bytes or {ENTRIES_MAX:,} files), so new "
@@ -172,7 +181,7 @@ class CaptureEngine:
 
     @property
     def status(self) -> CaptureStatus:
-        """The capture mode, the reason for it, and any error, for display to users."""
+        """How changes are being captured (SQLite WAL tailing or short freezes), why, and any error."""
         others = [
             f"{format_path(path)} {why}"
             for path, why in self._untailed_reasons.items()
@@ -220,6 +229,9 @@ class CaptureEngine:
 
     def capture_batch(self, pause_from: float = 0.0, *, workload_exited: bool = False) -> bool:
         """Send everything written so far, and try to end the batch with a consistency point.
+
+        A consistency point tells the node that the changes sent so far form a crash-consistent file tree.
+        Reaching one may require freezing (briefly suspending) the workload.
 
         Args:
             pause_from: The earliest `time.monotonic()` at which the workload may be frozen.
@@ -550,7 +562,7 @@ class CaptureEngine:
             self.poll_databases()
 
     def poll_databases(self) -> bool:
-        """Send new commits of tailed databases and let their checkpoints proceed.
+        """Send the new commits in each tailed SQLite write-ahead log, and let its checkpoints proceed.
 
         Returns:
             Whether anything was sent.

@@ -173,7 +173,7 @@ class FileTree:
                     pending += sorted(self.list_directory(path), reverse=True)
 
     def hash_blocks(self, path: bytes) -> bytearray:
-        """Return the concatenated hashes of a file's blocks."""
+        """Return the 16-byte hashes of a file's 64 KiB blocks, concatenated in file order."""
         with self.open(path) as file:
             return bytearray().join(map(hash_block, iter(lambda: os.read(file, BLOCK_BYTES), b"")))
 
@@ -211,7 +211,7 @@ class VolumeScope:
         self._ignored = re.compile(os.fsencode("|".join(patterns) or "(?!)"))
 
     def covers(self, path: bytes) -> bool:
-        """Return whether `path` is in a persistent directory, regardless of exclude patterns.
+        """Return whether `path` is in one of the volume's directories, regardless of exclude patterns.
 
         Other paths stay unchanged in the node's state, because another version of the service may persist
         them.
@@ -219,7 +219,7 @@ class VolumeScope:
         return path in self.mount_paths or (path + b"/").startswith(self._prefixes)
 
     def includes(self, path: bytes) -> bool:
-        """Return whether `path` is covered and not excluded.
+        """Return whether `path` is in one of the volume's directories and matches no exclude pattern.
 
         A SQLite journal is treated like its database.
         """
@@ -230,7 +230,11 @@ class VolumeScope:
 
 @dataclass(slots=True)
 class LedgerEntry:
-    """The metadata and block hashes that the node has for one path."""
+    """The metadata and block hashes of one path, as the capture sidecar last reported them to the node.
+
+    `stamp` is the local file's inode, size, mtime and ctime at that time. It lets a scan skip unchanged
+    files.
+    """
 
     entry: FileEntry
     hashes: bytearray = field(default_factory=bytearray)
@@ -271,7 +275,10 @@ class CaptureLedger:
             pending += self.children.pop(path, ())
 
     def get_kind(self, path: bytes) -> int | None:
-        """Return the kind of the entry at `path`, or None if there is none. The root is a directory."""
+        """Return `FILE`, `DIRECTORY` or `SYMLINK` for `path`, or None if the ledger has no such path.
+
+        The root (the empty path) is always a directory.
+        """
         ledger_entry = self.entries.get(path)
         return ledger_entry.entry.kind if ledger_entry else None if path else DIRECTORY
 

@@ -57,7 +57,10 @@ class InotifyWatcher:
             os.close(self.fd)
 
     def add(self, path: bytes, directory: int) -> None:
-        """Watch an open directory descriptor, and report its events under `path`."""
+        """Watch an open directory descriptor, and report its events under `path`.
+
+        If the kernel rejects the watch, this sets `incomplete` instead of raising an error.
+        """
         mask = IN_MODIFY | IN_ATTRIB | IN_CLOSE_WRITE | IN_OPEN | IN_NAMES | IN_EXCL_UNLINK
         number = _libc.inotify_add_watch(self.fd, b"/proc/self/fd/%d" % directory, mask)
         if number < 0:
@@ -69,6 +72,9 @@ class InotifyWatcher:
         """Yield each path that changed since the last call, with its suspicion level.
 
         If events were lost, this yields the root (the empty path).
+
+        The suspicion level says how likely the path is to have changed. It is one of `OPEN`, `SUSPECT`,
+        `WRITTEN` and `MAPPED`, in increasing order.
         """
         if self.fd < 0:
             return
@@ -101,6 +107,9 @@ class InotifyWatcher:
 
 def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
     """Return the inodes that these processes could modify without an inotify event.
+
+    These are files that are open for writing or memory-mapped. The suspicion level says how likely a
+    change is, from `OPEN` (lowest) to `MAPPED` (highest).
 
     Returns:
         Inode number (on any file system) -> suspicion level.

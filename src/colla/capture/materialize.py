@@ -68,7 +68,10 @@ APP_PREFIX: Final = APP.encode() + b"/"
 
 
 class VolumeMaterializer:
-    """One attempt to bring the directories on disk to the volume's state. All methods raise `OSError`."""
+    """One attempt to make the directories on disk match the node's stored copy of a volume.
+
+    This happens before the workload starts. All methods raise `OSError` on disk errors.
+    """
 
     def __init__(self, tree: FileTree, scope: VolumeScope) -> None:
         self._tree, self._scope = tree, scope
@@ -87,7 +90,11 @@ class VolumeMaterializer:
     # --- the volume's state ---
 
     def scan(self) -> VolumeInventory:
-        """Return an inventory of the volume's files on disk, and delete entries that cannot be captured."""
+        """List the volume's files on disk with their block hashes, so that the node sends only differences.
+
+        This also deletes what cannot be captured: sockets, pipes, devices, invalid paths and hard-linked
+        files.
+        """
         inventory = VolumeInventory()
         for path, found in self._tree.walk(enter=self._scope.includes):
             entry = self._tree.make_entry(path, found)
@@ -152,7 +159,7 @@ class VolumeMaterializer:
             self.apply(PathDeletion(path))
 
     def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
-        """Add seed and deployed files and set all metadata, after the node's last change was applied.
+        """Add the volume's initial and deployed files and set all metadata, after the node's last change.
 
         Args:
             seeds: Maps a persistent directory to the host directory that initializes it if it is new.
@@ -397,7 +404,7 @@ class VolumeMaterializer:
 def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
     """Mark a SQLite database so that it is switched to WAL mode at the workload's next start.
 
-    This does nothing if the program has damaged the metadata directory.
+    This does nothing if the program has corrupted the metadata directory.
     """
     with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
         if tree.stat(METADATA_DIR) is None:

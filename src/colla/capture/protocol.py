@@ -91,7 +91,10 @@ def to_volume_path(directory: str) -> str:
 
 
 def ready_file_name(path: bytes) -> str:
-    """Return the name under which the file at `path` is staged in `READY_DIR`: its path's SHA-256."""
+    """Return the name under which the file at `path` is staged in `READY_DIR`: its path's SHA-256.
+
+    `READY_DIR` holds files that were written to disk in advance, so that the workload starts sooner.
+    """
     return hashlib.sha256(path).hexdigest()
 
 
@@ -105,6 +108,11 @@ class FileEntry:
     The parent directory must already exist. An existing entry of another kind is removed first, with
     everything below it. An existing file keeps its content, truncated or zero-extended to `size`. A new file
     is filled with zeros.
+
+    Attributes:
+        kind: `FILE`, `DIRECTORY` or `SYMLINK`.
+        size: The file's length in bytes.
+        target: The target of a symlink.
     """
 
     path: bytes
@@ -122,7 +130,7 @@ class FileEntry:
 
 @dataclass(frozen=True, slots=True)
 class PageWrite:
-    """A change that writes `data` to a file, starting at the zero-based page `first_page`.
+    """A change that writes `data` to a file, starting at the zero-based 4 KiB page `first_page`.
 
     `data` consists of whole pages, except that the file's last page may be shorter. It never extends beyond
     the file's size. The file's `FileEntry` comes earlier in the same batch.
@@ -142,7 +150,10 @@ class PathDeletion:
 
 @dataclass(frozen=True, slots=True)
 class ConsistencyPoint:
-    """Ends a batch. With all changes up to here applied, the file tree is crash-consistent."""
+    """Ends a batch. With all changes up to here applied, the file tree is crash-consistent.
+
+    `pause_us` is how long the workload was suspended to capture the batch, in microseconds.
+    """
 
     pause_us: int = 0
     """How long the workload was frozen for this batch, in microseconds."""
@@ -156,14 +167,20 @@ FileChange = FileEntry | PageWrite | PathDeletion
 
 @dataclass(frozen=True, slots=True)
 class SidecarHello:
-    """The sidecar's first message, which says whether the volume is already materialized on disk."""
+    """The capture sidecar's first message on a connection to the node.
+
+    `materialized` is true if the volume's files have already been written to disk for the workload.
+    """
 
     materialized: bool
 
 
 @dataclass(frozen=True, slots=True)
 class BlockHashes:
-    """The concatenated hashes of a file's next blocks. It follows the file's `FileEntry` in an inventory."""
+    """The 16-byte hashes of a file's next 64 KiB blocks, concatenated.
+
+    It follows the file's `FileEntry` in an inventory, which is a listing of a whole file tree.
+    """
 
     path: bytes
     data: bytes
@@ -171,7 +188,7 @@ class BlockHashes:
 
 @dataclass(frozen=True, slots=True)
 class InventoryEnd:
-    """Marks the end of an inventory."""
+    """Marks the end of an inventory: the messages that list a file tree's entries and block hashes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,17 +204,22 @@ class StartWorkload:
 
 @dataclass(frozen=True, slots=True)
 class FlushBarrier:
-    """Asks the sidecar to send everything written so far. Numbers increase within a connection."""
+    """The node's request that the capture sidecar send everything the workload has written so far.
+
+    `number` increases within a connection. The sidecar repeats it in its `FlushBarrierAck`.
+    """
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class FlushBarrierAck:
-    """Confirms that all writes before this barrier, and before earlier ones, are in completed batches.
+    """The sidecar's confirmation that it has sent all writes made before flush request `number`.
 
     If `error` is set (for example, the volume is over its size limit), the writes were not captured, and
     callers that wait for these barriers fail with that message.
+
+    It also acknowledges all earlier flush requests (`FlushBarrier`).
     """
 
     number: int
@@ -206,7 +228,14 @@ class FlushBarrierAck:
 
 @dataclass(frozen=True, slots=True)
 class CaptureStatus:
-    """Tells users how the volume is being captured. It may arrive in the middle of a batch."""
+    """Tells users how the volume is being captured. It may arrive in the middle of a batch.
+
+    Attributes:
+        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `cuts` if the workload is
+            briefly suspended to read its files.
+        reason: Why this mode is used.
+        error: What is wrong and what to do, or "" if capture works.
+    """
 
     mode: str
     """`sqlite` for capture commit by commit without freezing, or `cuts` for capture with short freezes."""
@@ -217,7 +246,10 @@ class CaptureStatus:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadExited:
-    """Reports that the workload exited and the previous batch was the last. Acknowledges all barriers."""
+    """Tells the node that the workload has exited and that all of its writes have been sent.
+
+    It also acknowledges every pending flush request (`FlushBarrier`).
+    """
 
 
 CaptureMessage = (
@@ -348,7 +380,7 @@ class CaptureFrameDecoder:
 
 
 def hash_block(block: bytes | memoryview) -> bytes:
-    """Return a block's hash, which is computed from the hashes of its pages.
+    """Return the 16-byte hash of a block of up to 64 KiB, computed from the hashes of its 4 KiB pages.
 
     A volume replica stores page hashes, so it can compare blocks without reading them.
     """
@@ -358,7 +390,7 @@ def hash_block(block: bytes | memoryview) -> bytes:
 
 
 def hash_page(page: bytes | memoryview) -> bytes:
-    """Return the truncated SHA-256 of one page. A short page is padded with zeros."""
+    """Return the first 16 bytes of the SHA-256 of one 4 KiB page. A short page is padded with zeros."""
     return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
 
 
@@ -368,7 +400,7 @@ def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
 
 
 def count_blocks(size: int) -> int:
-    """Return the number of blocks in a file of `size` bytes."""
+    """Return the number of 64 KiB blocks in a file of `size` bytes, counting a partial last block."""
     return -(-size // BLOCK_BYTES)
 
 

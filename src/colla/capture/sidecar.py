@@ -133,7 +133,10 @@ def has_workload_exited() -> bool:
 
 
 class CaptureSidecar:
-    """The main loop of the sidecar process: materializes the volume, then captures its changes."""
+    """The main loop of the capture sidecar, the process that runs beside a workload with a volume.
+
+    It first writes the volume's files to disk, and then sends the workload's file changes to the node.
+    """
 
     def __init__(self, config: SidecarConfig, materialized: bool, listener: int, supervisor: int) -> None:
         self._config, self._materialized = config, materialized
@@ -251,7 +254,7 @@ class CaptureSidecar:
 
 
 class CaptureScheduler:
-    """Decides when to capture a batch, for one connection to the node."""
+    """Decides when the sidecar sends the next batch of file changes, for one connection to the node."""
 
     def __init__(self, capture: CaptureEngine, connection: SidecarConnection, remark: str) -> None:
         self._capture, self._connection, self._remark = capture, connection, remark
@@ -260,7 +263,9 @@ class CaptureScheduler:
         self._last_status: CaptureStatus | None = None
 
     def step(self) -> None:
-        """Capture a batch or poll the databases, whichever is due, then wait for the next event."""
+        """Send a batch of file changes or poll the SQLite databases, whichever is due, then wait
+        for events.
+        """
         capture, connection = self._capture, self._connection
         while connection.received:
             if not isinstance(barrier := connection.received.popleft(), FlushBarrier):

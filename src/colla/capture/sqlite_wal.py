@@ -50,7 +50,15 @@ class WalPositionLostError(Exception):
 
 
 class WalIndexHeader(NamedTuple):
-    """The fields of a SQLite WAL index (`-shm` file) that the tailer needs."""
+    """The fields of a SQLite WAL index (`-shm` file) that the tailer needs.
+
+    Attributes:
+        salt: Identifies the current WAL. It changes whenever SQLite restarts the WAL.
+        last_frame: The number of the last committed frame.
+        page_count: The size of the database in pages.
+        checkpointed: The number of frames that have been copied into the database file.
+        read_marks: For each reader slot, the last frame that its readers may use.
+    """
 
     salt: bytes
     last_frame: int

@@ -42,7 +42,12 @@ SIDECAR_BOOTSTRAP: Final = (
 
 
 class SidecarConfig(TypedDict):
-    """The configuration of a capture sidecar. Host paths are given as the sidecar sees them."""
+    """The configuration of a capture sidecar. Host paths are given as the sidecar sees them.
+
+    The sidecar is the process that sends a workload's file changes to the node. `root` holds the volume's
+    files, `folders` and `ignore` select the captured paths, and `bytes_max` limits their total size.
+    `filter` (seccomp) and `fence` (Landlock) confine the sidecar itself.
+    """
 
     root: str
     """The directory that holds the volume's file tree (`ReplicaSpec.volume_dir`)."""
@@ -70,7 +75,11 @@ class SupervisedWorkload(Protocol):
     """
 
     def list_pids(self) -> Sequence[int]:
-        """Return the workload's process IDs. This must be fast, since every gated response waits for it."""
+        """Return the workload's process IDs.
+
+        This must be fast, because responses to clients are delayed until the workload's writes are
+        captured.
+        """
 
     def freeze(self, deadline_s: float) -> bool:
         """Suspend all processes, and return whether that succeeded by `deadline_s` (`time.monotonic()`)."""
@@ -83,7 +92,10 @@ class SupervisedWorkload(Protocol):
 
 
 class CaptureSupervisor:
-    """Runs one capture sidecar from a background thread, and restarts it when it crashes."""
+    """Runs one capture sidecar from a background thread, and restarts it when it crashes.
+
+    The sidecar is the child process that sends a workload's file changes to the node for replication.
+    """
 
     def __init__(
         self,

@@ -59,6 +59,8 @@ class CatalogApp(msgspec.Struct, frozen=True):
     """An app template from a catalog, with the resources and inputs that it needs.
 
     Attributes:
+        documentation: The URL of the app's documentation.
+        port: The app's HTTP port according to the catalog, or 0.
         compose: The text of its Compose file.
         volumes: Descriptions of its persistent volumes.
         generated: The names of the secrets that are generated for it.
@@ -81,7 +83,11 @@ class CatalogApp(msgspec.Struct, frozen=True):
 
 
 class AppCatalog(msgspec.Struct, frozen=True):
-    """The apps of one catalog, as they were when it was fetched from `source`."""
+    """The apps of one catalog, as they were when it was fetched from `source`.
+
+    `source` is a URL or file path. `left_out` counts the apps that were omitted because another catalog
+    already uses their names.
+    """
 
     source: str
     apps: tuple[CatalogApp, ...]

@@ -28,7 +28,10 @@ SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 
 
 def find_bundle() -> Path | None:
-    """Return the path of this machine's installer bundle, or None if it has none."""
+    """Return the path of this machine's installer bundle, or None if it has none.
+
+    The bundle is a self-extracting shell script that installs colla on another machine.
+    """
     places = (
         (Path(os.environ[BUNDLE_VARIABLE]),)
         if BUNDLE_VARIABLE in os.environ

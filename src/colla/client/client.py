@@ -286,6 +286,8 @@ class Client:
     async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> types.ServiceChangeResponse:
         """Restrict which nodes may run a service, in addition to its owner's nodes.
 
+        `mine` allows only the owner's nodes, and `any` removes the restriction.
+
         Args:
             allowed: Entries of the form `MEMBER` or `node:NODE`, or else `mine` or `any`. See
                 `types.RunsOnRequest`.
@@ -530,6 +532,9 @@ class Client:
 
         Repeating an interrupted call resumes the upload.
 
+        Repository agents are the nodes that contribute storage. An object is the stored content,
+        identified by its hash.
+
         Args:
             name: The name under which the object is listed. If empty, the object is only stored, for use by a
                 service.
@@ -575,9 +580,7 @@ class Client:
     async def list_objects(
         self, prefix: str = "", *, after: str = "", limit: int = types.OBJECTS_PER_PAGE_MAX
     ) -> tuple[types.NamedObjectInfo, ...]:
-        """Return up to `limit` objects whose names start with `prefix` and sort after `after`, ordered by
-        name.
-        """
+        """Return up to `limit` objects, ordered by name, whose names have `prefix` and sort after `after`."""
         query = {"prefix": prefix, "after": after, "limit": str(limit)}
         return await self._call("GET", "objects", tuple[types.NamedObjectInfo, ...], query=query)
 
@@ -593,8 +596,7 @@ class Client:
             after = page[-1].name
 
     async def list_object_versions(self, name: str) -> tuple[types.ObjectVersionInfo, ...]:
-        """Return the versions of a named object: the current one, conflicting concurrent ones, and earlier
-        ones.
+        """Return a named object's current version, conflicting concurrent versions and earlier versions.
 
         Raises:
             CollaError: `not_found` if the name is unknown.
@@ -607,6 +609,8 @@ class Client:
         self, name: str, *, replace: bool = False, expected: str | None = None
     ) -> types.ObjectChangeResponse:
         """Remove an object's name from the group's files.
+
+        Objects are the files and directories that are stored in the group with `put_object`.
 
         Args:
             replace: Remove the name even if another member owns it.
@@ -638,11 +642,15 @@ class Client:
         )
 
     async def list_transfers(self) -> tuple[types.TransferInfo, ...]:
-        """Return the progress of the object uploads, downloads and checks that are running on this node."""
+        """Return the progress of the object uploads, downloads and checks that are running on this node.
+
+        Each has the ID that the caller passed as `transfer` to `put_object`, `get_object` or
+        `check_objects`.
+        """
         return await self._call("GET", "transfers", tuple[types.TransferInfo, ...])
 
     async def stop_transfer(self, transfer: str) -> None:
-        """Cancel the transfer with this ID. Repeating the original request resumes it.
+        """Cancel the object upload, download or check with this ID. Repeating its request resumes it.
 
         Raises:
             CollaError: `not_found` if no such transfer is running.
@@ -653,6 +661,9 @@ class Client:
 
     async def get_volume(self, name: str) -> types.VolumeStatusResponse:
         """Return the status of a service's volume: its primary, volume replicas, snapshots and branches.
+
+        A volume replica is one node's stored copy of the volume, and the primary is the node that may
+        write it. A branch preserves writes that diverged from the volume's current history.
 
         Raises:
             CollaError: `not_found`, or `no_volume` if the service is stateless.
@@ -671,6 +682,9 @@ class Client:
 
     async def restore_volume(self, name: str, snapshot: str) -> types.VolumeRestoreResponse:
         """Replace the content of a service's volume with the named snapshot or branch.
+
+        A branch preserves writes that diverged from the volume's history. `get_volume` lists snapshots and
+        branches.
 
         Raises:
             CollaError: `not_found`, `not_allowed` or `no_primary`, among others.
@@ -781,7 +795,11 @@ class Client:
         return await self._call("GET", "messages", types.MessagesResponse, query=query)
 
     def follow_messages(self, *, after: int = 0, unread: bool = False) -> AsyncIterator[types.MessageInfo]:
-        """Yield this member's received messages after the cursor `after`, then each new one as it arrives."""
+        """Yield this member's received messages after the cursor `after`, then each new one as it arrives.
+
+        A cursor of 0 starts at the oldest message. With `unread`, messages that are marked as read are
+        skipped.
+        """
         query = _build_query(after=after, unread=unread)
         return self._stream_json_lines("GET", "messages/follow", types.MessageInfo, query=query)
 
@@ -833,8 +851,7 @@ class Client:
         return self._stream_json_lines("GET", "events/follow", types.GroupEventInfo, query=query)
 
     def subscribe(self, name: str, topics: Sequence[str] = (), *, past: bool = False) -> Subscription:
-        """Return a durable subscription that resumes after the last event that subscriber `name`
-        acknowledged.
+        """Return a durable event subscription that resumes after the last event that `name` acknowledged.
 
         Use it as `async with client.subscribe("shop") as events`.
 
@@ -902,9 +919,7 @@ class Client:
         )
 
     async def connect(self, address: str) -> None:
-        """Make the local node dial `address` (`host:port`), where another node of the group may be
-        listening.
-        """
+        """Make the local node dial `address` (`host:port`), where another node of the group may listen."""
         await self._call("POST", "connect", types.EmptyResponse, types.ConnectRequest(address))
 
     async def connect_back(self, code: str) -> types.ConnectBackResponse:
@@ -936,12 +951,13 @@ class Client:
         await self._call("POST", "shutdown", types.EmptyResponse, types.ShutdownRequest(keep_replicas))
 
     async def list_environments(self) -> tuple[types.EnvironmentSummary, ...]:
-        """Return the execution environments that this node contributes or has attached, with their status."""
+        """Return the status of this node's execution environments: its runtimes, such as `container`."""
         return await self._call("GET", "environments", tuple[types.EnvironmentSummary, ...])
 
     async def add_environment(self, command: Sequence[str]) -> types.EnvironmentSummary:
-        """Add the custom execution environment that `command` starts, and offer it to the group from
-        now on.
+        """Add a custom execution environment (a runtime for replicas), and offer it to the group.
+
+        `command` starts the environment's server. The node remembers it across restarts.
         """
         request = types.AddEnvironmentRequest(tuple(command))
         return await self._call(

@@ -68,6 +68,7 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     """A summary of the files in a directory that is about to be deployed.
 
     Attributes:
+        has_vendored_packages: Whether the directory includes its own copies of third-party packages.
         top_level: The names in the directory itself.
         second_level: The relative paths one level down.
         databases: SQLite databases at any depth.
@@ -171,8 +172,11 @@ MODULE_SUFFIX = ".wasm"
 
 
 class StagedDirectory(msgspec.Struct, frozen=True):
-    """A directory that is ready to upload, with a `note` for the user and the `volumes` that its image
-    declares.
+    """A directory that is ready to upload.
+
+    Attributes:
+        note: A sentence for the user about what was prepared, or "".
+        volumes: The `VOLUME` paths that the directory's container image declares.
     """
 
     directory: Path
@@ -280,7 +284,16 @@ class HealthSettings(HealthCheck, frozen=True, forbid_unknown_fields=True):
 
 
 class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The schema of the `colla.toml` file in a deployed directory."""
+    """The schema of the `colla.toml` file in a deployed directory.
+
+    Attributes:
+        environment: The runtime, such as `static`, `process`, `wasm` or `container`. Detected if empty.
+        uses: The services that this one may connect to, and whether it may reach the Internet.
+        used_by: The services that may connect to this one, or None for all services of its owner.
+        secrets: The names of the secrets that the service needs to start.
+        public: Whether people outside the group may use the service.
+        runs_on: The members and nodes that may run the service.
+    """
 
     name: str = ""
     environment: str = ""
@@ -309,7 +322,17 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class DeployOptions(msgspec.Struct, frozen=True):
-    """The caller's options for a deployment. None or empty leaves a setting to colla.toml or to detection."""
+    """The caller's options for a deployment. None or empty leaves a setting to colla.toml or to detection.
+
+    Attributes:
+        environment: The runtime, such as `static`, `process`, `wasm` or `container`.
+        activate: Whether to start the service after deploying it.
+        runs_on: The members and nodes that may run the service.
+        volume_paths: The directories to persist and replicate.
+        consistency: The volume's mode. `consistent` accepts writes only with a quorum, and `available`
+            also without one.
+        internet: Whether the service may connect to the Internet.
+    """
 
     name: str | None = None
     environment: str | None = None
@@ -331,7 +354,16 @@ DEFAULT_OPTIONS = DeployOptions()
 
 
 class DeployPlan(msgspec.Struct, frozen=True):
-    """What to deploy and how to build it. `description` tells the user what kind of project was detected."""
+    """What to deploy and how to build it. `description` tells the user what kind of project was detected.
+
+    Attributes:
+        activate: Whether to start the service after deploying it.
+        replicas_specified: Whether the user chose `replicas`. If not, an existing service keeps its
+            number.
+        runs_on: The members and nodes that may run the service.
+        extra_files: The files that colla adds for the start command, as name -> content.
+        proposal: A suggestion to add a volume if the program seems to write data, or "".
+    """
 
     path: Path
     """A directory, a WebAssembly module or an image archive. `stage_plan` turns it into a directory."""
@@ -357,8 +389,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """A suggestion to add a volume, if the program seems to write data and has no volume."""
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
-        """Return the plan with the image's volume directories made persistent, unless it already has a
-        volume.
+        """Return the plan with a volume for the image's `VOLUME` directories, unless it already has one.
 
         Raises:
             CollaError: `bad_volume` if the directories or the volume settings are invalid.
@@ -391,8 +422,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
-    """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a deploy
-    plan.
+    """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a plan.
 
     Raises:
         CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,
@@ -574,7 +604,9 @@ def _read_settings(directory: Path) -> CollaTomlSettings:
         _reject_renamed_keys(path, table)
         return from_public(table, CollaTomlSettings)
     except OSError as error:
-        raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
+        raise CollaError(
+            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
+        ) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         from colla.client.file_diagnosis import suggest_toml_fix
 
@@ -611,7 +643,11 @@ def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[s
             hint,
         )
     if names and environment == STATIC:
-        raise CollaError("not_supported", "A static site runs no program, so it cannot use secrets.")
+        raise CollaError(
+            "not_supported",
+            "A static site runs no program, so it cannot use secrets.",
+            "Remove the secrets, or run a program with --command.",
+        )
     return names
 
 

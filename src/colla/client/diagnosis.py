@@ -45,6 +45,13 @@ class FailureSignature(NamedTuple):
     """A known kind of failure, recognized by a regex.
 
     `{0}` in its texts is the text that the regex captured.
+
+    Attributes:
+        text: The cause, as a sentence.
+        hint: How to fix it.
+        node_specific: Whether the service may run on another node.
+        image_hint: Replaces `hint` for a single container image, if set.
+        compose_hint: Replaces `hint` for a Compose app, if set.
     """
 
     pattern: str
@@ -395,7 +402,7 @@ def diagnose_failure(
 
 def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
     """Return the last few lines, preceded by the last traceback frame in the app's code if that is
-    cut off.
+    not among them.
     """
     own = max((at for at, line in enumerate(lines) if 'File "/app/' in line), default=len(lines))
     hidden = [*lines[own : own + 2], "  …"] if own + 2 < len(lines) - LINES_SHOWN else []
@@ -467,9 +474,7 @@ def no_capacity_error(specification: Specification, reasons: Sequence[tuple[str,
 
 
 def format_unpersisted_warning(name: str, files: Sequence[str]) -> str:
-    """Return the warning that service `name` wrote `files` outside a volume, with a hint on
-    persisting them.
-    """
+    """Return a warning that service `name` wrote `files` outside a volume, and how to persist them."""
     in_home_directory = any(file.startswith("~") for file in files)
     how = (
         format_volume_hint("~")

@@ -43,8 +43,7 @@ EXAMPLE_VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"â€
 
 
 def refine_exec_failure(failure: ReplicaFailureInfo, directory: Path) -> ReplicaFailureInfo:
-    """Return `failure` with a more precise cause if it is about a file in `directory` that cannot be
-    executed.
+    """Return `failure` with a more precise cause if a file in `directory` could not be executed.
 
     The file's first bytes reveal Windows line endings, a wrong interpreter, or another architecture. If they
     reveal nothing, `failure` is returned unchanged.

@@ -40,6 +40,10 @@ class RunRecipe(msgspec.Struct, frozen=True):
     """One detected way to build and run a project.
 
     Attributes:
+        framework: The Python framework package that the program requires, or "".
+        server: The Python server package that the start command needs, or "".
+        extra_files: The files that colla adds for the start command, as name -> content.
+        localhost_only: Whether the program accepts only `localhost` in the Host header.
         command_line: The start command. Empty for a static site.
         source: What the detection is based on, for messages to the user.
         is_definitive: Whether the evidence is strong enough to rule out other recipes.
@@ -351,7 +355,9 @@ def _read_package_json(directory: Path) -> dict[str, Any]:
     try:
         package: Any = json.loads(_read_prefix(path) or "{}")
     except ValueError as error:
-        raise CollaError("unreadable", f"{path} cannot be read: {error}.", "Correct it.") from None
+        raise CollaError(
+            "unreadable", f"{path} cannot be read: {error}.", "Correct the file, and deploy again."
+        ) from None
     return package if isinstance(package, dict) else {}
 
 

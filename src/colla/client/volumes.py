@@ -30,7 +30,16 @@ DEFAULT_VOLUME = VolumeSpec()
 
 
 class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `[volume]` section of colla.toml."""
+    """The `[volume]` section of colla.toml.
+
+    Attributes:
+        paths: The directory or directories to persist and replicate.
+        consistency: `consistent` accepts writes only with a quorum, and `available` also without one. ""
+            leaves the mode unspecified.
+        replicas: The number of nodes that store the volume, or None to leave it unspecified.
+        exclude: Patterns of files that are not replicated.
+        size: The size limit, in bytes or as text such as `10G`.
+    """
 
     paths: str | tuple[str, ...] = "/data"
     consistency: str = ""

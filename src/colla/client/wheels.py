@@ -62,8 +62,7 @@ ProgressCallback = Callable[[str], None]
 
 
 class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `[python]` section of colla.toml: the executors' Python versions and platforms to bundle packages
-    for.
+    """The `[python]` section of colla.toml: the Python versions and platforms to bundle packages for.
 
     Examples are `3.12` and `linux-aarch64`. Both default to those of the deploying machine.
     """
@@ -180,7 +179,9 @@ def _lists_packages(path: Path) -> bool:
         if path.name == "pyproject.toml":
             return bool(tomllib.loads(text).get("project", {}).get("dependencies"))
     except OSError as error:
-        raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
+        raise CollaError(
+            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
+        ) from None
     except tomllib.TOMLDecodeError as error:
         raise CollaError("unreadable", f"{path} is invalid: {error}.", "Correct that line.") from None
     return any(line.partition("#")[0].strip() for line in text.splitlines())
@@ -221,6 +222,7 @@ def bundle_wheels(
         raise CollaError(
             "bad_colla_toml",
             f"At most {TARGETS_MAX} combinations of Python version and platform are allowed.",
+            "List fewer `versions` or `platforms` under [python] in colla.toml.",
         )
     directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
     copy_project_files(directory, destination)
@@ -399,6 +401,7 @@ def _fetch_source(
         raise CollaError(
             "packages_missing",
             f"The source of {package.name} does not match the hashes that the project pins.",
+            "Check where the package comes from. If the change is expected, update the pinned hashes.",
         )
     archive = work_directory / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     _download(url, archive, expected, WHEELHOUSE_BYTES_MAX)
@@ -428,13 +431,18 @@ def _fetch(
         raise CollaError(
             "packages_missing",
             f"The wheel of {what} does not match the hashes that the project pins.",
+            "Check where the package comes from. If the change is expected, update the pinned hashes.",
         )
     url = one.url or (wheelhouse.parent / one.path).resolve().as_uri()
     name = urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     locked = LockedWheel(package.name, package.version, expected, name)
     if name not in fetched:
         if len(fetched) >= WHEELS_MAX:
-            raise CollaError("packages_too_large", f"A service can bundle at most {WHEELS_MAX} packages.")
+            raise CollaError(
+                "packages_too_large",
+                f"A service can bundle at most {WHEELS_MAX} packages.",
+                "Use fewer packages, or deploy a container image.",
+            )
         report(f"fetching {what}")
         fetched[name] = _download(
             url, wheelhouse / name, expected, WHEELHOUSE_BYTES_MAX - sum(fetched.values())
@@ -453,7 +461,9 @@ def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
                 size += len(block)
                 if size > bytes_max:
                     raise CollaError(
-                        "packages_too_large", f"The packages exceed {WHEELHOUSE_BYTES_MAX} bytes."
+                        "packages_too_large",
+                        f"The packages exceed {WHEELHOUSE_BYTES_MAX} bytes.",
+                        "Use fewer or smaller packages, or deploy a container image.",
                     )
                 hasher.update(block)
                 file.write(block)

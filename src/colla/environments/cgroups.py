@@ -138,8 +138,7 @@ class CgroupManager:
         return ReplicaCgroup(directories or [own], own / "program", 2)
 
     def create(self, name: str, limits: ResourceLimits, contributed_cpus: float = 0.0) -> ReplicaCgroup:
-        """Create a cgroup with those of the limits that this node can enforce. Busy cgroups share CPU
-        equally.
+        """Create a cgroup with those of `limits` that this node can enforce. Busy cgroups share CPU equally.
 
         Args:
             contributed_cpus: The cores that the node's owner contributes, which cap the CPU limit; 0 for no

@@ -87,6 +87,9 @@ class EnvironmentClient:
     """The agent's connection to one environment server, which it restarts when necessary.
 
     Create it with `launch`, and close it with `detach` or `shut_down`.
+
+    An environment server is the separate process that runs replicas of one kind, such as containers. The
+    agent is the part of the node that starts and stops replicas.
     """
 
     info: EnvironmentInfo
@@ -126,6 +129,9 @@ class EnvironmentClient:
         """Attach to the server that runs in the runtime directory, or start one.
 
         Args:
+            runtime: The directory that holds the server's lock, sockets and replica records.
+            allow_unsandboxed: Whether the node's owner consents to running programs without a sandbox.
+            isolation: The sandbox to use: `auto`, `bubblewrap`, `landlock` or `none`.
             kind: A built-in environment, or just a name if `program` is given.
             program: The command of a custom environment server, to which `--runtime DIR` is appended.
         Raises:
@@ -382,6 +388,9 @@ class EnvironmentClient:
     ) -> PrepareProgress:
         """Prepare an artifact for running, pass each progress update to `on_progress`, and return the last.
 
+        An artifact is the directory with a service's files. Preparing it, for example by loading its
+        images, makes later starts faster.
+
         Raises:
             EnvironmentCallError: The preparation failed.
         """
@@ -417,7 +426,10 @@ class EnvironmentClient:
         )
 
     async def list(self) -> tuple[ReplicaStatus, ...]:
-        """Return the status of every replica that the server knows, including those that have exited."""
+        """Return the status of every replica that the server knows, including those that have exited.
+
+        The result is empty while the server is suspended.
+        """
         return (await self._call("list", ReplicaList)).replicas if self._awake.is_set() else ()
 
     async def inspect(self, replica_id: ReplicaId) -> ReplicaStatus:
@@ -490,6 +502,8 @@ class EnvironmentClient:
     async def follow(self, replica_id: ReplicaId) -> str:
         """Return the path of the socket on which the replica's capture sidecar listens.
 
+        The sidecar is the process that sends the changes in the replica's volume to the node.
+
         Raises:
             EnvironmentCallError: `not_running` if the replica has exited or has no volume.
         """
@@ -502,7 +516,10 @@ class EnvironmentClient:
     async def logs(
         self, replica_id: ReplicaId, follow: bool = False, after: int = 0
     ) -> AsyncIterator[ReplicaLogLine]:
-        """Yield the retained log lines numbered above `after`, and with `follow` new ones until the exit."""
+        """Yield a replica's retained log lines whose line number is greater than `after`.
+
+        With `follow`, this continues with new lines until the replica exits.
+        """
         query = {"follow": "1" if follow else "0", "after": str(after)}
         try:
             async for line in self._stream_lines("logs", _LOG_LINE, replica=replica_id.hex(), query=query):
@@ -582,8 +599,7 @@ class EnvironmentClient:
             kill(self._process)
 
     async def kill_if_hung(self, timeout_s: float) -> bool:
-        """Detach after an unfinished `shut_down`, and kill the server and its replicas if it does not
-        respond.
+        """Detach after an unfinished `shut_down`, and kill the server and its replicas if it is unresponsive.
 
         A responsive server is left to finish, because only it can stop what a container engine runs for it.
 

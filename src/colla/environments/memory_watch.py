@@ -27,7 +27,11 @@ def can_watch() -> bool:
 
 
 async def wait_until_memory_exceeds(shim: ProcessIdentity, bytes_max: int) -> None:
-    """Wait until the shim and its descendants together use more than `bytes_max` of memory."""
+    """Wait until the shim and its descendants together use more than `bytes_max` of memory.
+
+    The shim is the parent process of a replica's program. This polls /proc, for nodes that cannot use a
+    memory cgroup.
+    """
     while not await asyncio.to_thread(_is_above, shim, bytes_max):  # noqa: ASYNC110 - nothing tells of it
         await asyncio.sleep(POLL_INTERVAL_S)
 

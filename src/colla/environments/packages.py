@@ -115,7 +115,10 @@ class VirtualenvCache:
         """The cache key of the environment that each replica uses."""
 
     def find_bundle(self, artifact: Path) -> WheelBundle | None:
-        """Return the artifact's wheels that fit this node, or None if it has none. See `read_bundle`."""
+        """Return the artifact's wheels that fit this node, or None if it has none. See `read_bundle`.
+
+        The artifact is the directory with the service's files.
+        """
         return read_bundle(artifact, self._bubblewrap is not None)
 
     def path(self, bundle: WheelBundle) -> Path:

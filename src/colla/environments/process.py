@@ -85,7 +85,18 @@ SEGMENT_SLACK_BYTES: Final = 16 << 10
 
 
 class ShimStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The merged entries of a shim's status file. See `shim.main` for the format."""
+    """What a shim, the parent process of a replica's program, has reported in its status file.
+
+    Attributes:
+        program: The program's pid, once it has started.
+        listening: `unix` or `port` once the program accepts connections.
+        silent: The ports on which the program listens but has not responded with HTTP.
+        failed: Why the program could not be started.
+        check: The health check command's last error, "" if it passed, or None before its first result.
+        overfull: Why the shim killed the program: it exceeded a disk quota, or change capture failed.
+        unkept: A directory outside the volume in which the program appears to store data, or "".
+        ended: Whether the program has ended, with the exit code `exited` or by `signal`.
+    """
 
     program: int | None = None
     """The program's pid in the shim's PID namespace."""
@@ -179,7 +190,16 @@ PROXY_VARIABLES: Final = dict.fromkeys(
 
 
 class ShimDescriptors(msgspec.Struct, frozen=True):
-    """The file descriptors that the shim inherits."""
+    """The file descriptors that the shim, the parent process of a replica's program, inherits.
+
+    Attributes:
+        listener: The socket on which the replica accepts connections.
+        status: The file to which the shim appends its status.
+        logs: The two files of the rotating log.
+        control: The socket for exec and freeze requests.
+        group: The descriptors and values of the cgroup freezer, or None if there is none.
+        volume_fds: The capture sidecar's listening socket and the lock on the volume directory.
+    """
 
     listener: int
     status: int
@@ -198,7 +218,7 @@ def build_shim_config(
     packages: Path | None,
     containment: Bubblewrap | Landlock | None,
 ) -> dict[str, Any]:
-    """Build the JSON configuration of a replica's shim.
+    """Build the JSON configuration of a replica's shim, the process that starts and supervises its program.
 
     Args:
         packages: The host path of the service's virtual environment, if it has one.
@@ -364,8 +384,11 @@ def _find_unpersisted_files(scratch: Path) -> tuple[str, ...]:
 
 
 class ProcessReplicaHandle(msgspec.Struct, frozen=True, kw_only=True):
-    """Identifies a replica's processes: the outermost one and the shim, which are equal without
-    bubblewrap.
+    """Identifies a replica's processes, so that a restarted environment server can find them.
+
+    Attributes:
+        outer: The bubblewrap process, or the shim if bubblewrap is not used.
+        shim: The parent process of the replica's program.
     """
 
     outer: ProcessIdentity
@@ -373,7 +396,7 @@ class ProcessReplicaHandle(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProcessReplica:
-    """A running replica of the process environment: one program and its shim."""
+    """A running replica of the process environment: a program and the shim process that supervises it."""
 
     def __init__(
         self,
@@ -400,9 +423,7 @@ class ProcessReplica:
         self._exceeded_memory = False
 
     async def wait_until_listening(self) -> None:
-        """Wait until the shim reports that the program listens or, with socket activation, that it
-        started.
-        """
+        """Wait until the program accepts connections or, with socket activation, until it has started."""
         inherits = self._spec.listen == "fds"
         await self._wait_for_status(
             lambda shim_status: (shim_status.program if inherits else shim_status.listening) is not None
@@ -543,7 +564,9 @@ class ProcessReplica:
             reader, writer = await asyncio.open_unix_connection(self._paths.control)
         except OSError as error:
             raise make_error(
-                "exec_failed", f"The replica does not accept commands: {error.strerror}."
+                "exec_failed",
+                f"The replica does not accept commands: {error.strerror}.",
+                "Check that it is still running with `colla ps`.",
             ) from None
         writer.write(msgspec.json.encode(request) + b"\n")
         return reader, writer
@@ -583,6 +606,7 @@ class ProcessReplica:
                 raise make_error(
                     "exec_failed",
                     "The command was interrupted: too many commands are running, or the replica exited.",
+                    "Check the replica with `colla ps`, and try again.",
                 )
             yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=int(code))
         finally:
@@ -763,9 +787,7 @@ class ProcessDriver:
         return partial(self._packages.release, spec.replica)
 
     async def abandon(self, paths: ReplicaPaths) -> None:
-        """Kill a replica's leftover processes, which are found by the replica ID in the shim's
-        command line.
-        """
+        """Kill a replica's leftover processes, which are found by the replica ID in their command line."""
         await asyncio.to_thread(self._abandon_now, paths.path.name)
 
     def _abandon_now(self, replica: str) -> None:
@@ -956,6 +978,8 @@ def make_runner_spec(
     """Build the spec that runs one of colla's runner modules for a replica in the process environment.
 
     The runner gets none of the author's commands, no workload API and no outbound routes.
+
+    A runner is a Python module of colla, such as the WebAssembly runner, that hosts the service's code.
     """
     specification = Specification(
         name=spec.specification.name,

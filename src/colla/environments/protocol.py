@@ -137,7 +137,11 @@ class ProtocolErrorResponse(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class EnvironmentHandshake(ProtocolStruct, frozen=True, kw_only=True):
-    """The single line of JSON that an environment server prints on stdout at startup."""
+    """The single line of JSON that an environment server prints on stdout at startup.
+
+    `colla_environment` is the protocol version, `kind` is the environment's name, and `socket` is the path
+    of the Unix socket on which the server accepts calls.
+    """
 
     colla_environment: int
     """The version of the environment protocol that the server speaks."""
@@ -152,6 +156,9 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     """How a replica reaches the workload API: the agent's Unix socket and the token that identifies it.
 
     Both stay valid across agent restarts, although nothing responds while the agent is down.
+
+    The workload API is the HTTP API through which a replica calls its node. `egress_socket` carries the
+    replica's connections to other services and the Internet, and is "" if there is none.
     """
 
     socket: str
@@ -165,7 +172,17 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
 
 @public_names(legacy_names.REPLICA_SPEC_FIELDS)
 class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """Everything that an environment needs to run one replica."""
+    """Everything that an environment needs to run one replica.
+
+    Attributes:
+        artifact: The absolute path of the directory with the service's files.
+        listen: How the program accepts connections: on an inherited socket (`fds`), a Unix socket
+            (`unix`), a TCP port (`port`), or wherever it is found to listen (`auto`).
+        contributed_cpus: The CPU cores that the node's owner offers, which cap the replica. 0 means no
+            cap.
+        workload_api: How the replica calls its node, or None if it may not.
+        volume_dir: The directory that holds the service's volume, or "" if it has none.
+    """
 
     specification: Specification
     """The service's specification. Its name is only for logs and variables, and is never an identifier."""
@@ -191,10 +208,10 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     `HTTPS_PROXY` and `HTTP_PROXY`.
     """
     volume_dir: str = msgspec.field(name="kept", default="")
-    """The absolute path of the directory that holds the service's volume, or "" (capability `follow`).
+    """The absolute path of the directory that holds the service's volume, or "" (capability `capture`).
 
     All replicas of the service on this node use the same directory, and only one runs at a time. The caller
-    never reads it, but talks to the capture sidecar (the `follow` call); the program starts only after that.
+    never reads it, but talks to the capture sidecar (the `capture` call); the program starts only after that.
     `COLLA_DATA` tells the program where its first volume path is.
     """
     labels: dict[str, str] = {}
@@ -254,13 +271,20 @@ class RecoverReplicaRequest(ReplicaScopedStruct, frozen=True, kw_only=True):
 
 
 class PrepareRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to prepare an artifact so that later starts are fast. It can be repeated at any time."""
+    """A request to prepare an artifact so that later starts are fast. It can be repeated at any time.
+
+    `artifact` is the absolute path of the directory with the service's files.
+    """
 
     artifact: str
 
 
 class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
-    """One progress update while an artifact is prepared. The last one has `done` or `error` set."""
+    """One progress update while an artifact is prepared. The last one has `done` or `error` set.
+
+    `files` and `size_bytes` count the service's files that have been processed so far. `activity`
+    describes the current step.
+    """
 
     done: bool = False
     files: int = 0
@@ -321,7 +345,10 @@ class FreezeStatus(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class CaptureSocketResponse(ProtocolStruct, frozen=True, kw_only=True):
-    """The socket on which a replica's capture sidecar speaks `capture.protocol` while the replica runs."""
+    """The Unix socket from which the node reads the changes in a running replica's volume.
+
+    The replica's capture sidecar listens there and speaks the protocol in `colla.capture.protocol`.
+    """
 
     socket: str
 
@@ -337,7 +364,14 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """The status of one replica as its environment reports it. Times are Unix timestamps in seconds."""
+    """The status of one replica as its environment reports it. Times are Unix timestamps in seconds.
+
+    Attributes:
+        service: The service's name.
+        handle: An opaque string with which the replica can be recovered after a restart.
+        endpoint: Where the replica accepts connections.
+        limits_enforced: The requested resource limits that are actually enforced.
+    """
 
     service: str
     phase: ReplicaPhase
@@ -360,7 +394,10 @@ class ReplicaList(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ReplicaStats(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """A replica's current resource usage. A value is None if this node cannot measure it."""
+    """A replica's current resource usage. A value is None if this node cannot measure it.
+
+    `unpersisted_files` lists a few files that look like persistent data but are outside any volume.
+    """
 
     cpu_seconds: float | None = None
     memory_bytes: int | None = None
@@ -370,7 +407,10 @@ class ReplicaStats(ReplicaScopedStruct, frozen=True, kw_only=True):
 
 
 class ReplicaLogLine(ProtocolStruct, frozen=True, kw_only=True):
-    """One line that a replica's program wrote to stdout or stderr."""
+    """One line that a replica's program wrote to stdout or stderr.
+
+    `number` counts the replica's lines from 1, and `at` is a Unix timestamp in seconds.
+    """
 
     number: int
     """The line's number, from 1 for each replica. A gap means that lines were dropped to bound the log."""
@@ -380,7 +420,16 @@ class ReplicaLogLine(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
-    """An environment's kind and version, and the isolation and capabilities that work on this node."""
+    """An environment's kind and version, and the isolation and capabilities that work on this node.
+
+    Attributes:
+        instance: A random ID that changes with each start of the environment server.
+        capabilities: The optional protocol features that it supports, such as `exec`.
+        needs_consent: Why the node's owner must consent before anything runs, or "" if programs are
+            sandboxed.
+        not_contained: The threats that its isolation does not prevent, or None if it does not say.
+        secrets_on_disk: What writes a replica's secrets to disk and where, or "" if nothing does.
+    """
 
     protocol_versions: tuple[int, ...]
     kind: str
@@ -416,7 +465,11 @@ class EnvironmentHealth(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ReplicaEventBase(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """The base class of replica events. `number` counts from 1 within one `instance` of the server."""
+    """The base class of replica events. `number` counts from 1 within one `instance` of the server.
+
+    `instance` is a random ID that changes with each start of the server. `at` is a Unix timestamp in
+    seconds.
+    """
 
     instance: str
     number: int
@@ -442,7 +495,10 @@ class ReplicaUnhealthyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="un
 
 
 class UnpersistedWriteEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="unpersisted_write"):
-    """A program appears to store data that will be lost with its replica. This is reported at most once."""
+    """A program appears to store data that will be lost with its replica. This is reported at most once.
+
+    `directory` is the place outside any volume where the program writes the data.
+    """
 
     directory: str
     """Where the data is stored: `~`, a directory in it, or `/tmp`."""
@@ -468,7 +524,14 @@ class EmptyProtocolResponse(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ProtocolCall(msgspec.Struct, frozen=True, kw_only=True):
-    """The definition of one protocol call, from which the routes, client and OpenAPI document are derived."""
+    """The definition of one protocol call, from which the routes, client and OpenAPI document are derived.
+
+    Attributes:
+        response: The type of the response, or of each line if `streams` is set.
+        body: The type of the request body, or None if there is none.
+        query: The names of the query parameters.
+        capability: The capability that an environment must declare to support the call, or "".
+    """
 
     name: str
     method: Literal["GET", "POST", "PUT", "DELETE"]

@@ -75,7 +75,13 @@ def log_warning(text: str) -> None:
 
 
 class ReplicaRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state of a replica that the server stores on disk to survive its own restarts."""
+    """The state of a replica that the server stores on disk to survive its own restarts.
+
+    Attributes:
+        handle: The driver's opaque reference to the replica, or "" until the launch has completed.
+        ready_at: When the replica first became ready (Unix seconds, like `started_at`), or None.
+        exit: How the replica ended, or None while it runs.
+    """
 
     spec: ReplicaSpec
     started_at: float
@@ -330,7 +336,7 @@ def check_artifact(artifact: str) -> Path:
 
 
 async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
-    """Count an artifact's files and bytes, yielding progress.
+    """Count the files and bytes in a service's directory (its artifact), yielding progress.
 
     This prepares an artifact that is used as is.
     """

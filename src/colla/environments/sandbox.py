@@ -140,7 +140,7 @@ def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landloc
 def list_uncontained_threats(
     containment: Bubblewrap | Landlock | None, limits: tuple[LimitName, ...]
 ) -> tuple[str, ...]:
-    """Return the `THREATS` that this sandbox and these enforced limits do not prevent."""
+    """Return the names of the attacks (from `THREATS`) that this sandbox and these limits do not prevent."""
     if containment is None:
         return tuple(THREATS)
     return (("names",) if isinstance(containment, Landlock) else ()) + list_exhaustion_threats(limits)
@@ -191,6 +191,8 @@ def get_import_root() -> Path:
 
 def build_shim_command(import_root: Path) -> list[str]:
     """Return the command that starts the shim, without its arguments.
+
+    The shim is the parent process that supervises a replica's program.
 
     Args:
         import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
@@ -422,8 +424,9 @@ class Landlock:
 
     @staticmethod
     def build_sidecar_policy(program_policy: dict[str, Any], volume_dir: str) -> dict[str, Any]:
-        """Derive the capture sidecar's policy from the program's: it writes only the volume and has no
-        sockets.
+        """Derive the Landlock policy of the capture sidecar, which reads volume changes, from the program's.
+
+        The sidecar may write only to `volume_dir` and cannot create sockets.
         """
         calls = build_seccomp_filter(os.uname().machine, for_landlock=True, sockets=False)
         assert calls is not None

@@ -111,16 +111,15 @@ class RunningReplica(Protocol):
         """Wait until all of the replica's processes have exited and its resources are released."""
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Signal the replica, kill it after `grace_s` seconds, and return once all its processes have
-        exited.
-        """
+        """Signal the replica, kill it after `grace_s` seconds, and return once all its processes are gone."""
 
     async def signal(self, signal: ReplicaSignal) -> None:
         """Send a signal to the replica's program (capability `signal`)."""
 
     async def get_health_error(self) -> str:
-        """Return why the health check command last failed, or "" if it passed (capability
-        `check_command`).
+        """Return why the health check command last failed, or "" if it passed.
+
+        This is called only if the environment declares the capability `check_command`.
         """
 
     def explain_not_listening(self) -> str:
@@ -154,7 +153,10 @@ class SupportsFreeze(Protocol):
 
 @runtime_checkable
 class SupportsCapture(Protocol):
-    """A `RunningReplica` that runs a capture sidecar if it has a volume (capability `follow`)."""
+    """A `RunningReplica` that runs a capture sidecar if it has a volume (capability `capture`).
+
+    The sidecar is the process that sends the volume's file changes to the node for replication.
+    """
 
     async def wait_materialized(self) -> None:
         """Wait until the volume's files are on disk. The replica's start period begins only then."""
@@ -188,7 +190,7 @@ class EnvironmentDriver(Protocol):
         """Raise `EnvironmentCallError` if this driver cannot run the replica on this node."""
 
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Prepare the artifact at this path for running, and yield progress updates."""
+        """Prepare the service's files in the directory `artifact` for running, and yield progress updates."""
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> RunningReplica:
         """Start a replica that serves on `paths.endpoint`.
@@ -240,6 +242,7 @@ def validate_health_check(health: HealthCheck) -> None:
         raise make_error(
             "health_check_malformed",
             "The interval, timeout, start period and retries of a health check must be greater than zero.",
+            "Correct the service's health check settings.",
         )
 
 
@@ -302,7 +305,11 @@ class ReplicaEventLog:
         self._event_added = asyncio.Event()
 
     def append(self, make: Callable[..., EnvironmentEvent]) -> None:
-        """Append the event that `make` builds from `instance`, `number` and `at`, and wake the readers."""
+        """Append an event and wake the readers.
+
+        `make` builds the event from the keyword arguments `instance` (the ID of this run of the server),
+        `number` (the next sequence number) and `at` (the Unix time).
+        """
         self._last_number += 1
         self._events.append(make(instance=self.instance, number=self._last_number, at=time.time()))
         self._event_added.set()
@@ -354,6 +361,9 @@ class ManagedReplica:
         """Start monitoring the replica's health and exit.
 
         A replica that has already exited is only listed.
+
+        For a running replica, this emits a `ReplicaStartedEvent`. `recovered` means that an earlier server
+        launched it.
         """
         if self._running is None:
             self._ended.set()
@@ -633,7 +643,11 @@ class EnvironmentServer:
                     "Use a `path` or `tcp` health check.",
                 )
             if spec.secrets and "secrets" not in self._driver.info.capabilities:
-                raise make_error("not_supported", "This environment does not support secrets.")
+                raise make_error(
+                    "not_supported",
+                    "This environment does not support secrets.",
+                    "Remove the service's secrets, or deploy it in another environment.",
+                )
             if spec.volume_dir and "capture" not in self._driver.info.capabilities:
                 raise make_error(
                     "not_supported",
@@ -652,7 +666,9 @@ class EnvironmentServer:
             known = await asyncio.shield(task)
         if known.record.spec != spec.without_secrets:
             raise make_error(
-                "replica_differs", f"Replica {spec.replica} was started with another specification."
+                "replica_differs",
+                f"Replica {spec.replica} was started with another specification.",
+                "Delete that replica first, or use a new replica ID.",
             )
         return known
 
@@ -662,6 +678,7 @@ class EnvironmentServer:
             raise make_error(
                 "too_many_replicas",
                 f"This environment is already running its maximum of {running} replicas.",
+                "Stop another replica, or run the service on another node.",
                 retryable=True,
             )
         ended = [replica for replica in self._replicas.values() if replica.phase == "exited"]
@@ -672,7 +689,11 @@ class EnvironmentServer:
     def _replica(self, name: str) -> ManagedReplica:
         replica = self._replicas.get(name)
         if replica is None:
-            raise make_error("replica_unknown", f"This environment has no replica {name}.")
+            raise make_error(
+                "replica_unknown",
+                f"This environment has no replica {name}.",
+                "It may have been deleted. List the replicas to see which exist.",
+            )
         return replica
 
     async def shut_down(self, request: StopReplicaRequest) -> None:
@@ -725,7 +746,11 @@ class EnvironmentServer:
         requested = await _parse_body(request, RecoverReplicaRequest)
         replica = self._replica(requested.replica)
         if replica.record.handle != requested.handle:
-            raise make_error("replica_unknown", f"Replica {requested.replica} has another handle.")
+            raise make_error(
+                "replica_unknown",
+                f"Replica {requested.replica} has another handle.",
+                "Pass the handle that was returned when it started.",
+            )
         return _json(_make_start_response(replica))
 
     async def on_list(self, request: web.Request) -> HttpResponse:
@@ -765,7 +790,11 @@ class EnvironmentServer:
         running = self._replica(request.match_info["replica"]).running
         requested = await _parse_body(request, ReplicaExecRequest)
         if not isinstance(running, SupportsExec):
-            raise make_error("not_running", "The replica is not running.")
+            raise make_error(
+                "not_running",
+                "The replica is not running.",
+                "Check its status with `colla ps`, and try again when it runs.",
+            )
         if not requested.command or requested.timeout_s <= 0:
             raise make_error(
                 "command_missing",
@@ -778,13 +807,21 @@ class EnvironmentServer:
         running = self._replica(request.match_info["replica"]).running
         requested = await _parse_body(request, FreezeRequest)
         if not isinstance(running, SupportsFreeze):
-            raise make_error("not_running", "The replica is not running.")
+            raise make_error(
+                "not_running",
+                "The replica is not running.",
+                "Check its status with `colla ps`, and try again when it runs.",
+            )
         return await _stream(request, _with_keepalives(running.freeze(requested)), may_fail=True)
 
     async def on_capture(self, request: web.Request) -> HttpResponse:
         replica = self._replica(request.match_info["replica"])
         if replica.running is None or not replica.record.spec.volume_dir:
-            raise make_error("not_running", "The replica is not running or has no volume.")
+            raise make_error(
+                "not_running",
+                "The replica is not running or has no volume.",
+                "Request change capture only for a running replica with a volume.",
+            )
         return _json(CaptureSocketResponse(socket=str(replica.paths.capture_socket)))
 
     async def on_stats(self, request: web.Request) -> HttpResponse:
@@ -842,14 +879,28 @@ def _check_spec(spec: ReplicaSpec) -> None:
     try:
         canonical = spec.replica_id.hex() == spec.replica
     except ValueError as error:
-        raise make_error("replica_malformed", f"{error}.") from None
+        raise make_error(
+            "replica_malformed", f"{error}.", "A replica ID is 32 lowercase hexadecimal digits."
+        ) from None
     if not canonical:
-        raise make_error("replica_malformed", f"{spec.replica!r} is not in lower-case hexadecimal digits.")
+        raise make_error(
+            "replica_malformed",
+            f"{spec.replica!r} is not in lower-case hexadecimal digits.",
+            "A replica ID is 32 lowercase hexadecimal digits.",
+        )
     requested = spec.specification
     if not _SERVICE.fullmatch(requested.name):
-        raise make_error("service_malformed", f"{requested.name!r} is not a valid service name.")
+        raise make_error(
+            "service_malformed",
+            f"{requested.name!r} is not a valid service name.",
+            "Use lowercase letters, digits and hyphens.",
+        )
     if min(requested.limits.memory_bytes, requested.limits.processes) <= 0:
-        raise make_error("limits_malformed", "The memory and process limits must be greater than zero.")
+        raise make_error(
+            "limits_malformed",
+            "The memory and process limits must be greater than zero.",
+            "Correct [limits] in colla.toml.",
+        )
     validate_health_check(requested.healthcheck)
 
 

@@ -114,7 +114,11 @@ class ByteRange(NamedTuple):
 
 
 class FileRepresentation(NamedTuple):
-    """One encoding of a static file, with the headers that every response for it carries."""
+    """One encoding of a static file, with the headers that every response for it carries.
+
+    `body` is the whole content, or None if it must be read from the file `found`. `encoded` is true if it
+    is compressed.
+    """
 
     found: StaticFile
     etag: str
@@ -348,8 +352,8 @@ class StaticReplica:
         return await asyncio.shield(self._ended)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Stop accepting, close idle connections, and give requests in progress `grace_s` seconds to
-        finish.
+        """Stop accepting connections, close idle ones, and give active requests `grace_s` seconds
+        to finish.
         """
         if self._listener is not None:
             self._listener.close()

@@ -40,7 +40,10 @@ SIDECAR_PROCESSES: Final = 3
 
 
 def limits_with_sidecar(spec: ReplicaSpec) -> ResourceLimits:
-    """Return the limits for all of a replica's processes, with room for the sidecar if it has a volume."""
+    """Return the resource limits for all of a replica's processes together.
+
+    A replica with a volume gets extra memory and processes for the sidecar that captures its file changes.
+    """
     limits = spec.specification.limits
     if not spec.volume_dir:
         return limits

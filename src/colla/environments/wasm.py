@@ -56,7 +56,11 @@ class WasmDriver:
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         """Create the driver. Raises `EnvironmentCallError` on systems other than Linux."""
         if sys.platform != "linux":
-            raise make_error("not_supported", "The wasm environment is supported only on Linux.")
+            raise make_error(
+                "not_supported",
+                "The wasm environment is supported only on Linux.",
+                "Run the service on a Linux node.",
+            )
         self._processes = ProcessDriver(instance, directory, "none")
         self._cache = ModuleCache(make_private_directory(directory.path / "compiled"))
         inner = self._processes.info.limits_enforced
@@ -180,7 +184,11 @@ def find_module(directory: Path, command: tuple[str, ...]) -> Path:
 def read_module(path: Path) -> bytes:
     """Return a module's bytes. Raises `EnvironmentCallError` if it is too large or not a core module."""
     if path.stat().st_size > MODULE_BYTES_MAX:
-        raise make_error("module_too_large", f"{path.name} is larger than {MODULE_BYTES_MAX >> 20} MiB.")
+        raise make_error(
+            "module_too_large",
+            f"{path.name} is larger than {MODULE_BYTES_MAX >> 20} MiB.",
+            "Make it smaller, for example with a release build without debug information.",
+        )
     data = path.read_bytes()
     if data[:4] != _MAGIC:
         raise make_error(
@@ -252,5 +260,9 @@ async def _compile(module: Path, target: Path) -> None:
         fresh.unlink(missing_ok=True)
         lines = stderr.decode(errors="replace").strip().splitlines()
         reason = lines[-1][:300] if lines else f"the compiler exited with code {process.returncode}"
-        raise make_error("module_not_compiled", f"{module.name} cannot be compiled: {reason}")
+        raise make_error(
+            "module_not_compiled",
+            f"{module.name} cannot be compiled: {reason}",
+            "Build it as a WASI preview 1 program, and deploy it again.",
+        )
     fresh.replace(target)

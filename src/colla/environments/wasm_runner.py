@@ -58,7 +58,14 @@ WASI: Final = "wasi_snapshot_preview1"
 
 
 class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration that the wasm driver passes to the runner, as Base64 JSON in a variable."""
+    """The configuration that the wasm driver passes to the runner, as Base64 JSON in a variable.
+
+    Attributes:
+        module: The path of the compiled module.
+        memory_bytes: The memory limit for all instances of the replica together.
+        processes: The number of worker processes.
+        request_s: The time limit for one request, in seconds.
+    """
 
     module: str
     """The path of the compiled module."""

@@ -24,9 +24,7 @@ TEXT_CHARS_MAX: Final = 1000
 
 
 class WorkloadReportRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A message from a workload, which becomes a node event (`report`) or a line in the node's log
-    (`log`).
-    """
+    """A text that a replica sends to its node, to be shown as a node event or written to the node's log."""
 
     text: str
 
@@ -48,7 +46,10 @@ class ServiceReplica(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ServiceLocation(ProtocolStruct, frozen=True, kw_only=True):
-    """Where a service currently runs. Only services that list it in `uses` can connect to it."""
+    """The running replicas of a service, and whether its owner has activated it.
+
+    Another service can connect to it only by listing it under `uses` in its own colla.toml.
+    """
 
     service: str
     active: bool
@@ -56,7 +57,12 @@ class ServiceLocation(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class WorkloadKeyInfo(ProtocolStruct, frozen=True, kw_only=True):
-    """One key in the service's namespace, and the object that it points to."""
+    """One entry in a service's key-value store.
+
+    Attributes:
+        object: The ID of the stored object that holds the value.
+        written_at: When the key was last written, in seconds since the Unix epoch.
+    """
 
     key: str
     object: str

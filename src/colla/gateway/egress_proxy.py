@@ -66,6 +66,9 @@ async def serve_egress(
 ) -> None:
     """Serve one proxy connection from a replica until it ends.
 
+    The egress proxy is the HTTP proxy through which sandboxed replicas reach the Internet. It connects
+    only to public addresses.
+
     Args:
         public_addresses: The public IP addresses or host names of this machine, which replicas must not
             reach.

@@ -69,6 +69,11 @@ class UpstreamResponseHead:
     """The parsed status line and headers of a replica's response.
 
     `headers` holds those to forward, in order.
+
+    Attributes:
+        framing: How the end of the body is determined.
+        length: The Content-Length in bytes, or None.
+        reusable: Whether the connection may carry another request.
     """
 
     __slots__ = (

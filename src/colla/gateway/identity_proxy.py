@@ -153,6 +153,9 @@ class _ResponsePhase(Enum):
 class IdentityProxyStream:
     """A `ByteStream` to a replica that forwards only valid HTTP requests approved by `request_filter`.
 
+    An identity proxy sets the request headers that tell a replica who the caller is, so that clients
+    cannot forge them.
+
     Args:
         upstream: The stream to the replica.
         connect: Opens a new connection to the replica. It is None if `upstream` leads to another identity

@@ -73,17 +73,20 @@ class AnonymousCaller(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class MemberCaller(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The caller is the member who owns the node that opens the tunnel."""
+    """Identifies a request's sender as the group member who owns the node that forwards the request."""
 
 
 class TokenCaller(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A caller without a node, who authenticates with `proof` of an access token."""
+    """Identifies a request's sender as the holder of an access token, such as a phone without a node.
+
+    `proof` is the credential that the replica's node verifies in place of the token's password.
+    """
 
     proof: Annotated[bytes, Meta(min_length=1, max_length=TOKEN_PROOF_BYTES_MAX)]
 
 
 class ServiceCaller(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The caller is a replica of `service` that runs on the node that opens the tunnel."""
+    """Identifies a request's sender as a replica of `service` on the node that forwards the request."""
 
     service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
 
@@ -98,7 +101,11 @@ MEMBER_CALLER = MemberCaller()
 
 
 class UpstreamLocation(msgspec.Struct, frozen=True):
-    """The last known location of one replica."""
+    """The last known location of one replica.
+
+    `rtt_s` is the estimated round-trip time to the replica's node in seconds, or 0 if the replica is
+    local.
+    """
 
     replica: ReplicaId
     node: NodeId
@@ -108,7 +115,18 @@ class UpstreamLocation(msgspec.Struct, frozen=True):
 
 
 class ResolvedService(msgspec.Struct, frozen=True):
-    """The routing information of a service, with the locations of its running replicas in no fixed order."""
+    """The routing information of a service, with the locations of its running replicas in no fixed order.
+
+    Attributes:
+        active: False if the owner has deactivated the service.
+        public: Whether anonymous callers may use the service.
+        notice: Why no replica runs, or "" if one does or the reason is unknown.
+        raw_tcp: Whether the service speaks a TCP protocol other than HTTP.
+        sticky: Whether each client should keep using the same replica.
+        stateful: Whether the service has a volume.
+        base_url: The URL at which the service's program believes it is served, if any.
+        port: The index in `ports` of the requested container port, or None for the main port.
+    """
 
     service: ServiceId
     name: str
@@ -140,7 +158,13 @@ class ResolvedService(msgspec.Struct, frozen=True):
 
 
 class ListedService(msgspec.Struct, frozen=True):
-    """A summary of one service, for the gateway's list of services."""
+    """A summary of one service, for the gateway's list of services.
+
+    Attributes:
+        host_name: The part of the service's host name before `.localhost`.
+        running: The number of running replicas.
+        public: Whether anonymous callers may use the service.
+    """
 
     name: str
     host_name: str
@@ -157,7 +181,10 @@ class Resolver(Protocol):
     """Service discovery for the gateway: maps names to services and their replica locations."""
 
     def locate(self, host_name: str) -> ResolvedService | None:
-        """Return the service called `SERVICE`, `SERVICE.GROUP` or `name--member` from the cache, or None."""
+        """Return the service called `SERVICE`, `SERVICE.GROUP` or `name--member` from the cache, or None.
+
+        `name--member` selects one member's service if several members use the same service name.
+        """
         ...
 
     def locate_domain(self, domain: str) -> ResolvedService | None:
@@ -179,7 +206,9 @@ class Resolver(Protocol):
         ...
 
     def list_services(self) -> Sequence[ListedService]:
-        """Return all services of the group. Only the private listener may reveal them."""
+        """Return all services of the group. Only the gateway's loopback listener may reveal them
+        to clients.
+        """
         ...
 
 

@@ -115,7 +115,13 @@ _FORWARDED = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 class TokenHolder(msgspec.Struct, frozen=True):
-    """The holder of a valid access token. If `services` is empty, the token grants access to all services."""
+    """The holder of a valid access token. If `services` is empty, the token grants access to all services.
+
+    Attributes:
+        name: The token's name.
+        group: The name of the group that issued the token.
+        expires_s: When the token expires, in seconds since the Unix epoch.
+    """
 
     name: str
     group: str
@@ -144,7 +150,7 @@ class AccessTokenLookup(Protocol):
 
 
 class LanGateway(Gateway):
-    """A gateway with one contributed listener that accepts access tokens from devices on the LAN.
+    """A gateway that lets devices on the LAN, such as phones, use services with an access token.
 
     Call `open` once, and then `reconcile` every few seconds, never concurrently.
     """
@@ -180,8 +186,9 @@ class LanGateway(Gateway):
         await self.reconcile(lan_ips)
 
     async def reconcile(self, lan_ips: Sequence[str]) -> None:
-        """Open and close ports to match the current tokens and `lan_ips`, and abort requests with invalid
-        tokens.
+        """Open and close ports to match the valid access tokens and this machine's addresses, `lan_ips`.
+
+        Requests in progress whose token is no longer valid are aborted.
 
         Raises:
             CollaError: A port could not be opened. All other changes have been applied.

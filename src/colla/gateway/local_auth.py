@@ -138,7 +138,11 @@ def _format_proc_endpoints(end: tuple[str, int], other: tuple[str, int]) -> tupl
 
 
 class LocalAuthenticator:
-    """Authenticates the node's member on a loopback listener. Sessions last until the node stops."""
+    """Checks that a request to a loopback port comes from the group member who owns this node.
+
+    The sender must run as the node's operating system user, or have a session cookie from a single-use
+    login code. Sessions last until the node stops.
+    """
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
@@ -146,9 +150,7 @@ class LocalAuthenticator:
         self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
 
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
-        """Return whether the request comes from the member's user account or has a valid session for
-        `host`.
-        """
+        """Return whether the sender runs as the node's user or has a valid session cookie for `host`."""
         user = self._get_peer_uid(request)
         if self.runs_as_member(request):
             return True
@@ -158,9 +160,7 @@ class LocalAuthenticator:
         )
 
     def runs_as_member(self, request: web.BaseRequest) -> bool:
-        """Return whether the sender runs as the same operating system user as the node, and so needs no
-        session.
-        """
+        """Return whether the sender runs as the node's operating system user, and so needs no login."""
         user = self._get_peer_uid(request)
         return user is not None and user == os.geteuid()
 

@@ -210,8 +210,7 @@ class UdpPortForward(PortForward):
 
 
 def find_port(located: ResolvedService, selector: str) -> ContainerPort:
-    """Return the service's port that `selector` names, either as `[CONTAINER:]PORT[/udp]` or as a container
-    name.
+    """Return the service's port that `selector` names: `[CONTAINER:]PORT[/udp]` or a container's name.
 
     Raises:
         CollaError: `port_unknown` if no port matches, or more than one does.
@@ -317,7 +316,7 @@ class PortForwardManager:
             raise CollaError(
                 "too_many_forwards",
                 f"The limit of {FORWARDS_MAX} open port forwards has been reached.",
-                "Close one of them first.",
+                "Close one of them first, by stopping the `colla port-forward` that opened it.",
             )
         located = self.resolver.locate(host_name) or await self.resolver.locate_fresh(
             host_name, CONNECT_TIMEOUT_S

@@ -85,7 +85,7 @@ _LOOPBACK = frozenset(("localhost", "127.0.0.1", "[::1]"))
 
 
 class FrontPageHost(msgspec.Struct, frozen=True):
-    """A Host header that names this machine itself, not a service."""
+    """A Host header that names this machine, not a service, and so selects the gateway's front page."""
 
 
 class ServiceHost(msgspec.Struct, frozen=True):
@@ -131,6 +131,9 @@ def classify_host(
     hosts: list[str], *, public_only: bool = False, suffixes: tuple[str, ...] = LOCAL_SUFFIXES
 ) -> HostRoute:
     """Return how to route a request, given the values of its Host headers.
+
+    A contributed listener is one that the node's owner has opened to other machines. The private listener
+    accepts only connections from this machine.
 
     Args:
         public_only: False for the private listener, which accepts only loopback names and names under
@@ -179,7 +182,14 @@ color:var(--soft)}
 
 
 class GatewayErrorPage(msgspec.Struct, frozen=True):
-    """An error that the gateway returns in place of a service's response. `code` is a stable identifier."""
+    """An error that the gateway returns in place of a service's response. `code` is a stable identifier.
+
+    Attributes:
+        status: The HTTP status code.
+        hint: What the user can do, or "".
+        details: Why each attempt to reach a replica failed.
+        retry_after_s: The seconds after which the client should try again, or None.
+    """
 
     status: int
     code: str
@@ -191,7 +201,7 @@ class GatewayErrorPage(msgspec.Struct, frozen=True):
 
 
 def render_public_front_page() -> str:
-    """Return the HTML front page of a contributed listener, which reveals nothing about the group."""
+    """Return the HTML front page that other machines see, which reveals nothing about the group."""
     return render_page(
         "Gateway",
         "<h1>colla gateway</h1><p>This node serves a group's public services. Open a service by its "
@@ -688,7 +698,7 @@ async def relay_response(
 ) -> web.StreamResponse:
     """Send the replica's response to the client, with the `extra` headers added.
 
-    If the response is cut short, the client's connection is closed. If the replica caused that,
+    If the response ends early, the client's connection is closed. If the replica caused that,
     `attempt.failure` holds the error.
     """
     head = attempt.head
@@ -861,7 +871,14 @@ The string is the request target.
 
 
 class ListenerConfig(msgspec.Struct, frozen=True):
-    """The address of one gateway listener, and which requests it accepts."""
+    """The address of one gateway listener, and which requests it accepts.
+
+    Attributes:
+        public_only: True for a listener that is open to other machines and serves only public services.
+            False for the loopback listener of the node's owner.
+        suffixes: The domains under which service names are resolved, such as `localhost`.
+        proxies: The addresses of trusted proxies, whose `X-Forwarded-*` headers are accepted.
+    """
 
     address: str = LOOPBACK
     port: int = GATEWAY_PORT
@@ -874,7 +891,13 @@ class ListenerConfig(msgspec.Struct, frozen=True):
 
 
 class GatewayStats(msgspec.Struct):
-    """The request counters of a gateway since it started."""
+    """The request counters of a gateway since it started.
+
+    Attributes:
+        delivered: The requests that a replica responded to.
+        interrupted: The streamed responses that the replica ended early.
+        undelivered: The requests that no replica responded to.
+    """
 
     requests: int = 0
     delivered: int = 0
@@ -975,7 +998,11 @@ class Gateway:
         _log.info("request to a service failed: %s%s", what.removesuffix(": "), more)
 
     async def links_to_base_url(self, host_name: str) -> bool:
-        """Return whether the service's front page, fetched as the member, contains its absolute base URL."""
+        """Fetch the service's `/` page as the node's owner, and return whether it contains the base URL.
+
+        The base URL is the absolute URL at which the service's program believes it is served. The result
+        is also False if the service has no base URL or the page cannot be fetched.
+        """
         located = self._resolver.locate(host_name)
         if located is None or not located.base_url or not located.locations:
             return False

@@ -222,6 +222,9 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first message on a tunnel, which names the target replica and the caller.
 
     `caller` is only a claim. The link authenticates the node that opened the tunnel and nothing more.
+
+    A tunnel is a byte stream from a gateway to a replica, carried over the encrypted link between their
+    nodes. `port` is an index into the service's container ports, or None for its main port.
     """
 
     service: ServiceId

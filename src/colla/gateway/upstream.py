@@ -114,9 +114,7 @@ class ReplicaBalancer:
     def rank_for_session(
         self, located: ResolvedService, session: Hashable, now: float
     ) -> list[UpstreamLocation]:
-        """Return the service's replicas as `rank` orders them, but with the session's pinned replica
-        first.
-        """
+        """Return the replicas in the order to try them, starting with the one that `session` is pinned to."""
         own = self._sticky_replicas.get((located.service, session))
         return sorted(self.rank(located.locations, now), key=lambda one: one.replica != own)
 
@@ -128,9 +126,7 @@ class ReplicaBalancer:
             self._sticky_replicas.popitem(last=False)
 
     def rank(self, locations: Sequence[UpstreamLocation], now: float) -> list[UpstreamLocation]:
-        """Return the replicas in the order to try them: healthy before failed, then nearest, then
-        least busy.
-        """
+        """Return the replicas in the order to try: healthy before failed, then nearest, then least busy."""
         if len(locations) < 2:
             return list(locations)
         failed = self._penalties
@@ -154,7 +150,11 @@ class ReplicaBalancer:
         return good
 
     def record_request(self, replica: ReplicaId, now: float) -> None:
-        """Count a request as active on `replica`. Pair every call with a call of `record_release`."""
+        """Count a request as active on `replica`. Pair every call with a call of `record_release`.
+
+        If the replica's failure penalty has expired, this request becomes its probe, and other requests
+        continue to avoid the replica for `PROBE_WINDOW_S` seconds.
+        """
         self._active_requests[replica] = self._active_requests.get(replica, 0) + 1
         failure = self._penalties.get(replica)
         if failure is not None and failure.until <= now:
@@ -185,7 +185,11 @@ class ReplicaBalancer:
         self._penalties.move_to_end(replica)
 
     def record_response(self, service: ServiceId, replica: ReplicaId, duration_s: float, now: float) -> None:
-        """Record a complete response that took `duration_s`, and update the hedging delay and budget."""
+        """Record a complete response that took `duration_s`, and update the hedging delay and budget.
+
+        Hedging sends a slow request to a second replica as well. The delay before that follows the
+        service's 95th percentile latency, and each response earns a fraction of one hedged attempt.
+        """
         self.record_alive(replica, now)
         self._hedge_budget = min(self._hedge_budget + HEDGES_PER_RESPONSE, HEDGE_BUDGET_MAX)
         latency = self._latencies.get(service)
@@ -213,16 +217,16 @@ class ReplicaBalancer:
         return self._last_alive_at.get(replica, float("-inf")) > moment
 
     def can_hedge(self) -> bool:
-        """Return whether the hedging budget allows one more hedged attempt."""
+        """Return whether the budget allows one more hedged attempt (a duplicate sent to a second replica)."""
         return self._hedge_budget >= 1.0
 
     def record_hedge(self) -> None:
-        """Charge one hedged attempt to the hedging budget."""
+        """Charge one hedged attempt (a duplicate request to a second replica) to the hedging budget."""
         self._hedge_budget -= 1.0
 
     def get_hedge_delay_s(self, service: ServiceId) -> float:
-        """Return the seconds to wait for a replica of `service` before sending a hedged request to
-        another.
+        """Return the seconds to wait for a replica of `service` before also sending the request
+        to another.
         """
         latency = self._latencies.get(service)
         return latency.hedge_s if latency is not None else HEDGE_MIN_S
@@ -399,6 +403,13 @@ class UpstreamRequest:
     """An HTTP request, ready to send to replicas.
 
     A small body is in `body`, and `upload` streams a large one.
+
+    Attributes:
+        name: The host name used to look up the service's replicas again.
+        replayable: Whether the request may be sent to more than one replica.
+        upgrade: Whether the request is a WebSocket upgrade.
+        caller: The identity on whose behalf the request is sent.
+        rewriter: Translates between the client's URLs and those that the program expects, if they differ.
     """
 
     __slots__ = (
@@ -738,7 +749,14 @@ UpstreamErrorKind = Literal["no_replica", "all_failed", "timed_out", "interrupte
 
 
 class UpstreamTimeouts(msgspec.Struct, frozen=True):
-    """The timeouts for sending a request to a service, in seconds."""
+    """The timeouts for sending a request to a service, in seconds.
+
+    Attributes:
+        total_s: How long a static site may take to accept the request, including all retries.
+        response_s: How long a replica that accepted the request may go without progress.
+        failover_s: How long any other service may take to accept it. Another node may have to start a
+            replica.
+    """
 
     total_s: float = 2.0
     """The time within which a replica of a static site must accept the request, including all retries."""

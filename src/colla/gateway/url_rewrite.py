@@ -50,7 +50,7 @@ class UrlRewriter:
         self._pending = b""
 
     def rewrite_request_headers(self, headers: Headers) -> Headers:
-        """Return the request headers as if the client had requested the base URL."""
+        """Return the request headers as if the client had used the URL that the program expects."""
         scheme, _, host = self._base_url.partition("://")
         overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
         browses = any(name.lower() == "accept" and "text/html" in value for name, value in headers)

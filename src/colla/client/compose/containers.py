@@ -96,6 +96,9 @@ class ImageSource(msgspec.Struct, frozen=True):
     """Where a container's image comes from: it is pulled by `name`, or built from the directory `context`.
 
     Attributes:
+        args: The build arguments, as (name, value).
+        target: The build stage to produce, or "" for the last.
+        repository: For a remote build context, the Git repository as `URL#REVISION:DIRECTORY`.
         dockerfile: The Dockerfile's path, or its text if it is inline.
     """
 
@@ -112,10 +115,11 @@ class ImageSource(msgspec.Struct, frozen=True):
 def read_environment(
     compose_context: ComposeContext, variables: ComposeVariables, name: str, service: YamlMapping
 ) -> YamlMapping:
-    """Return a Compose service's environment variables, including `env_file` entries and values for bare
-    names.
+    """Return a Compose service's environment variables, including those from its `env_file`.
 
     Coolify's address variables, such as `SERVICE_URL_APP`, stay unresolved because they declare ports.
+
+    A name without a value gets the value of the project's variable of that name.
     """
     found: YamlMapping = {}
     for entry in service.get("env_file", ()):

@@ -33,6 +33,14 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     """Everything besides the files that affects a Compose deployment.
 
     `options.env` sets the file's variables.
+
+    Attributes:
+        secret_names: The names in `options.env` that are always treated as secrets.
+        previous: The deployed specification, if the service already exists.
+        stored_secrets: The deployed service's secrets. A value is None if this node cannot decrypt it.
+        confined_to: For an untrusted file, the only directory that may be read.
+        from_catalog: Whether the file is an app catalog's template, in Coolify's dialect.
+        port: The app's port according to the catalog, or 0.
     """
 
     options: DeployOptions = DEFAULT_OPTIONS
@@ -61,9 +69,7 @@ class ComposeValueError(Exception):
 
 
 class ComposeContext:
-    """The state shared while reading one Compose project: its inputs, and the errors and notes found
-    so far.
-    """
+    """The inputs of one Compose project that is being read, and the errors and notes found so far."""
 
     def __init__(self, path: Path, inputs: ComposeInputs) -> None:
         self.path = path
@@ -77,8 +83,8 @@ class ComposeContext:
 
     @contextmanager
     def collect_errors(self, place: str) -> Iterator[None]:
-        """Record a `ComposeValueError` raised in the block as an error at the key `place`, and continue after
-        it.
+        """Catch a `ComposeValueError` from the block, and record it as an error at the Compose
+        key `place`.
         """
         try:
             yield

@@ -230,6 +230,9 @@ class ComposePorts:
         In files that also use `SERVICE_URL`, `SERVICE_FQDN` means a bare host. In other files it can mean
         either, and the surrounding text decides.
 
+        The placeholders stand for the `SERVICE_URL_*` and `SERVICE_FQDN_*` variables of Coolify's app
+        templates.
+
         Args:
             key: The name of the variable whose value this is.
         """
@@ -257,7 +260,7 @@ class ComposePorts:
         return ADDRESS_PLACEHOLDER.sub(get_url, raw)
 
     def substitute_all_urls(self, value: Any, key: str = "") -> Any:
-        """Apply `substitute_urls` to every string in a nested structure."""
+        """Replace the placeholders for the app's URLs and host names in every string of a YAML value."""
         if isinstance(value, dict):
             return {name: self.substitute_all_urls(each, name) for name, each in value.items()}
         if isinstance(value, list):

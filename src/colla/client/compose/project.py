@@ -90,6 +90,11 @@ class ComposeProject(msgspec.Struct, frozen=True):
     `plan` still lacks its directory and the metadata from the images. `stage_project` adds both.
 
     Attributes:
+        images: Where each image comes from, by its path in the upload.
+        files: The mounted files (a local path or the content), by their path in the upload.
+        secret_files: Local files that become secrets, and are therefore not uploaded as files.
+        secrets: The secrets whose values the group does not have yet.
+        containers_by_rank: The container names, starting with those most likely to be user-facing.
         generated: The names of the secrets whose values were generated.
         variables: The variables that the user can or must set.
         volumes: Descriptions of the persistent volumes.

@@ -102,8 +102,9 @@ class ComposeVariables:
         self.referenced: set[str] = set()
 
     def scan_services(self, services: Mapping[str, YamlMapping]) -> None:
-        """Collect defaults, internal passwords and the dialect from all services, before any
-        interpolation.
+        """Collect variable defaults and passwords from all services, before any interpolation.
+
+        This also detects whether the file uses the variables of Coolify's app templates.
         """
         users: dict[str, set[str]] = {}
         defaults: dict[str, str] = {}
@@ -239,7 +240,11 @@ class ComposeVariables:
             )
 
     def resolve(self, name: str) -> str | None:
-        """Return the value or placeholder to substitute for a variable, or None if it is unset."""
+        """Return the value or placeholder to substitute for a variable, or None if it is unset.
+
+        A placeholder stands for a secret or for one of the app's addresses, and is replaced later.
+        Resolving an unset password variable may generate a random secret for it.
+        """
         self.referenced.add(name)
         found = self.store_secret(name, self.dotenv.get(name))
         if found:
@@ -284,7 +289,8 @@ class ComposeVariables:
         return secret_placeholder(key)
 
     def store_explicit(self, name: str, value: str | None) -> str | None:
-        """Register an explicitly given value as a secret and return its placeholder.
+        """Register a value that the user specified as a secret, and return the placeholder that stands for
+        it.
 
         None reuses the stored value.
         """
@@ -326,8 +332,9 @@ class ComposeVariables:
         return SECRET_PLACEHOLDER.sub(resolve, raw_text)
 
     def reveal_multiword_values(self, line: str) -> str:
-        """Inline the harmless values that contain spaces, so that the command line splits into the right
-        words.
+        """Replace the secret placeholders whose values contain spaces and do not look like passwords.
+
+        The command `line` can then be split into the same words as Compose would produce.
         """
 
         def words(mark: re.Match[str]) -> str:

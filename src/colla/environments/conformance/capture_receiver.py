@@ -65,7 +65,7 @@ class InMemoryCaptureReceiver:
         self._socket.close()
 
     def flush(self) -> str:
-        """Send a flush barrier, receive everything written so far, and return the sidecar's error or ""."""
+        """Ask the sidecar for all writes so far, receive them, and return its error message or ""."""
         self._barrier_count += 1
         self._socket.sendall(protocol.encode(protocol.FlushBarrier(self._barrier_count)))
         answer = self.receive_until(protocol.FlushBarrierAck)

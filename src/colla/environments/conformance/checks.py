@@ -68,6 +68,8 @@ class ConformanceCheck(msgspec.Struct, frozen=True):
     """One rule of the environment protocol and the function that verifies it.
 
     An `isolated` check terminates the environment server and therefore runs against its own.
+
+    The check is skipped unless the environment declares `capability`. If that is "", it always runs.
     """
 
     name: str

@@ -108,7 +108,11 @@ OPEN_FILES: Final = 262_144
 
 
 class ContainerReplica:
-    """A running replica of the container environment: its containers and their pod runner process."""
+    """A running replica of the container environment: its containers and their pod runner process.
+
+    The pod is the set of a replica's containers. The pod runner is the process that starts and supervises
+    them.
+    """
 
     def __init__(
         self,
@@ -165,8 +169,10 @@ class ContainerReplica:
         await self._inner.signal(signal)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Stop the pod. The grace period applies to the containers; the runner stays to send the
-        final batch.
+        """Stop the replica's containers, killing them after `grace_s` seconds, and remove them.
+
+        The process that supervises them gets more time, so that it can send the volume's last changes to
+        the node.
         """
         more_s = RUNNER_EXIT_TIMEOUT_S + (LAST_BATCH_S_MAX if self._spec.volume_dir else 0.0)
         stopping = asyncio.create_task(self._inner.stop(signal, grace_s + more_s))
@@ -212,8 +218,9 @@ class ContainerReplica:
         return container_name(self._spec.replica, program or get_default_container(self._spec))
 
     async def get_health_error(self) -> str:
-        """Return why the pod is unhealthy, or "". A service-level check command is run in the
-        container now.
+        """Return why the replica's containers are unhealthy, or "" if they are healthy.
+
+        If the service has a health check command, this runs it in the container.
         """
         check = self._spec.specification.healthcheck
         if not check.command:
@@ -263,6 +270,9 @@ def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
 def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
     """Return the replica's routes to other services and to the egress proxy.
 
+    A route is a loopback port inside the containers whose connections the node forwards. The egress proxy
+    is the HTTP proxy that leads to the Internet.
+
     Returns:
         For each route, the line that opens a connection to the node, and the environment variables that
         announce the route, with `{}` in place of its port.
@@ -288,7 +298,11 @@ class ContainerDriver:
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         """Find the container engine. Raises `EnvironmentCallError` if there is none."""
         if sys.platform != "linux":
-            raise make_error("not_supported", "The container environment is supported only on Linux.")
+            raise make_error(
+                "not_supported",
+                "The container environment is supported only on Linux.",
+                "Run the service on a Linux node.",
+            )
         self._processes = ProcessDriver(instance, directory, "none", OPEN_FILES)
         self._directory = directory
         self._engine = find_engine(directory)

@@ -73,7 +73,13 @@ def container_name(replica: str, program: str) -> str:
 
 
 class EngineCapabilities(msgspec.Struct, frozen=True):
-    """The features that this node's container engine supports."""
+    """The features that this node's container engine supports.
+
+    Attributes:
+        has_init: Whether the engine can run an init process in a container (`--init`).
+        limits: The resource limits that the engine can enforce.
+        seccomp_profile: The path of Podman's seccomp profile, or "" for Docker.
+    """
 
     is_podman: bool
     has_init: bool
@@ -93,8 +99,7 @@ class ContainerEngine:
         self.url = url
 
     def call(self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None) -> Any:
-        """Send an API request with a JSON or tar body, and return the decoded JSON response, or else its
-        text.
+        """Send an API request with a JSON or tar body, and return the response as decoded JSON or as text.
 
         Raises:
             EnvironmentCallError: `engine_lacks` for status 404, `engine_refused` for other error statuses, or
@@ -112,7 +117,10 @@ class ContainerEngine:
                 data = response.read()
         except (OSError, http.client.HTTPException) as error:
             raise make_error(
-                "engine_failed", f"The container engine failed: {error}.", retryable=True
+                "engine_failed",
+                f"The container engine failed: {error}.",
+                "Check that Podman or Docker is running on this node.",
+                retryable=True,
             ) from error
         if response.status >= 400:
             code = "engine_lacks" if response.status == 404 else "engine_refused"
@@ -275,6 +283,7 @@ def _start_podman_service(runtime: RuntimeDirectory) -> str:
     raise make_error(
         "no_engine",
         f"Podman's API service did not start: {reported[-1] if reported else 'it printed no error'}.",
+        "Run `podman info` as the node's user to see what is wrong.",
     )
 
 
@@ -319,7 +328,11 @@ _MISSING = re.compile(r"executable file not found|no such file or directory", re
 
 
 class ExecState(NamedTuple):
-    """The state of a command in a container, as the engine reports it."""
+    """The state of a command in a container, as the engine reports it.
+
+    `code` is its exit code, or None if the engine reports none. `pid` is 0 if the engine reports no
+    process.
+    """
 
     running: bool
     code: int | None
@@ -425,7 +438,10 @@ async def open_stream(
                 raise make_error("engine_refused", _parse_error_message(await reader.read(ERROR_BYTES_MAX)))
         except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             raise make_error(
-                "engine_failed", f"The container engine failed: {error}.", retryable=True
+                "engine_failed",
+                f"The container engine failed: {error}.",
+                "Check that Podman or Docker is running on this node.",
+                retryable=True,
             ) from None
         cleanup.pop_all()
     return reader, writer

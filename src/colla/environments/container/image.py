@@ -87,7 +87,13 @@ class _ImageConfig(msgspec.Struct, frozen=True):
 
 
 class ContainerImage(msgspec.Struct, frozen=True):
-    """A container image stored in a directory. `id` is the hash of its configuration, as engines name it."""
+    """A container image stored in a directory. `id` is the hash of its configuration, as engines name it.
+
+    Attributes:
+        files: The relative paths of the configuration and then the layers, lowest first.
+        ports: The ports that the image exposes.
+        volumes: The image's `VOLUME` paths.
+    """
 
     directory: Path
     id: str
@@ -143,7 +149,11 @@ class ContainerImage(msgspec.Struct, frozen=True):
             while block := content.read(READ_BYTES):
                 hasher.update(block)
         if hasher.hexdigest() != name.rpartition("/")[2]:
-            raise make_error("image_corrupt", f"The image is corrupt: {name} does not match its digest.")
+            raise make_error(
+                "image_corrupt",
+                f"The image is corrupt: {name} does not match its digest.",
+                "Save the image and deploy it again.",
+            )
 
 
 def read_image(directory: Path) -> ContainerImage:
@@ -166,6 +176,7 @@ def read_image(directory: Path) -> ContainerImage:
         raise make_error(
             "image_malformed",
             f"The directory must contain exactly one image with at most {LAYERS_MAX} layers.",
+            "Save a single image, with fewer layers if necessary, and deploy it again.",
         )
     files = (entries[0].config, *entries[0].layers)
     for name in files:
@@ -179,10 +190,16 @@ def read_image(directory: Path) -> ContainerImage:
     try:
         config = msgspec.json.decode(data, type=_ImageConfig)
     except msgspec.DecodeError as error:
-        raise make_error("image_malformed", f"The image's configuration cannot be read: {error}.") from None
+        raise make_error(
+            "image_malformed",
+            f"The image's configuration cannot be read: {error}.",
+            "Save the image and deploy it again.",
+        ) from None
     if config.os not in ("", "linux"):
         raise make_error(
-            "image_not_linux", f"The image is for {config.os}, and only Linux images can be run."
+            "image_not_linux",
+            f"The image is for {config.os}, and only Linux images can be run.",
+            "Build the image for Linux.",
         )
     settings = config.config or _ImageSettings()
     _check_settings(settings)
@@ -205,13 +222,16 @@ def _check_settings(settings: _ImageSettings) -> None:
     # runc before 1.1.12 allowed an escape through the working directory /proc/self/fd/N (CVE-2024-21626).
     if is_kernel_path(settings.working_dir):
         raise make_error(
-            "image_malformed", f"The image's working directory {settings.working_dir[:100]!r} is not allowed."
+            "image_malformed",
+            f"The image's working directory {settings.working_dir[:100]!r} is not allowed.",
+            "Set `WORKDIR` to a directory such as /app, and build the image again.",
         )
     volumes = settings.volumes or {}
     if len(volumes) > VOLUMES_MAX or not all(_VOLUME.fullmatch(path) for path in volumes):
         raise make_error(
             "image_malformed",
             f"The image may declare at most {VOLUMES_MAX} volumes, each with a plain absolute path.",
+            "Change its `VOLUME` instructions, and build it again.",
         )
 
 

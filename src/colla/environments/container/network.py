@@ -279,9 +279,7 @@ class PodConnectionLimiter:
         return accepted
 
     def proxy_to(self, socket_path: str, preamble: str = "") -> ConnectionHandler:
-        """Return a handler that relays connections to a Unix socket of the agent, sending `preamble`
-        first.
-        """
+        """Return a handler that relays connections to a Unix socket of the node, sending `preamble` first."""
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             upstream = await asyncio.open_unix_connection(socket_path, limit=BLOCK_BYTES)

@@ -66,7 +66,17 @@ CONFIG_VARIABLE: Final = "COLLA_RUNNER"
 
 
 class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration that the container driver passes to the pod runner."""
+    """The configuration of a pod runner, the process that supervises the containers of one replica.
+
+    Attributes:
+        engine: The URL of the container engine's socket.
+        engine_variables: The environment variables for the `podman` command.
+        endpoint: The path of the Unix socket on which the replica accepts connections.
+        node_variables: The variables that tell each container how to reach the node and other services.
+        written_bytes_max: The base limit on the data that the containers write to disk.
+        outbound_preambles: For each destination that the pod may connect to, the line that opens a
+            connection through the node.
+    """
 
     spec: ReplicaSpec
     engine: str
@@ -83,7 +93,14 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PodReport(msgspec.Struct):
-    """The pod's status, which the runner writes to a file in the replica's directory for the driver."""
+    """The pod's status, which the runner writes to a file in the replica's directory for the driver.
+
+    Attributes:
+        materialized: Whether the volume's files have been written to disk.
+        problem: What the pod is waiting for or which container is unhealthy, or "" if all is well.
+        freezers: The cgroup freezer files that must be thawed if the runner is killed.
+        exit: Why the pod ended, or None while it runs.
+    """
 
     materialized: bool = msgspec.field(name="laid", default=False)
     ready: bool = False
@@ -195,7 +212,10 @@ def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> Containe
 
 
 def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
-    """Return the container paths that a single image persists besides the volumes that it declares."""
+    """Return the container paths that a single image persists besides the volumes that it declares.
+
+    The result is empty if the service has no volume.
+    """
     volume = spec.specification.volume
     return (
         [f"/{to_volume_path(directory)}" for directory in volume.paths if directory != VOLUMES]

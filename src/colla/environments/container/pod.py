@@ -227,12 +227,14 @@ class PodContainer:
         return bool(others) and not shares_network and not plan.has_volume_subpath(self.program)
 
     def is_condition_settled(self, condition: Condition) -> bool:
-        """Return whether the container has reached `condition` or has finished without reaching it."""
+        """Return whether the container has reached `condition` or has finished without reaching it.
+
+        `condition` is a Compose `depends_on` condition, such as being healthy.
+        """
         return condition in self.reached or self.finished
 
     def is_unchecked_database(self) -> bool:
-        """Return whether this looks like a database without a health check, so the pod should wait for its
-        port.
+        """Return whether this looks like a database without a health check, whose port the pod waits for.
 
         Until such a container listens, users would see errors. Workers, which never listen, are recognized by
         sharing their application's image.
@@ -248,9 +250,7 @@ class PodContainer:
         )
 
     def is_starting_up(self) -> bool:
-        """Return whether the container is still starting, so that failures of other containers are
-        excused.
-        """
+        """Return whether the container is still starting, which excuses failures of the other containers."""
         young = not self.first_started_s or time.monotonic() - self.first_started_s < STARTUP_WINDOW_S
         silent = bool(self.image.ports) and not (self.network and self.network.list_listening_ports(False))
         return young and not self.finished and (bool(self.problem) or silent)
@@ -283,9 +283,9 @@ class PodContainer:
         return self.describe_exit(bool(self.code and (out_of_memory or found.get("OOMKilled"))))
 
     def describe_exit(self, out_of_memory: bool = False) -> ReplicaExit:
-        """Describe the container's last exit.
+        """Return the reason, exit code and a message for users about the container's last exit.
 
-        In a pod of several, quote its last line, which is hard to find.
+        If the pod has several containers, the message quotes this one's last log line.
         """
         who, text = "It", ""
         if len(self.pod.containers) > 1:
@@ -347,9 +347,7 @@ class PodContainer:
         return [port.number] if port.number else [int(text)] if text.isdecimal() else exposed
 
     def resolve_port(self, port: ContainerPort) -> tuple[str, int] | None:
-        """Return the address and port inside the container that serve `port`, or None if nothing
-        listens yet.
-        """
+        """Return the address and port in the container that serve `port`, or None if nothing listens yet."""
         if port not in self.port_targets and self.network is not None and self.first_started_s:
             # A loopback-only listener may be a database that is initializing and has no password yet.
             found = self.network.list_listening_ports(port.protocol == "http" or not self.program.networks)

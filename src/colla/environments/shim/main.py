@@ -57,7 +57,10 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 class Shim:
-    """The shim's event loop, which owns the program's process and all inherited file descriptors."""
+    """The event loop of the shim, the parent process that supervises one replica's program.
+
+    It relays connections to the program, writes its log and status, and survives restarts of the node.
+    """
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.config = config
@@ -543,8 +546,8 @@ class ShimControlRequest:
         self.pid = os.fork()
         if not self.pid:
             output = move_fd_above_3(os.dup(self.connection.fileno()))
-            told = self.shim.config | {"command": command, "listen": "port"}
-            exec_program(told, self.shim.env, [output] * 3)
+            exec_config = self.shim.config | {"command": command, "listen": "port"}
+            exec_program(exec_config, self.shim.env, [output] * 3)
 
     def on_exit(self, status: int) -> None:
         """Kill what is left of the command's process group, and queue its exit code for sending."""
@@ -607,9 +610,11 @@ VOLUME_FILES_MAX = 1_000_000
 
 
 class ShimVolumeWorkload:
-    """Adapts the shim's program to the capture supervisor's `SupervisedWorkload` protocol.
+    """Lets the capture supervisor, which replicates a volume's changes, freeze and kill the shim's program.
 
-    The constructor starts the supervisor and blocks until the volume is materialized.
+    The constructor starts the supervisor and blocks until the volume's files are on disk.
+
+    If that fails, it records the error in the status file and exits the process with code 127.
     """
 
     def __init__(self, shim: Shim) -> None:
@@ -634,10 +639,10 @@ class ShimVolumeWorkload:
         """
         sidecar_config = self.shim.config["kept"]
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
-        has_capacity = DiskQuotaMonitor(
+        monitor = DiskQuotaMonitor(
             {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max}, VOLUME_FILES_MAX
         )
-        while not (found := has_capacity.step())[1]:
+        while not (found := monitor.step())[1]:
             time.sleep(found[0] or 0.0)
         self.abort(f"it wrote {found[1]} to its volume directories")
 
@@ -695,9 +700,7 @@ class SocketRelay:
             self.masks[sock] = mask
 
     def on_ready(self, sock: Any, mask: int) -> None:
-        """Move data for a socket that is ready, and close the relay on an error or once both sides
-        are done.
-        """
+        """Move data for a socket that is ready. Close the relay on an error or once both sides are done."""
         other = self.upstream if sock is self.client else self.client
         try:
             if self.connecting:
@@ -937,7 +940,11 @@ class DiskQuotaMonitor:
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
 
     def detect_unpersisted_writes(self, bytes_by_directory: dict[str, int]) -> None:
-        """Set `unpersisted_dir` from the size of the files in each directory."""
+        """Set `unpersisted_dir` to the directory in which the program seems to store data outside a volume.
+
+        Files in the home directory count unless they are caches, and /tmp counts once it has grown
+        repeatedly.
+        """
         homes, tmp_bytes = set(), 0
         for directory, size in bytes_by_directory.items():
             _, top, below, *_ = f"{directory.removeprefix(self.directories[0])}//".split("/", 3)

@@ -61,7 +61,11 @@ class PortFinder:
         self.due = time.monotonic() + PORT_SCAN_INTERVAL_S
 
     def find(self, processes: Callable[[], list[int]]) -> tuple[ListenAddress | None, bool]:
-        """Return the address where the program serves (or None), and whether it is the assigned address."""
+        """Return the address where the program serves (or None), and whether it is the assigned address.
+
+        The assigned address is the one that the program was asked to use. `processes` returns the
+        program's pids.
+        """
         self.has_new_response, auto = False, self.config["listen"] == "auto"
         send_request = auto and not self.config["raw"] and not self.config["checked"]
         for target in self.assigned:
