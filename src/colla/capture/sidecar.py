@@ -263,9 +263,7 @@ class CaptureScheduler:
         self._last_status: CaptureStatus | None = None
 
     def step(self) -> None:
-        """Send a batch of file changes or poll the SQLite databases, whichever is due, then wait
-        for events.
-        """
+        """Send a batch of file changes or poll SQLite databases, whichever is due, then wait."""
         capture, connection = self._capture, self._connection
         while connection.received:
             if not isinstance(barrier := connection.received.popleft(), FlushBarrier):

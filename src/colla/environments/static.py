@@ -352,9 +352,7 @@ class StaticReplica:
         return await asyncio.shield(self._ended)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Stop accepting connections, close idle ones, and give active requests `grace_s` seconds
-        to finish.
-        """
+        """Stop accepting, close idle connections, and give active requests `grace_s` seconds."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None

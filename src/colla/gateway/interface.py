@@ -206,9 +206,7 @@ class Resolver(Protocol):
         ...
 
     def list_services(self) -> Sequence[ListedService]:
-        """Return all services of the group. Only the gateway's loopback listener may reveal them
-        to clients.
-        """
+        """Return all services of the group. Only the gateway's loopback listener may show them."""
         ...
 
 

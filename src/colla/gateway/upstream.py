@@ -225,9 +225,7 @@ class ReplicaBalancer:
         self._hedge_budget -= 1.0
 
     def get_hedge_delay_s(self, service: ServiceId) -> float:
-        """Return the seconds to wait for a replica of `service` before also sending the request
-        to another.
-        """
+        """Return the seconds to wait for a replica before also sending the request to another."""
         latency = self._latencies.get(service)
         return latency.hedge_s if latency is not None else HEDGE_MIN_S
 

@@ -83,9 +83,7 @@ class ComposeContext:
 
     @contextmanager
     def collect_errors(self, place: str) -> Iterator[None]:
-        """Catch a `ComposeValueError` from the block, and record it as an error at the Compose
-        key `place`.
-        """
+        """Catch a `ComposeValueError` from the block, and record it at the Compose key `place`."""
         try:
             yield
         except ComposeValueError as why:

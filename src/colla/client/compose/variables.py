@@ -289,8 +289,7 @@ class ComposeVariables:
         return secret_placeholder(key)
 
     def store_explicit(self, name: str, value: str | None) -> str | None:
-        """Register a value that the user specified as a secret, and return the placeholder that stands for
-        it.
+        """Register a value that the user specified as a secret, and return its placeholder.
 
         None reuses the stored value.
         """
