@@ -429,11 +429,11 @@ class ProcessReplica:
             lambda shim_status: (shim_status.program if inherits else shim_status.listening) is not None
         )
 
-    async def until_laid(self) -> None:
+    async def wait_materialized(self) -> None:
         while read_shim_status(self._paths.status).program is None:  # noqa: ASYNC110 - another process writes them
             await asyncio.sleep(MATERIALIZE_POLL_S)
 
-    async def until_unkept(self) -> str:
+    async def wait_for_unpersisted_write(self) -> str:
         while not (directory := read_shim_status(self._paths.status).unkept):  # noqa: ASYNC110 - as above
             await asyncio.sleep(UNPERSISTED_POLL_S)
         return directory if re.fullmatch(r"/tmp|~/[\w.@+-]{1,40}", directory) else "~"

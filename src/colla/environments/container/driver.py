@@ -135,7 +135,7 @@ class ContainerReplica:
         """The number of exec commands that are running."""
         self._checked_s = -CHECK_INTERVAL_S_MIN
 
-    async def until_laid(self) -> None:
+    async def wait_materialized(self) -> None:
         while not read_report(self._paths.path).materialized:  # noqa: ASYNC110 - another process writes it
             await asyncio.sleep(RETRY_S)
 
