@@ -3,6 +3,8 @@
 
 exec </dev/null
 export CI=true DEBIAN_FRONTEND=noninteractive
+# Many images set this variable. Every process that a test starts would then compile all that it imports.
+unset PYTHONDONTWRITEBYTECODE
 
 # The Debian packages that the standard and extended tests need, as PROGRAM=PACKAGE.
 # shellcheck disable=SC2034

@@ -96,7 +96,7 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
     await attic.ask(lambda client: client.check_objects())
     (lost,) = await eventually(lambda: doctor_findings(attic, "lost", "problem"), "no node has the chunk")
     assert "web" in lost.text and "colla deploy" in lost.hint
-    assert chunk.name[:10] in (await doctor_findings(attic, "damage", "problem"))[0].text
+    assert chunk.name[:10] in (await doctor_findings(attic, "corruption", "problem"))[0].text
     await eventually(lambda: count_logged(attic, "chunk_corrupt") == count_logged(attic, "object_lost") == 1)
     with pytest.raises(CollaError) as caught:
         await attic.ask(lambda client: client.get_object("songs", tmp_path / "songs"))
@@ -104,7 +104,7 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
     await deploy(attic, site, "web", 1)
     assert (
         not await doctor_findings(attic, "lost", "problem")
-        and len(await doctor_findings(attic, "damage", "warning")) == 2
+        and len(await doctor_findings(attic, "corruption", "warning")) == 2
     )
 
 

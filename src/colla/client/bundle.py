@@ -66,7 +66,7 @@ def build_install_command(
         '--connect-timeout 9";'
         f'for a in {where};do echo Fetching colla from $a>&2;$g http://$a/{path}|head -c{size_bytes} >"$f";'
         f'echo {sha256} "$f"|sha256sum -c --status&&{{ sh "$f" join "$@";exit;}};done;'
-        "echo It did not come. Ask for a new invitation, as a file: colla invite --file>&2;exit 1' colla"
+        "echo The download failed. Ask for a new invite as a file: colla invite --file>&2;exit 1' colla"
     )
 
 

@@ -106,18 +106,18 @@ class CorruptionMonitor:
                 checks.append(
                     DoctorCheck(
                         "warning",
-                        "damage",
+                        "corruption",
                         f"{text}; it has been repaired or is no longer needed.",
                         DISK_HINT,
                     )
                 )
             else:
                 hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
-                checks.append(DoctorCheck("problem", "damage", f"{text} and is missing.", hint))
+                checks.append(DoctorCheck("problem", "corruption", f"{text} and is missing.", hint))
         for object_id in self._corrupt_artifacts:
             text = (
                 f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
                 "this node was replaced."
             )
-            checks.append(DoctorCheck("warning", "damage", text, DISK_HINT))
+            checks.append(DoctorCheck("warning", "corruption", text, DISK_HINT))
         return checks
