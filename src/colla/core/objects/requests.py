@@ -176,8 +176,7 @@ class ObjectRequests:
 
         Raises:
             CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_encrypted` if
-            a
-                service's object has no key.
+                a service's object has no key.
         """
         binding = request.binding
         items: list[tuple[RecordKey, bytes]] = []
