@@ -34,7 +34,11 @@ def find_data_directory(override: Path | None = None) -> Path:
 
 
 def list_group_directories(base: Path) -> list[Path]:
-    """Return the group directories in the data directory `base`, sorted by name."""
+    """Return the subdirectory of each group that this machine is in, sorted by name.
+
+    Args:
+        base: colla's data directory.
+    """
     if not base.is_dir():
         return []
     # A directory whose name starts with a dot is still being created.
@@ -56,7 +60,9 @@ def find_group(base: Path, name: str | None) -> Path:
                 return path
         known = ", ".join(path.name for path in found) or "none"
         raise CollaError(
-            "unknown_group", f"This computer is not in a group called {name!r} (its groups: {known})."
+            "unknown_group",
+            f"This computer is not in a group called {name!r} (its groups: {known}).",
+            "Check the value of `--group`, or join the group with `colla join`.",
         )
     if not found:
         raise CollaError(
@@ -73,7 +79,7 @@ def find_group(base: Path, name: str | None) -> Path:
 
 
 def archive_group_directory(directory: Path) -> Path:
-    """Move the directory of a group that this node has left into the archive, and return its new path."""
+    """Move the directory of a group that this node has left to `left/NAME-TIMESTAMP` and return it."""
     archived = directory.parent / ARCHIVE_DIRECTORY / f"{directory.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     archived.parent.mkdir(mode=0o700, exist_ok=True)
     return directory.rename(archived)

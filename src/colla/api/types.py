@@ -1,7 +1,8 @@
 """Request and response types of the node's local HTTP API, shared by the node, the CLI and `colla.Client`.
 
 Bodies are JSON. IDs are hexadecimal strings, timestamps are Unix time in seconds, and a field's name ends in
-its unit. All types are frozen structs, so responses can be cached and compared. Later versions may add fields
+its unit. Nodes, members and services appear by name unless a field is described as an ID. All types are
+frozen structs, so responses can be cached and compared. Later versions may add fields
 that have defaults.
 """
 
@@ -60,7 +61,8 @@ class ConnectBackInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         reason: Why no connection was made.
-        code: The connect-back code. The inviter enters it, so that the inviter's node dials the joining node.
+        code: The connect-back code: a `colla node connect` command with this node's ID and addresses. The
+            inviter runs it, so that both sides dial at once (NAT hole punching).
     """
 
     reason: str
@@ -71,14 +73,26 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     """The identity, configuration and current load of the local node.
 
     Attributes:
+        node: This node's ID.
+        group: The group's ID.
+        election: The algorithm that elects each service's master (the node that schedules its replicas):
+            `hashing` or `contention`.
+        member: The ID of the member (person) who owns this node. Empty until the node has joined.
         joined: Whether the group has admitted this node.
-        join_error: Why the node has not been admitted yet, if `joined` is false.
-        join_retrying: Whether the node is still trying to join.
+        join_error: Why joining failed, or why the node no longer belongs to the group. Empty otherwise.
+        version: The version of colla that the node runs.
+        port: The UDP port for connections between nodes.
+        gateway: The loopback `HOST:PORT` of the HTTP gateway through which the owner opens services.
+        addresses: Where other nodes can dial this one, as `HOST:PORT` or `relay:URL`.
         contribution: The resources that the owner offers to the group.
+        environments: The kinds of execution environment (runtime) that are available, such as `container`.
         replicas: The number of replicas on this node.
-        objects: The number of objects stored on this node.
+        objects: The number of objects (stored files or directory trees) on this node, including partial ones.
         resident_bytes: The resident memory of the node's process.
-        connect_back: Set while a joining node cannot reach the group.
+        join_retrying: Whether the node is still trying to join.
+        resources: The machine's total hardware resources.
+        connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
+            instead. None in all other cases.
     """
 
     node: str
@@ -114,7 +128,12 @@ class ContributeRequest(msgspec.Struct, frozen=True):
 
 
 class ContributeResponse(msgspec.Struct, frozen=True):
-    """The contribution now in effect. `replicas_left` counts the replicas that must still move or stop."""
+    """The result of changing the resources that this node offers to the group.
+
+    Attributes:
+        contribution: The offer that is now in effect.
+        replicas_left: The number of replicas that must still move or stop to comply with it.
+    """
 
     contribution: Contribution
     replicas_left: int
@@ -127,7 +146,11 @@ class ConnectRequest(msgspec.Struct, frozen=True):
 
 
 class ConnectBackRequest(msgspec.Struct, frozen=True):
-    """A request to dial a joining node, using the connect-back code that its `colla join` printed."""
+    """A request to dial a joining node that cannot reach this one, for NAT hole punching.
+
+    Attributes:
+        code: The text with that node's ID and addresses that its `colla join` printed.
+    """
 
     code: str
 
@@ -143,7 +166,7 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
-        force: Leave even if this node's member is the only administrator.
+        force: Leave even if the group loses its last administrator.
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
     """
@@ -154,7 +177,7 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True):
-    """A request to stop the node. Its replicas stop too, unless `keep_replicas` is true."""
+    """A request to stop the node. Its running services stop too, unless `keep_replicas` is true."""
 
     keep_replicas: bool = False
 
@@ -170,7 +193,14 @@ class NodeEventsQuery(msgspec.Struct, frozen=True):
 
 
 class NodeEventInfo(msgspec.Struct, frozen=True):
-    """An entry in the local node's event log. `kind` is a stable identifier, and `text` is for people."""
+    """An entry in the local node's event log.
+
+    Attributes:
+        kind: A stable identifier for programs, such as `disk_full`.
+        text: The description for people.
+        service: The ID of the service that the event concerns, or empty.
+        node: The name or ID of the node that the event concerns, or empty.
+    """
 
     at_s: float
     kind: str
@@ -212,9 +242,16 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     Attributes:
         name: The name that resolves to this service. It is `name--member` if another service holds the short
             name.
-        object: The ID of the object that holds the service's files.
-        master: The node whose dispatcher places the service's replicas.
+        owner: The member who owns the service.
+        active: Whether the service is meant to be running.
+        version: The specification's version number, which increases with each update.
+        object: The ID of the object (content-addressed directory tree) that holds the service's files.
+        url: The service's address at this node's loopback gateway.
+        master: The node that is elected to schedule the service's replicas. Empty if it is unknown or the
+            service is inactive.
         locations: The running replicas.
+        conflicts: The kinds of setting that were changed concurrently on different nodes. The later change
+            won.
     """
 
     id: str
@@ -235,7 +272,7 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     can_modify: bool = True
     """Whether this node's member is allowed to modify the service."""
     orphaned: bool = False
-    """Whether the owner is no longer a member. The service keeps running if it is transferred to a member."""
+    """Whether the owner is no longer a member. The service is stopped until it gets a new owner."""
     runs_on: tuple[str, ...] = ("any",)
     """The members and nodes allowed to run the service, as in `RunsOnRequest`.
 
@@ -253,7 +290,7 @@ class NodePlacementInfo(msgspec.Struct, frozen=True):
     Attributes:
         status: A stable identifier, such as `running`, `unresponsive` or `ineligible`.
         reason: The explanation, as a sentence.
-        score: The node's placement score.
+        score: The scheduler's rating of the node. A higher score means a better candidate.
     """
 
     node: str
@@ -266,6 +303,7 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
     """The diagnosis of a replica that failed.
 
     Attributes:
+        node: The node on which the replica failed.
         version: The version of the service that the replica ran.
         age_s: The seconds since the failure.
         exit_summary: How the replica ended, as its node observed it.
@@ -296,7 +334,8 @@ class WhyQuery(msgspec.Struct, frozen=True):
     """Options for explaining a service's placement.
 
     Attributes:
-        advice: Also fetch the service's front page, to check whether the service needs a domain of its own.
+        advice: Also fetch the service's front page, and suggest a domain if it contains absolute links to
+            itself.
     """
 
     advice: bool = False
@@ -306,8 +345,8 @@ class WhyResponse(msgspec.Struct, frozen=True):
     """An explanation of why a service's replicas run where they do, and of why any are missing.
 
     Attributes:
-        master: The node whose dispatcher places the service's replicas.
-        term: The master's election term.
+        master: The node that is elected to schedule the service's replicas.
+        term: The master's election term, as in Raft.
         nodes: The placement result for each node.
         history: Recent events of the service, as sentences.
     """
@@ -335,8 +374,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     Attributes:
         remaining_nodes: The other nodes whose replicas would keep serving.
         candidate_nodes: The nodes on which a replacement replica could start.
-        blocked_by: What would prevent a replacement: missing `capacity`, `files`, `secrets`, `master`, `data`
-            or `quorum`. It is `no_response` if the service's master did not respond.
+        blocked_by: What would be missing for a replacement: `capacity`, `files`, `secrets`, `master` (a node
+            to schedule it), `data` (a copy of the volume) or `quorum`. It is `no_response` if the service's
+            master did not respond, and empty if nothing is missing.
         capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
             services that would move.
     """
@@ -347,7 +387,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     blocked_by: str = ""
     capacity_contended: bool = False
     data_loss: str = ""
-    """What the service's volume would lose: `none`, `last_writes` or `replication_lag`."""
+    """What the service's volume would lose: `none`, `last_writes` or `replication_lag` (more than 2 s of
+    writes). Empty if the service has no volume or `blocked_by` is set.
+    """
 
 
 class LogsQuery(msgspec.Struct, frozen=True):
@@ -392,9 +434,11 @@ class ServiceLogLine(msgspec.Struct, frozen=True):
     """One log line of a replica.
 
     Attributes:
-        number: A sequence number per replica. A gap means that lines were dropped to limit the log's size.
-        stream: The output stream. A line of the stream `note` comes from colla, and explains why a node's
-            lines are missing.
+        replica: The replica's ID.
+        number: A sequence number per replica, or 0 for notes and for the output of failed replicas. A gap
+            means that lines were dropped to limit the log's size.
+        stream: `stdout`, `stderr`, or `note` for a message from colla that explains why a node's lines are
+            missing.
     """
 
     node: str
@@ -407,7 +451,12 @@ class ServiceLogLine(msgspec.Struct, frozen=True):
 
 @public_names(legacy_names.REPLICA_STATS_FIELDS)
 class ReplicaStatsInfo(msgspec.Struct, frozen=True):
-    """A replica's current resource usage. A value is None if the replica's node cannot measure it."""
+    """A replica's current resource usage. A value is None if the replica's node cannot measure it.
+
+    Attributes:
+        replica: The replica's ID.
+        cpu_s: The CPU time used so far, in seconds.
+    """
 
     node: str
     replica: str
@@ -429,7 +478,9 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """The ID of the object that holds the service's files, from `ObjectPutResponse.object`."""
     object_bytes: int
     replicas: int | None = None
-    """The desired number of replicas. Defaults to 3 for a static site and to 1 for any other service."""
+    """The desired number of replicas. None means 3 for a static site and 1 for any other service, even in an
+    update. A service with a volume always runs one replica.
+    """
     activate: bool = True
     runs_on: tuple[str, ...] = ()
     """The members and nodes allowed to run the service, as in `RunsOnRequest`.
@@ -467,6 +518,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
         service: The service's ID.
         durable_nodes: The number of nodes that have stored the change durably.
         created: Whether the change created the service.
+        warning: A problem that did not prevent the change, such as a failed snapshot. Empty if none occurred.
     """
 
     service: str
@@ -499,7 +551,7 @@ class DashboardDeployRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The service's name. Defaults to the name of the uploaded directory.
-        replace: Whether to update an existing service of that name.
+        replace: Update an existing service of that name instead of failing with `name_taken`.
         values: For a Compose file, the values of its variables.
         internet: For a Compose file, whether the service may connect to the Internet.
     """
@@ -509,11 +561,14 @@ class DashboardDeployRequest(msgspec.Struct, frozen=True):
     values: dict[str, str] = {}
     internet: bool = False
     memory_bytes: int = 0
-    """For a Compose file, the service's memory limit."""
+    """For a Compose file, the service's memory limit, or 0 for the default."""
 
 
 class ScaleRequest(msgspec.Struct, frozen=True):
-    """A request to change a service's desired number of replicas."""
+    """A request to change a service's desired number of replicas.
+
+    For a service with a volume, `replicas` is instead the number of nodes that store a copy of the volume.
+    """
 
     replicas: int
 
@@ -528,7 +583,7 @@ class RemoveServiceQuery(msgspec.Struct, frozen=True):
 
 
 class TrashEntryInfo(msgspec.Struct, frozen=True):
-    """A removed service whose volume stays in the trash until `purge_at_s` (Unix time)."""
+    """A removed service that can be restored with its volume until `purge_at_s` (Unix time)."""
 
     name: str
     owner: str
@@ -542,9 +597,13 @@ class VolumeReplicaInfo(msgspec.Struct, frozen=True):
         role: `voter`, `non_voter`, `witness` (votes, but stores no data) or `former` (no longer receives
             writes).
         online: Whether the node is online. If not, the remaining fields are unknown.
-        newest: Whether no other online volume replica has more recent data.
-        lag_writes: The number of writes by which this volume replica is behind.
+        newest: Whether this is the primary or, without one, the online copy with the most recent data.
+        lag_writes: The number of writes by which this volume replica is behind. Writes that were replicated
+            together count as one.
         lag_s: The same lag in seconds.
+        written_at_s: When it received its latest write (Unix time).
+        disk_bytes: Its disk usage, including older states that it retains.
+        error: What is wrong with it, or empty.
     """
 
     node: str
@@ -565,9 +624,11 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     """A point-in-time snapshot of a service's volume.
 
     Attributes:
+        name: The snapshot's ID, by which it is restored or removed.
         trigger: Why it was taken: `hourly`, `manual`, or before an `update`, a `restore` or an `import` (a
             restore that changed secrets).
         version: The version of the service at that time.
+        size_bytes: The size of the volume's content at that time.
         writes_since: The number of writes since the snapshot. Writes that were replicated together count as
             one.
     """
@@ -592,7 +653,10 @@ class BranchInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         nodes: The nodes that store the branch.
-        acknowledged_writes: The number of acknowledged writes that exist only in this branch.
+        at_s: When the branch was saved (Unix time).
+        reason: Why it was saved, for example before a restore.
+        acknowledged_writes: The number of responses to clients that acknowledged writes which exist only in
+            this branch.
         expires_at_s: When the branch is deleted (Unix time), or 0 if it is kept until it is removed by hand.
     """
 
@@ -609,12 +673,17 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     """The status of a service's volume: its primary, volume replicas, snapshots and branches.
 
     Attributes:
-        consistency: `consistent` or `available`.
+        consistency: `consistent` (writes need a quorum) or `available` (a failover needs no quorum, but may
+            lose the last writes).
         paths: The persistent directories, as the service sees them.
-        primary: The node that holds the primary lease, and so may write.
+        primary: The node that holds the primary lease, and so may write. Empty if there is none.
+        replicas: The nodes that store or vote on the volume.
         snapshots: The snapshots, newest first.
-        branches: The branches, newest first.
+        snapshots_bytes: The storage that one copy of all snapshots uses.
+        branches: The diverged states that were saved instead of discarded, newest first.
+        capture_reason: Why `capture_mode` was chosen.
         error: Why the volume is not writable. Empty if it is.
+        advice: Warnings and suggestions for the owner.
         purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
     """
 
@@ -629,18 +698,20 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     snapshots_bytes: int = 0
     branches: tuple[BranchInfo, ...] = ()
     capture_mode: str = ""
-    """How changes are captured: `sqlite` or `freeze`. Reported only to members who may modify the service."""
+    """How changes are captured: `sqlite` (from its write-ahead log) or `freeze` (by briefly pausing the
+    service). Empty if the service is not running or the caller may not modify it.
+    """
     capture_reason: str = ""
     error: str = ""
     advice: tuple[str, ...] = ()
     rollback_version: int = 0
-    """The service version that a rollback would restore. `rollback_snapshot` holds that version's data."""
+    """The service version that a rollback would restore, or 0. `rollback_snapshot` holds its data."""
     rollback_snapshot: str = ""
     purge_at_s: float = 0.0
 
 
 class VolumeRestoreRequest(msgspec.Struct, frozen=True):
-    """A request to restore a volume from the snapshot or branch with the given name."""
+    """A request to restore a volume from the named snapshot or branch (a saved, diverged state)."""
 
     snapshot: Annotated[str, Meta(min_length=1)]
 
@@ -656,7 +727,9 @@ class VolumeRestoreResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         undo_snapshot: The snapshot or branch that holds the previous content. Restore it to undo the change.
+            Empty if the volume had never been written.
         secrets: The names of the secrets whose values changed.
+        warning: Why no snapshot could be taken beforehand, or empty.
     """
 
     service: str
@@ -693,7 +766,7 @@ class VolumeExportResponse(msgspec.Struct, frozen=True):
 
 
 class VolumeCloneRequest(msgspec.Struct, frozen=True):
-    """A request to run a copy of a stateful service as a new service.
+    """A request to run a copy of a stateful service as a new, private service without outbound access.
 
     Attributes:
         snapshot: The snapshot or branch to start from. If empty, the volume's current content is copied.
@@ -705,7 +778,10 @@ class VolumeCloneRequest(msgspec.Struct, frozen=True):
 
 
 class VolumeFailoverRequest(msgspec.Struct, frozen=True):
-    """A request for a forced failover: the volume continues from the data that `node` has."""
+    """A request to make `node` the primary of a volume without waiting for the offline copies.
+
+    The volume continues from the data that `node` has, so it lacks any writes that did not reach that node.
+    """
 
     node: str
 
@@ -725,7 +801,9 @@ class RollbackResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         version: The earlier version that was restored. It is published under a new version number.
-        branch: The branch that holds the replaced content, if the volume was restored too.
+        branch: The name under which the volume's replaced content was saved. Empty unless the volume was
+            restored too.
+        warning: Why no snapshot could be taken beforehand, or empty.
     """
 
     service: str
@@ -752,7 +830,11 @@ class PortForwardResponse(msgspec.Struct, frozen=True):
 
 
 class LoginLinkResponse(msgspec.Struct, frozen=True):
-    """A one-time URL that logs a browser in and opens a service or the dashboard. It expires in 5 minutes."""
+    """A one-time URL that logs a browser in and opens a service or the dashboard. It expires in 5 minutes.
+
+    Attributes:
+        service: The service that the link opens, or empty for the dashboard.
+    """
 
     service: str
     url: str
@@ -784,7 +866,14 @@ class QrCodeResponse(msgspec.Struct, frozen=True):
 
 
 class MemberSummary(msgspec.Struct, frozen=True):
-    """A member of the group, with their role and nodes. `me` is true for the local node's member."""
+    """A member (person) of the group.
+
+    Attributes:
+        role: `administrator`, `member` or `guest`.
+        nodes: The names of the member's nodes.
+        online: Whether any of those nodes is online.
+        me: Whether this member owns the local node.
+    """
 
     id: str
     name: str
@@ -798,11 +887,20 @@ class NodeSummary(msgspec.Struct, frozen=True):
     """A node of the group, as the local node sees it.
 
     Attributes:
-        status: `online`, `suspected`, `offline` or `left`.
+        node: The node's ID.
+        member: The member who owns the node.
+        status: `online`, `suspected` (possibly failed), `offline`, or `left` (shut down cleanly).
         me: Whether this is the local node.
+        since_s: When that status began (Unix time), or 0 if it is unknown.
+        agents: The roles that the node performs: any of `user`, `repository` (stores objects), `group`
+            (admits members), `dispatcher` (schedules replicas) and `executor` (runs them).
+        environments: The kinds of runtime that it offers, such as `container`.
+        draining: Whether it is moving its replicas to other nodes.
+        paused: Whether its owner has suspended its contribution.
         cpus: The CPUs that the node contributes. `memory_bytes` and `disk_bytes` are contributed amounts too.
-        path: How the local node is connected to it.
-        rtt_ms: The round-trip time from the local node.
+        path: How the local node is connected to it: `direct`, `relayed`, or empty without a connection.
+        rtt_ms: The round-trip time from the local node, or 0 without a connection.
+        version: The version of colla that it runs.
     """
 
     node: str
@@ -839,7 +937,7 @@ class InviteRequest(msgspec.Struct, frozen=True):
     Attributes:
         own_node: Invite another node of the calling member, instead of a new member.
         expiry_s: The invite's lifetime in seconds.
-        role: The role that new members get.
+        role: The role that new members get: `administrator`, `member` or `guest`.
         uses: How many times the invite can be used.
         member: Invite a node for the member of this name, for example one who lost their only node.
         external_relay: The URL of a relay outside the group. From now on this node listens there and names it
@@ -877,7 +975,7 @@ class InviteResponse(msgspec.Struct, frozen=True):
     Attributes:
         join_token: The text to pass to `colla join`.
         durable_nodes: The number of nodes that have stored the invite durably.
-        install: A command that also installs colla. None if this node has no installer bundle.
+        install: A command that also installs colla. None if this node has no installer to serve.
     """
 
     join_token: str
@@ -933,7 +1031,7 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         durable_nodes: The number of nodes that have stored the change durably.
-        warnings: Follow-up actions that the caller should take.
+        warnings: After a removal, which secrets the removed nodes could read and how to rotate them.
     """
 
     durable_nodes: int
@@ -971,10 +1069,12 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
 
 
 class AccessTokenInfo(msgspec.Struct, frozen=True):
-    """An access token, without its password.
+    """An access token (a credential for a device without a node, such as a phone), without its password.
 
     Attributes:
+        name: A label for the token's holder.
         member: The member who created the token.
+        services: The services that the token may access. Empty means all.
         status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
             longer in the group, or if two nodes claim to have created it.
     """
@@ -990,7 +1090,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
 class TokenCreateResponse(msgspec.Struct, frozen=True):
     """A newly created access token. This is the only response that contains its password.
 
-    `link` and `addresses` are empty unless this node runs a LAN gateway.
+    `link` and `addresses` are empty unless this node runs a gateway for other devices in its LAN.
 
     Attributes:
         link: A URL that logs a browser in with the token.
@@ -1014,9 +1114,12 @@ class InviteInfo(msgspec.Struct, frozen=True):
     """An invite and its usage, without its join token.
 
     Attributes:
+        inviter: The member who created the invite.
         uses: How many times the invite can be used in total.
+        used_by: The nodes that joined with it.
         status: `open`, `used`, `expired`, `revoked`, or `void` if its creator is not allowed to invite (any
             longer).
+        mine: Whether the inviter owns the local node.
     """
 
     id: str
@@ -1035,7 +1138,13 @@ class InviteInfo(msgspec.Struct, frozen=True):
 
 
 class FormerMemberInfo(msgspec.Struct, frozen=True):
-    """A person who is no longer a member of the group. `status` is `removed` or `left`."""
+    """A person who is no longer a member of the group.
+
+    Attributes:
+        status: `removed` or `left`.
+        text: A sentence that describes the departure.
+        at_s: When it happened (Unix time).
+    """
 
     id: str
     name: str
@@ -1081,9 +1190,13 @@ class MessageInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         cursor: The message's position in the local mailbox. Pass it as `after` to get later messages.
+        sender: The member who wrote the message.
+        node: The node from which it was sent.
         to: The recipients. Empty for a message to all members.
-        readable: False if the message was sent before this node was added, so that the node cannot decrypt
-            it.
+        reply_to: The ID of the message that this one replies to, or empty.
+        read: Whether the message is marked as read.
+        readable: False if this node cannot decrypt the message, because it was added later. `text` is then
+            empty.
         delivered_s: For a sent message, when it reached each recipient (Unix time).
         read_s: For a sent message, when each recipient read it (Unix time).
     """
@@ -1103,9 +1216,13 @@ class MessageInfo(msgspec.Struct, frozen=True):
 
 
 class MessagesQuery(msgspec.Struct, frozen=True):
-    """A query for received messages after the cursor `after`.
+    """A query for the local member's messages.
 
-    With `sent`, it returns sent messages instead.
+    Attributes:
+        after: The `cursor` of an earlier response, or 0 to start at the oldest message.
+        sent: List sent messages instead of received ones.
+        unread: List only unread messages.
+        limit: The maximum number of messages in a page.
     """
 
     after: int = 0
@@ -1134,7 +1251,7 @@ class MarkReadRequest(msgspec.Struct, frozen=True):
 
 
 class MarkReadResponse(msgspec.Struct, frozen=True):
-    """The number of messages that were unread before they were marked as read."""
+    """The number of the specified messages that changed from unread to read."""
 
     count: int
 
@@ -1161,6 +1278,8 @@ class GroupEventInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         cursor: The event's position in the local log. Pass it as `after` to get later events.
+        member: The member who owns `node`.
+        node: The node that published the event.
     """
 
     id: str
@@ -1178,11 +1297,12 @@ class GroupEventInfo(msgspec.Struct, frozen=True):
 
 
 class EventsQuery(msgspec.Struct, frozen=True):
-    """A query for group events after a cursor.
+    """A query for the events in the group's publish-subscribe log.
 
     Attributes:
-        after: The cursor to start after.
-        subscriber: Start after this subscriber's stored cursor instead.
+        after: The `cursor` of an earlier response, or 0 to start at the oldest event.
+        subscriber: The name of a durable subscriber on this node. If set, start after its last acknowledged
+            event instead.
         topics: Topics separated by commas. If empty, all topics match.
         past: Start a new subscriber at the oldest retained event. By default it receives only future events.
     """
@@ -1224,11 +1344,14 @@ class MemberPresenceInfo(msgspec.Struct, frozen=True):
     """Whether a member is online, on which nodes, and with which resources.
 
     Attributes:
-        since_s: When the member's current state began.
-        last_seen_s: When the local node last saw one of the member's nodes online (Unix time), or 0.0 if it
+        me: Whether this member owns the local node.
+        since_s: Since when the longest-running of the member's online nodes has been online (Unix time), or 0
+            if the member is offline.
+        last_seen_s: When the local node last saw one of the member's nodes online (Unix time), or 0 if it
             never did.
-        cpus: The CPUs that the member's online nodes contribute together. `memory_bytes` and `disk_bytes` are
-            totals too.
+        cpus: The CPUs that the member's online, unpaused nodes contribute together. `memory_bytes` and
+            `disk_bytes` are totals too.
+        environments: The kinds of runtime that the online nodes offer, such as `container`.
     """
 
     member: str
@@ -1252,13 +1375,21 @@ class EnvironmentSummary(msgspec.Struct, frozen=True):
     """The status of an execution environment (a runtime for replicas) on this node.
 
     Attributes:
+        kind: Its name, such as `process` or `container`.
         command: The command that starts a custom environment. Empty for a built-in one.
         contributed: Whether the node's contribution offers this environment to the group.
-        attached: Whether the environment's process is running and working.
+        attached: Whether the node is connected to it. If not, the fields from `version` on are empty.
         error: Why it is not attached.
+        replicas: The number of replicas that run in it.
+        isolation: From weakest to strongest: `none`, `landlock`, `bubblewrap`, `container`, `webassembly` or
+            `nothing-executed`.
+        limits_enforced: Which of `cpus`, `memory_bytes` and `processes` it can limit.
+        capabilities: The optional operations that it supports, such as `logs` and `exec`.
+        needs_consent: Why the node's owner must consent before anything runs in it. Empty if it sandboxes
+            programs.
         not_contained: The gaps in its isolation, as sentence fragments that say what a replica can still do.
-        secrets_on_disk: The third-party software that writes services' secrets to this machine's disk, if
-            any.
+        secrets_on_disk: A sentence that says what writes services' secrets to this machine's disk. Empty if
+            nothing does.
         refuses_untrusted: Whether it refuses untrusted services because it cannot limit their memory or
             processes.
     """
@@ -1295,14 +1426,15 @@ OBJECTS_PER_PAGE_MAX = 1000
 
 
 class ObjectPutRequest(msgspec.Struct, frozen=True):
-    """A request to store a local file or directory in the group as an object.
+    """A request to store a local file or directory as an object, with copies on other nodes of the group.
 
     Attributes:
         path: The absolute path on this machine.
         name: The name under which the object is listed. If empty, the object is only stored, for use by a
             service.
         encrypted: Whether to encrypt the object.
-        encrypted_for: The members who can decrypt it. If empty, all members can.
+        encrypted_for: If `encrypted` is set, the members who can decrypt it besides the caller. If empty, all
+            members can.
         replace: Overwrite the name even if another member owns it.
         expected: Compare-and-swap: write only if the name now refers to this object ID. An empty string
             requires that the name is unused, and None skips the check.
@@ -1319,13 +1451,14 @@ class ObjectPutRequest(msgspec.Struct, frozen=True):
 
 
 class ObjectPutResponse(msgspec.Struct, frozen=True):
-    """The result of storing an object.
+    """The result of storing a file or directory in the group as a content-addressed object.
 
     Attributes:
         object: The object's ID.
-        copies: The number of repository agents that have stored the content durably.
+        copies: The number of storage nodes that have stored the content durably.
         desired_copies: The number of copies that the group aims for.
-        durable_nodes: The number of nodes that have stored the object's name durably.
+        reasons: Why nodes did not store a copy.
+        durable_nodes: The number of nodes that have stored the object's name durably, or 0 if it has no name.
     """
 
     object: str
@@ -1356,7 +1489,12 @@ class ObjectGetRequest(msgspec.Struct, frozen=True):
 
 
 class ObjectGetResponse(msgspec.Struct, frozen=True):
-    """A description of the object that was downloaded to `target`."""
+    """A description of the stored file or directory (object) that was downloaded to the path `target`.
+
+    Attributes:
+        object: The object's ID.
+        owner: The member who wrote this version.
+    """
 
     name: str
     object: str
@@ -1377,14 +1515,16 @@ class ObjectListQuery(msgspec.Struct, frozen=True):
 
 
 class NamedObjectInfo(msgspec.Struct, frozen=True):
-    """A named object and its replication status.
+    """A file or directory that the group stores under a name, and its replication status.
 
     Attributes:
         object: The ID of the object that the name refers to.
-        copies: The number of online repository agents that store the object.
-        desired_copies: The number of copies that the group aims for, limited by the agents that could store
+        owner: The member who wrote this version.
+        copies: The number of online storage nodes that have the object.
+        desired_copies: The number of copies that the group aims for, limited by the nodes that could store
             one.
-        encrypted_for: The members who can decrypt it.
+        encrypted_for: The members who can decrypt it. Empty if it is unencrypted, is encrypted for the whole
+            group, or belongs to a service.
         readable: Whether this node can decrypt it.
         conflicts: The number of concurrently written versions that lost to this one and are retained.
     """
@@ -1405,17 +1545,21 @@ class NamedObjectInfo(msgspec.Struct, frozen=True):
 
 
 class ObjectVersionsQuery(msgspec.Struct, frozen=True):
-    """A query for all known versions of the object name `name`."""
+    """A query for all known versions of the file or directory that the group stores under `name`."""
 
     name: str
 
 
 class ObjectVersionInfo(msgspec.Struct, frozen=True):
-    """One version of a named object.
+    """One version of a file or directory that the group stores under a name.
 
     Attributes:
         status: `current`, `conflict` (written concurrently, and lost) or `earlier`.
         object: The object's ID. Empty if this version removed the name.
+        owner: The member who wrote this version.
+        node: The node on which it was written.
+        readable: Whether this node can decrypt it.
+        copies: The number of online nodes that store it.
     """
 
     status: str
@@ -1432,7 +1576,13 @@ class ObjectVersionInfo(msgspec.Struct, frozen=True):
 
 
 class ObjectRemoveQuery(msgspec.Struct, frozen=True):
-    """A request to remove an object's name. `replace` and `expected` work as in `ObjectPutRequest`."""
+    """A request to remove the name of a stored file or directory.
+
+    Attributes:
+        replace: Remove the name even if another member owns it.
+        expected: Compare-and-swap: remove the name only if it now refers to this object ID. None skips the
+            check.
+    """
 
     name: str
     replace: bool = False
@@ -1473,7 +1623,10 @@ class TransferInfo(msgspec.Struct, frozen=True):
     A transfer that several callers requested is listed once for each of their IDs.
 
     Attributes:
-        phase: `storing`, `copying`, `fetching`, `writing` or `checking`.
+        kind: `put` (upload), `get` (download) or `check`.
+        name: The object's name. Empty for a check.
+        phase: `storing` (locally) and `copying` (to other nodes) for an upload, `fetching` and `writing` for
+            a download, or `checking`.
         done_bytes: The progress within the current phase, out of `total_bytes`.
         copies: In the phase `copying`, the number of durable copies so far, out of `desired_copies`.
     """
@@ -1497,7 +1650,7 @@ class SetSecretsRequest(msgspec.Struct, frozen=True):
     secrets: Annotated[dict[str, str], Meta(min_length=1, max_length=SECRETS_MAX)]
 
     def __repr__(self) -> str:
-        return f"SecretsRequest({', '.join(sorted(self.secrets))})"
+        return f"SetSecretsRequest({', '.join(sorted(self.secrets))})"
 
 
 class SecretValuesResponse(msgspec.Struct, frozen=True):
@@ -1506,7 +1659,7 @@ class SecretValuesResponse(msgspec.Struct, frozen=True):
     secrets: dict[str, str]
 
     def __repr__(self) -> str:
-        return f"SecretValues({', '.join(sorted(self.secrets))})"
+        return f"SecretValuesResponse({', '.join(sorted(self.secrets))})"
 
 
 class SecretInfo(msgspec.Struct, frozen=True):
@@ -1515,6 +1668,7 @@ class SecretInfo(msgspec.Struct, frozen=True):
     Attributes:
         required: Whether replicas cannot start without the secret.
         set_at_s: When it was set (Unix time), or 0 if it is not set.
+        set_by: The member who set it.
         nodes: The nodes for which it was originally encrypted: those of the owner and of the member who set
             it.
     """

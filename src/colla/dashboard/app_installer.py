@@ -38,7 +38,13 @@ CONCURRENT_INSTALLS_MAX: Final = 3
 
 
 class AppInstallResult(msgspec.Struct, frozen=True):
-    """The result of an installation: the service name, generated passwords and notes for the user."""
+    """The result of installing an app.
+
+    Attributes:
+        name: The name of the new service.
+        generated: The passwords that were generated for it, by secret name.
+        notes: Warnings and instructions for the user.
+    """
 
     name: str
     generated: dict[str, str]
@@ -83,7 +89,7 @@ class AppInstaller:
                 if not is_url(source):
                     raise CollaError(
                         "bad_request",
-                        "The catalog source is not a URL.",
+                        f"The catalog source is not a URL: {source!r}.",
                         "It must start with https://. To add a local file, use `colla app catalog add`.",
                     )
                 await asyncio.to_thread(self._app_catalog.add, source)
@@ -99,12 +105,16 @@ class AppInstaller:
                 ):
                     return await self.install(path, compose_context, replacing=body.replace)
             case _:
-                raise CollaError("not_found", "The dashboard API has no such route.")
+                raise CollaError(
+                    "not_found",
+                    "The dashboard API has no such route.",
+                    "Reload the page, in case colla was upgraded.",
+                )
 
     async def install(
         self, path: Path, compose_context: ComposeInputs, *, replacing: bool
     ) -> AppInstallResult:
-        """Deploy the Compose file at `path` under the name given in the deploy options.
+        """Deploy the Compose file at `path` as the service named in `compose_context.options`.
 
         Args:
             replacing: Whether an existing service of that name may be replaced.

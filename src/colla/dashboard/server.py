@@ -144,7 +144,11 @@ class DashboardServer:
     async def _serve_api(self, request: web.BaseRequest, path: str) -> web.StreamResponse:
         fetch_site = request.headers.get("Sec-Fetch-Site", "same-origin")
         if CSRF_HEADER not in request.headers or fetch_site != "same-origin":
-            raise CollaError("not_allowed", "Only the dashboard itself may call this API.")
+            raise CollaError(
+                "not_allowed",
+                "Only the dashboard itself may call this API.",
+                "Open it with `colla dashboard`. Other programs can use the local API.",
+            )
         parts = [unquote(part) for part in path.split("/")]
         if parts[0] == UPLOADS_PATH and len(parts) > 2 and request.method == "PUT":
             return _json_response(
@@ -184,7 +188,11 @@ class DashboardServer:
             pairs = list(zip(names, parts, strict=True))
             if all(name == part or (name.startswith("{") and part) for name, part in pairs):
                 return route, {name.strip("{}"): part for name, part in pairs if name.startswith("{")}
-        raise CollaError("not_found", "The dashboard API has no such route.")
+        raise CollaError(
+            "not_found",
+            "The dashboard API has no such route.",
+            "Reload the page, in case colla was upgraded.",
+        )
 
     async def _run_shielded(self, work: Coroutine[Any, Any, web.StreamResponse]) -> web.StreamResponse:
         """Run `work` to completion even if the browser disconnects and the request is canceled."""

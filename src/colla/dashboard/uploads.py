@@ -66,7 +66,12 @@ INDEX_PAGE_CSS: Final = (
 
 
 class PendingUpload(msgspec.Struct):
-    """The files of one upload that have been received so far."""
+    """The files of one browser upload that have been received so far.
+
+    Attributes:
+        directory: Where they are staged.
+        touched_s: When the latest file began to arrive, in seconds of `time.monotonic()`.
+    """
 
     directory: Path
     touched_s: float
@@ -104,7 +109,12 @@ class UploadManager:
             or not 1 <= len(parts) <= DEPTH_MAX
             or max(len(part.encode()) for part in parts) > NAME_BYTES_MAX
         ):
-            raise CollaError("bad_request", "The file name is invalid, too long or too deeply nested.")
+            raise CollaError(
+                "bad_request",
+                "The file name is invalid, too long or too deeply nested.",
+                f"Rename or move {'/'.join(parts)[:200]!r}. The limits are {NAME_BYTES_MAX} bytes per name "
+                f"and {DEPTH_MAX} levels.",
+            )
         upload.files += 1
         if upload.files > FILES_MAX:
             raise CollaError("too_large", f"An upload can have at most {FILES_MAX} files.", TOO_LARGE_HINT)
@@ -142,7 +152,11 @@ class UploadManager:
 
     async def _get_or_create_upload(self, upload_id: str) -> PendingUpload:
         if not ID_PATTERN.fullmatch(upload_id):
-            raise CollaError("bad_request", "The upload id is invalid.")
+            raise CollaError(
+                "bad_request",
+                "The upload id is invalid.",
+                "Use 8 to 64 lowercase hexadecimal digits and hyphens.",
+            )
         now = time.monotonic()
         if upload_id not in self._uploads:
             old = [one for one, upload in self._uploads.items() if upload.touched_s < now - UPLOAD_TTL_S]
@@ -198,6 +212,10 @@ def plan_upload(directory: Path, name: str = "") -> DeployPlan:
     A single subdirectory, WebAssembly module or image archive is deployed directly. Files with neither a
     program nor an index page become a static site with a generated index page.
 
+    This may create or rename `index.html` in `directory`.
+
+    Args:
+        name: The service's name, or empty to derive it from the files.
     Raises:
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """

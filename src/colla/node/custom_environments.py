@@ -37,7 +37,7 @@ ATTACHED_WAIT_S: Final = 15.0
 
 
 class CustomEnvironments:
-    """Registers and removes the custom execution environments of a node."""
+    """Registers and removes a node's custom execution environments: plug-in programs that run replicas."""
 
     def __init__(
         self,
@@ -45,13 +45,16 @@ class CustomEnvironments:
         replicas: ReplicaManager,
         contribute: Callable[[Contribution], Awaitable[object]],
     ) -> None:
-        """Create the registry. `contribute` applies a changed contribution to the node."""
+        """Create the registry. `contribute` applies a change to what the node offers to the group."""
         self._settings = settings
         self._replicas = replicas
         self._contribute = contribute
 
     async def add(self, command: Sequence[str]) -> str:
-        """Probe the environment that `command` starts, register and contribute it, and return its kind.
+        """Register the environment that `command` starts, offer it to the group, and return its kind.
+
+        The kind is the name by which services select the environment. The program is started once to ask for
+        it.
 
         Raises:
             CollaError: `bad_program`, `kind_taken` or `too_many_environments`. Nothing has changed then.
@@ -99,9 +102,10 @@ class CustomEnvironments:
         await asyncio.to_thread(shutil.rmtree, self._replicas.runtime_directory(kind), ignore_errors=True)
 
     async def enable_process_when_sandboxed(self) -> None:
-        """Poll for bubblewrap, and contribute the `process` environment as soon as bubblewrap works.
+        """Poll for the bubblewrap sandbox, and offer the `process` environment as soon as it works.
 
-        This applies only while the contribution has `awaits_sandbox` set. Runs until canceled.
+        This applies only if the environment was left out for lack of a sandbox (`awaits_sandbox`). Runs until
+        canceled.
         """
         while True:
             await asyncio.sleep(SANDBOX_POLL_S)
@@ -152,6 +156,7 @@ class CustomEnvironments:
             raise CollaError(
                 "too_many_environments",
                 f"The limit of {CUSTOM_ENVIRONMENTS_MAX} custom environments is reached.",
+                "Remove one with `colla environment rm KIND`.",
             )
 
     async def _probe_kind(self, command: tuple[str, ...]) -> str:

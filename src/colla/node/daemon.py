@@ -415,11 +415,13 @@ class NodeDaemon:
     # -- operations of the owner ----------------------------------------------------------------------------
 
     async def contribute(self, contribution: Contribution) -> ContributionApplied:
-        """Apply a new contribution immediately to the settings, the core and the environments.
+        """Change the resources and roles that this node offers to the group, immediately and persistently.
 
+        Returns:
+            The contribution now in effect, and the number of replicas that must still move or stop.
         Raises:
-            CollaError: `bad_contribution`, `bad_gateway`, `port_in_use` or `disk_full`. The stored
-                contribution is then unchanged.
+            CollaError: `bad_contribution`, `bad_gateway`, `bad_relay`, `port_in_use` or `disk_full`. The
+                stored contribution is then unchanged.
         """
         contribution = self._resolve_member_names(contribution)
         for name in contribution.unresolved_names:
@@ -584,15 +586,18 @@ class NodeDaemon:
     # -- callbacks from the links (`LinkEvents`) ------------------------------------------------------------
 
     def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Notify the core that a link to `peer` has opened."""
+        """Notify the core (the node's state machine) that a connection to `peer` has opened."""
         self.runner.post(LinkOpened(peer, addresses))
 
     def on_link_closed(self, peer: NodeId, reason: str) -> None:
-        """Notify the core that the link to `peer` has closed."""
+        """Notify the core (the node's state machine) that the connection to `peer` has closed."""
         self.runner.post(LinkClosed(peer, reason))
 
     def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
-        """Decode a frame and pass it to the core. A malformed frame closes the link."""
+        """Decode a message from `peer` and pass it to the core (the node's state machine).
+
+        A malformed message closes the connection. A message of an unknown type is logged and ignored.
+        """
         try:
             message, proof = self.core.codec.decode_frame(frame)
         except UnknownMessageError as error:
@@ -608,7 +613,7 @@ class NodeDaemon:
             self.runner.post(MessageReceived(peer, message, proof))
 
     def on_dial_slow(self, peer: NodeId) -> None:
-        """Notify the core that dialing `peer` is taking unusually long."""
+        """Notify the core (the node's state machine) that dialing `peer` is slow, possibly because of NAT."""
         self.runner.post(DialSlow(peer))
 
     def on_addresses_changed(self) -> None:

@@ -37,7 +37,7 @@ DISK_FULL = DoctorCheck(
 
 
 def diagnose_core(core: Core) -> list[DoctorCheck]:
-    """Return the problems that the core knows of: full disks, duplicate keys, clock skew, lost objects."""
+    """Return `colla doctor` findings on full disks, duplicate node keys, clock skew and lost objects."""
     checks = [DISK_FULL] if core.own.disk_full else []
     for node in filter(core.context.disk_full, core.context.online_peers()):
         text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
@@ -73,7 +73,11 @@ class CorruptionMonitor:
         self._notify(LocalEvent("chunk_corrupt", text))
 
     async def verify_replica_files(self, replicas: ReplicaManager) -> int:
-        """Verify the files that replicas run from and return the number of corrupt artifacts."""
+        """Verify the program files of the running replicas, and return how many file trees are corrupt.
+
+        The affected replicas are stopped so that they get replaced, and each finding is published as a node
+        event.
+        """
         corrupt = await replicas.verify()
         for object_id in corrupt:
             self._corrupt_artifacts.append(object_id)

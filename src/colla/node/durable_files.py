@@ -123,8 +123,10 @@ def ignore_disk_full() -> Iterator[None]:
 
 @contextlib.contextmanager
 def translate_disk_errors(path: Path) -> Iterator[None]:
-    """Convert an `OSError` inside the context into `CollaError`: `disk_full`, `unreadable` or
-    `disk_failed`.
+    """Convert an `OSError` inside the context into a `CollaError` that names the file, or else `path`.
+
+    Raises:
+        CollaError: `disk_full`, `unreadable` (permission denied) or `disk_failed`.
     """
     try:
         yield
@@ -133,6 +135,12 @@ def translate_disk_errors(path: Path) -> Iterator[None]:
             raise disk_full_error(path) from error
         if error.errno in _UNREADABLE:
             raise CollaError(
-                "unreadable", f"Cannot access {error.filename or path}: {error.strerror}."
+                "unreadable",
+                f"Cannot access {error.filename or path}: {error.strerror}.",
+                "Check its owner and permissions.",
             ) from error
-        raise CollaError("disk_failed", f"{error.filename or path}: {error.strerror or error}.") from error
+        raise CollaError(
+            "disk_failed",
+            f"A disk operation failed on {error.filename or path}: {error.strerror or error}.",
+            "Check the path, and the health of its disk.",
+        ) from error

@@ -77,9 +77,13 @@ def create_group(
 
     Args:
         data_dir: The directory that contains all group directories.
-        election: The group's election mode, a value of `ElectionKind`.
+        election: The algorithm that elects the node that schedules each service: `hashing` or `contention`.
+            It cannot be changed later.
+        contribution: The resources and roles that this node offers to the group.
         port: The UDP port for other nodes, or 0 to choose one at the first start.
-        gateway_port: The local gateway's port, or None to pick one that no other group uses.
+        gateway_port: The loopback HTTP port for opening services, or None to pick one that no other group
+            uses.
+        lan_discovery: Whether to find nodes by multicast DNS and to request a port mapping from the router.
     Raises:
         CollaError: `bad_name`, `bad_contribution` or `group_exists`. No files are left behind.
     """
@@ -140,6 +144,8 @@ def prepare_join(
     If an earlier attempt to join this group was interrupted, its directory and keys are reused with the new
     join token. The other arguments are as for `create_group`.
 
+    Args:
+        external_relay: The URL of a relay outside the group through which to connect, or "".
     Raises:
         CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
             `already_joined`. The join token is checked before anything is created.
@@ -216,7 +222,7 @@ def extract_join_token(lines: Iterable[str]) -> str:
 
 
 def read_external_relay(join_token_text: str) -> str:
-    """Return the URL of the external relay in a join token, or "" if there is none.
+    """Return the URL of the relay outside the group that a join token offers, or "" if it has none.
 
     Raises:
         CollaError: An `invite_*` code if the token is invalid.
@@ -227,8 +233,14 @@ def read_external_relay(join_token_text: str) -> str:
 def reconcile_founding_records(
     directory: Path, group: GroupId, durable: DurableState, notify: Callable[[LocalEvent], None]
 ) -> list[StoreRecord]:
-    """Repair the founding file and the database from each other, if this node created the group.
+    """Repair the two copies of the signed records that created the group from each other.
 
+    The node that created the group stores these records both in `founding.msgpack` and in its database. On
+    other nodes, this does nothing.
+
+    Args:
+        durable: The contents of the database.
+        notify: Receives an event if the file was rebuilt.
     Returns:
         The founding records that the database lacked. They are already applied to `durable`, and the caller
         must persist them.
@@ -284,7 +296,12 @@ class GroupJoiner:
     def __init__(
         self, settings: SettingsStore, member_seed: bytes, submit: Callable[[CoreRequest], Awaitable[object]]
     ) -> None:
-        """Create the joiner. `submit` sends a request to the core and may raise `CollaError`."""
+        """Create the joiner.
+
+        Args:
+            member_seed: The secret key of the member who owns this node.
+            submit: Sends a request to the core (the node's state machine). It may raise `CollaError`.
+        """
         self._settings = settings
         self._member_seed = member_seed
         self._submit = submit
@@ -299,7 +316,11 @@ class GroupJoiner:
         return 0.0 if self._unanswered_since_s is None else time.monotonic() - self._unanswered_since_s
 
     async def run(self, is_joined: Callable[[], bool]) -> None:
-        """Try to join until it succeeds or fails permanently."""
+        """Try to join until it succeeds or fails permanently.
+
+        On success, the join token is removed from the settings. A failure is reported in `error_message`
+        instead of being raised.
+        """
         started_s = self._unanswered_since_s = time.monotonic()
         while True:
             settings = self._settings.current

@@ -59,7 +59,10 @@ ADDRESSES_MAX = 2
 
 
 class InstallerBundle(msgspec.Struct, frozen=True):
-    """The metadata of the installer bundle file at the time it was read."""
+    """The metadata of the file that installs colla on an invitee's machine, at the time it was read.
+
+    `requirements` describes in words the systems on which it runs.
+    """
 
     file: Path
     mtime_ns: int
@@ -73,7 +76,7 @@ class InstallerBundle(msgspec.Struct, frozen=True):
 
 
 class InstallerServer:
-    """Serves this node's installer bundle to invitees while an invite is open."""
+    """Serves the colla installer over HTTP to invitees while an invite is open."""
 
     def __init__(self, core: Callable[[], Core], links: Links, settings: SettingsStore) -> None:
         self._core = core
@@ -256,7 +259,10 @@ class InstallerServer:
         return address if SAFE_ADDRESS.fullmatch(address) and is_public_ip(address.partition(":")[0]) else ""
 
     async def serve(self, stream: LinkStream) -> None:
-        """Respond to an inviter's query on a `BUNDLE_STREAM` with this node's public download address."""
+        """Tell a peer that is creating an invite at which public address this node serves the same installer.
+
+        The response is an empty line if this node has no public address or has a different installer.
+        """
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
                 sha256, _, path = (await _read_line(stream)).partition(" ")

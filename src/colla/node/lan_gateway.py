@@ -43,7 +43,7 @@ def list_lan_ips() -> list[str]:
 
 
 class NodeAccessTokens:
-    """Looks up access tokens in the core on behalf of the LAN gateway.
+    """Looks up access tokens (passwords for devices without a node) for the gateway that serves the LAN.
 
     `multicast` is whether the owner allows this node to announce itself in the LAN.
     """
@@ -65,7 +65,10 @@ class NodeAccessTokens:
         )
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
-        """Return the proof that the token's holder requests `service` through this node."""
+        """Return a signed proof that the holder of the token `password` requests `service` via this node.
+
+        The node that runs the service verifies the proof without learning the password.
+        """
         return TokenCaller(self._showing(self._key(password), self._core().identity.node, service))
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
@@ -79,7 +82,7 @@ class NodeAccessTokens:
 
 
 class LanGatewayManager:
-    """Runs one LAN gateway and keeps its listeners and mDNS announcement up to date."""
+    """Runs the HTTP gateway for devices in the LAN, and keeps its listeners and mDNS name up to date."""
 
     def __init__(
         self, gateway: LanGateway, access_tokens: NodeAccessTokens, notify: Callable[[LocalEvent], None]
@@ -94,7 +97,7 @@ class LanGatewayManager:
         self._zeroconf: AsyncZeroconf | None = None
 
     async def open(self) -> None:
-        """Start listening and refreshing.
+        """Listen on this node's LAN addresses, and follow changes to them in the background.
 
         Raises:
             CollaError: For example `port_in_use`. No listener stays open in that case.
@@ -113,7 +116,7 @@ class LanGatewayManager:
             await asyncio.gather(self._gateway.close(), self._announce_mdns(()))
 
     async def build_access_links(self, password: str) -> tuple[str, dict[str, str]]:
-        """Return the login link for an access token, and the LAN addresses of its services.
+        """Return the login URL for the access token `password`, and its services' LAN URLs by name.
 
         Both are empty if the token is invalid or this node has no LAN address.
         """

@@ -51,10 +51,10 @@ class AcceptErrorRateLimiter(logging.Filter):
 
 
 class LogFormatter(logging.Formatter):
-    """A log formatter that removes control characters, so that remote text cannot control a terminal."""
+    """A log formatter that escapes control characters, so that remote text cannot control a terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Format the record and remove all control characters except line breaks."""
+        """Format the record and escape all control characters except line breaks."""
         return "\n".join(escape_controls(line) for line in super().format(record).split("\n"))
 
 
@@ -81,7 +81,7 @@ def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO
 
 
 class NodeEventLog:
-    """Keeps the most recent node events and broadcasts new ones to subscribers."""
+    """Retains this node's recent operational events in memory and broadcasts new ones to subscribers."""
 
     def __init__(self) -> None:
         self._recent: deque[NodeEventInfo] = deque(maxlen=RECENT_EVENTS_MAX)
@@ -89,7 +89,11 @@ class NodeEventLog:
         self._event_added = asyncio.Event()
 
     def publish(self, notice: LocalEvent, node_name: str = "") -> None:
-        """Convert a notice from the core into a timestamped node event and add it."""
+        """Timestamp an event, log it and send it to all subscribers.
+
+        Args:
+            node_name: The name of the node that the event concerns. If empty, that node's ID is shown.
+        """
         self.add(
             NodeEventInfo(
                 time.time(),
@@ -112,7 +116,7 @@ class NodeEventLog:
             queue.put_nowait(event)
 
     def list_warnings(self) -> list[str]:
-        """Return the texts of the kept events that are serious enough to show in `colla status`."""
+        """Return the texts of the recent events that are serious enough to show in `colla status`."""
         return [event.text for event in self._recent if event.kind in WARNING_KINDS]
 
     def list_recent(self) -> list[NodeEventInfo]:

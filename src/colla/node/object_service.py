@@ -79,7 +79,7 @@ STORING, COPYING, FETCHING, WRITING, CHECKING = "storing", "copying", "fetching"
 
 @dataclass(slots=True, eq=False)
 class ObjectTransfer:
-    """The progress of one running put, get or check of objects.
+    """The progress of one running upload (`kind` is `put`), download (`get`) or `check` of stored files.
 
     `phase` is storing, copying, fetching, writing or checking. The byte counts refer to the current phase.
     """
@@ -119,7 +119,11 @@ class TransferRegistry:
         for transfer in self._running.values():
             if transfer.id == transfer_id or transfer_id in transfer.alias_ids:
                 return transfer
-        raise CollaError("not_found", "No transfer with this ID is running.", "It may have finished already.")
+        raise CollaError(
+            "not_found",
+            f"No transfer with this ID is running: {transfer_id!r}.",
+            "It may have finished already.",
+        )
 
     async def run(
         self,
@@ -248,13 +252,17 @@ class ContentKeyWrapper:
 
 
 class PutOptions(msgspec.Struct, frozen=True):
-    """The parameters for storing a file or directory as an object.
+    """The parameters for storing a local file or directory in the group as a content-addressed object.
 
     Attributes:
         name: The object's name in the group. If it is empty, the object is stored without one, for a service.
-        encrypted_for: The recipients' names. Empty means the whole group, and None means no encryption.
-        expected: The object that the name must currently refer to. See `NameObject`.
+        encrypted_for: The members who can decrypt it, by name. Empty means the whole group, and None means no
+            encryption.
+        replace: Overwrite the name even if another member owns it.
+        expected: Compare-and-swap: the object that the name must refer to now. Empty requires an unused name,
+            and None skips the check.
         exclude: Selects files of a directory to skip.
+        transfer: An ID of the caller's choice, for tracking progress and canceling.
     """
 
     path: Path
@@ -267,7 +275,13 @@ class PutOptions(msgspec.Struct, frozen=True):
 
 
 class PutResult(msgspec.Struct, frozen=True):
-    """The result of a put: the stored object, its copies, and how many nodes have persisted its name."""
+    """The result of storing a file or directory in the group.
+
+    Attributes:
+        stored: The local object: its ID, size and key.
+        placed: How many nodes stored a copy of the content, and why others did not.
+        durable_nodes: The number of nodes that have persisted the object's name, or 0 if it has none.
+    """
 
     stored: StoredObject
     placed: ObjectPlaced
@@ -275,9 +289,12 @@ class PutResult(msgspec.Struct, frozen=True):
 
 
 class GetOptions(msgspec.Struct, frozen=True):
-    """The parameters for writing a named object to `target`.
+    """The parameters for downloading the file or directory that the group stores as `name` to `target`.
 
-    `object` selects a version; empty means current.
+    Attributes:
+        object: The object ID of the version to download, or empty for the current one.
+        replace: Overwrite `target` if it exists.
+        transfer: An ID of the caller's choice, for tracking progress and canceling.
     """
 
     name: str
@@ -288,7 +305,7 @@ class GetOptions(msgspec.Struct, frozen=True):
 
 
 class ObjectService:
-    """Performs put, get, share, remove and check requests on the group's named objects."""
+    """Uploads, downloads, shares, removes and verifies the files and directories that the group stores."""
 
     def __init__(
         self,
@@ -315,11 +332,11 @@ class ObjectService:
     # -- putting --------------------------------------------------------------------------------------------
 
     async def put(self, options: PutOptions) -> PutResult:
-        """Store a file or directory as an object, replicate it to other nodes, and bind its name.
+        """Store a file or directory as an object, copy it to other nodes, and publish its name, if any.
 
         Raises:
-            CollaError: `no_capacity` if no node accepts a copy, or an error of `ObjectStore.put` or
-                `ObjectNames.bind`.
+            CollaError: `no_capacity` if no node accepts a copy of a named object, `name_taken`, `disk_full`,
+                or an error from reading the files.
         """
         if options.name:
             self._core().names.check_write(
@@ -537,7 +554,14 @@ class ObjectService:
     async def remove(
         self, name: str, *, replace: bool = False, expected: ObjectId | None = None
     ) -> ObjectNamed:
-        """Remove an object name. The object is garbage collected later. Raises like `ObjectNames.remove`."""
+        """Remove the name of a stored object. The content is garbage collected later.
+
+        Args:
+            replace: Remove the name even if another member owns it.
+            expected: Remove it only if it now refers to this object. None skips the check.
+        Raises:
+            CollaError: For example `not_found` or `name_taken`.
+        """
         done: ObjectNamed = await self._submit(RemoveName(name, expected, replace))
         return done
 
@@ -552,8 +576,8 @@ class ObjectService:
         """Add recipients to an encrypted object. If `members` is empty, share it with the whole group.
 
         Raises:
-            CollaError: The object is unknown, is not encrypted, belongs to a service, or cannot be decrypted
-                here.
+            CollaError: `not_found`, `unknown_member`, `not_encrypted`, `not_allowed` if it belongs to a
+                service, or `not_recipient` if this node cannot decrypt it.
         """
         version = self.get_version(name)
         binding = _require_binding(version)
@@ -574,7 +598,7 @@ class ObjectService:
         return await self._rewrap(version, key, to, replace=True)
 
     async def rewrap_for_new_nodes(self) -> int:
-        """Wrap the keys of this member's encrypted objects for recipient nodes that joined later.
+        """Encrypt the keys of the local member's encrypted objects for recipients' nodes that joined later.
 
         Only the member's online node with the lowest ID does this.
 

@@ -93,7 +93,7 @@ class _CorruptDatabaseError(Exception):
 
 
 class RecordStore:
-    """The SQLite database that persists a node's records and local entries.
+    """The SQLite database for a node's signed, replicated records and its local key-value entries.
 
     Create it with `RecordStore.open`, call `load` before `persist`, and finish with `close`. Use it from one
     event loop.

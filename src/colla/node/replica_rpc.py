@@ -48,7 +48,16 @@ REPLICA_POLL_S: Final = 2.0
 
 
 class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A request to one node about its replicas of a service."""
+    """A request to one node about its replicas of a service.
+
+    Attributes:
+        method: The operation. `endings` lists recent failures, and `room` reports free capacity. These names
+            are part of the wire format.
+        lines: For `logs`, how many past lines to send per replica.
+        follow: For `logs`, whether to stream new lines too.
+        command: For `exec`, the command, which may run for `timeout_s` seconds.
+        container: For `exec`, the container to run in, or empty for the main one.
+    """
 
     service: ServiceId
     method: Literal["logs", "stats", "exec", "endings", "room"] = msgspec.field(name="what")
@@ -60,9 +69,14 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One JSON line of an RPC response.
+    """One JSON line of a node's response about its replicas. Exactly one field is set.
 
-    `live` marks the end of the past lines in a followed log. `error` says why the response failed.
+    Attributes:
+        output: A chunk of the output of an `exec` command.
+        live: Marks the end of the past lines in a followed log.
+        error: Why the request failed.
+        failure: A recent failure of a replica.
+        capacity: The node's free resources for a new version of the service.
     """
 
     log: ServiceLogLine | None = None
@@ -138,12 +152,12 @@ class ReplicaRpc:
         self, service: ServiceId, nodes: Sequence[NodeId]
     ) -> dict[NodeId, list[ReplicaFailureRecord]]:
         """Return the service's recent replica failures on each node; empty for nodes that do not respond."""
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(self._quick_call(node, ReplicaRpcRequest(service, "endings")) for node in nodes)
         )
         return {
             node: [line.failure for line in lines if line.failure]
-            for node, lines in zip(nodes, answers, strict=True)
+            for node, lines in zip(nodes, responses, strict=True)
         }
 
     async def fetch_capacity(self, service: ServiceId, node: NodeId) -> ExecutorCapacity | None:
@@ -206,7 +220,11 @@ class ReplicaRpc:
                     ended = line.output.exit_code is not None
                     yield line.output
             if not ended:
-                raise CollaError("unreachable", "The node stopped responding.")
+                raise CollaError(
+                    "unreachable",
+                    "The node stopped responding.",
+                    "The command may have run in part. Check its effects before you repeat it.",
+                )
         except CollaError as error:
             yield ServiceExecOutput(self._core().node_name(node), error=str(error))
 
@@ -379,9 +397,17 @@ class ReplicaRpc:
             (replica, client) for replica, client in found if rpc_request.method in client.info.capabilities
         ]
         if rpc_request.method == "exec" and not found:
-            raise CollaError("not_running", "The service no longer has a replica on this node.")
+            raise CollaError(
+                "not_running",
+                "The service no longer has a replica on this node.",
+                "Run `colla ps` to see where its replicas run.",
+            )
         if rpc_request.method == "exec" and not capable:
-            raise CollaError("not_supported", "The service's execution environment does not support exec.")
+            raise CollaError(
+                "not_supported",
+                "The service's execution environment does not support exec.",
+                "Use `colla logs` to inspect the service instead.",
+            )
         for replica, client in capable:
             match rpc_request.method:
                 case "exec":

@@ -71,7 +71,16 @@ TOKEN_CONTEXT = "colla 2026-12 token of a replica"
 
 
 class TrackedReplica(msgspec.Struct, frozen=True):
-    """A replica that is running or starting. All fields except `kind` are stored as its labels."""
+    """A replica that is running or starting on this node.
+
+    All fields except `kind` are stored as labels on the replica, so that the node finds it again after a
+    restart.
+
+    Attributes:
+        kind: The execution environment (runtime) that runs it, such as `container`.
+        version: The version of the service's specification.
+        object: The hexadecimal ID of the object that holds the service's files.
+    """
 
     kind: str
     service: ServiceId
@@ -96,7 +105,14 @@ class TrackedReplica(msgspec.Struct, frozen=True):
 
 
 class ReplicaFailureRecord(msgspec.Struct, frozen=True):
-    """A replica failure on this node, with its last output lines. `at_s` is local Unix time."""
+    """A failure of a replica on this node.
+
+    Attributes:
+        version: The version of the service that the replica ran.
+        at_s: When it failed (Unix time, by this node's clock).
+        text: How it ended.
+        lines: Its last lines of output.
+    """
 
     replica: ReplicaId
     version: int
@@ -106,7 +122,7 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
 
 
 class PrepareProgressLogger:
-    """Logs the progress of a slow artifact preparation."""
+    """Logs the progress of preparing a service's files for running, such as unpacking an image."""
 
     def __init__(self, service: str) -> None:
         self._service = service
@@ -139,11 +155,12 @@ class ReplicaManager:
         """Create the manager.
 
         Args:
-            post: Delivers an event to the core.
+            post: Delivers an event to the core (the node's state machine).
             unsandboxed: Returns whether the owner allows replicas to run without a sandbox.
             command_for_kind: Returns the command of a custom environment, or () for a built-in one.
             workload_access: Returns the workload API details for a replica's token.
             secret: The key from which the replicas' tokens are derived.
+            contributed_cpus: Returns the CPUs that this node offers to a member's services.
         """
         self.directory = directory
         self._artifacts = directory / "artifacts"
@@ -172,7 +189,7 @@ class ReplicaManager:
         self._empty = asyncio.Event()
 
     async def set_kinds(self, kinds: tuple[str, ...]) -> None:
-        """Run exactly these environment kinds. Removing a kind stops its replicas."""
+        """Run exactly these execution environments, such as `container`. Removing one stops its replicas."""
         for kind in [kind for kind in self._supervisors if kind not in kinds]:
             await self._cancel_supervisor(kind)
             client = self._clients.pop(kind, None)
@@ -195,12 +212,12 @@ class ReplicaManager:
         self.publish_kinds()
 
     async def wait_all_attached(self, timeout_s: float) -> None:
-        """Wait until all environments are attached or one fails to start, for at most `timeout_s`."""
+        """Wait until all execution environments are connected or one fails, for at most `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._all_attached.wait(), timeout_s)
 
     async def wait_attached(self, kind: str, timeout_s: float) -> bool:
-        """Wait until this environment kind is attached. Return False on timeout."""
+        """Wait until the execution environment `kind` is started and connected. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while kind not in self._clients:
@@ -209,11 +226,11 @@ class ReplicaManager:
         return kind in self._clients
 
     def runtime_directory(self, kind: str) -> Path:
-        """Return the runtime directory of an environment kind."""
+        """Return the directory for the sockets and state of the execution environment `kind`."""
         return self.directory / kind
 
     def get_environment_info(self, kind: str) -> protocol.EnvironmentInfo | None:
-        """Return an environment's self-description, or None if it is not attached."""
+        """Return the version, isolation and capabilities of a runtime, or None if it is not connected."""
         client = self._clients.get(kind)
         return client.info if client is not None else None
 
@@ -222,7 +239,7 @@ class ReplicaManager:
         return self._errors.get(kind, "")
 
     def attached_kinds(self) -> tuple[str, ...]:
-        """Return the environment kinds that are attached and healthy, sorted."""
+        """Return the sorted names of the connected execution environments, such as `container`."""
         return tuple(sorted(self._clients))
 
     async def close(self, *, keep_replicas: bool, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
@@ -243,7 +260,7 @@ class ReplicaManager:
     # -- effects --------------------------------------------------------------------------------------------
 
     async def launch(self, effect: LaunchReplica) -> CoreEvent:
-        """Materialize the service's files and start a replica. Return `ReplicaLaunched` or `LaunchFailed`."""
+        """Unpack the service's files and start a replica. Return `ReplicaLaunched` or `LaunchFailed`."""
         specification = effect.specification
         client = self._clients.get(specification.environment)
         if client is None:
@@ -330,7 +347,10 @@ class ReplicaManager:
         return ReplicaStopped(effect.id, effect.replica)
 
     async def survey(self, effect: SurveyReplicas) -> CoreEvent:
-        """List the replicas in all environments. Return `ReplicasSurveyed` or `SurveyFailed`."""
+        """List the replicas in all environments. Return `ReplicasSurveyed` or `SurveyFailed`.
+
+        This also deletes replicas that have exited, and program files that no replica uses.
+        """
         found: list[SurveyedReplica] = []
         for kind, client in list(self._clients.items()):
             try:
@@ -593,7 +613,7 @@ class ReplicaManager:
             self._clients[kind] = client
 
     def publish_kinds(self) -> None:
-        """Notify the core of the attached environments and their isolation levels."""
+        """Report the connected execution environments and their isolation to the node's state machine."""
         self._kinds_changed.set()
         isolation = tuple((kind, self._clients[kind].info.isolation) for kind in self.attached_kinds())
         unbounded = tuple(
@@ -604,9 +624,9 @@ class ReplicaManager:
     # -- files ----------------------------------------------------------------------------------------------
 
     async def verify(self) -> list[ObjectId]:
-        """Verify the artifacts of running replicas and return the ids of the corrupt objects.
+        """Verify the program files of running replicas, and return the IDs of the corrupt file trees.
 
-        Replicas with a corrupt artifact are stopped and reported as exited, so that they get replaced.
+        The affected replicas are stopped and reported as exited, so that they get replaced.
         """
         using: dict[Path, list[ReplicaId]] = {}
         for replica, tracked in self._tracked.items():

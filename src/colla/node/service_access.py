@@ -69,7 +69,7 @@ RTT_CACHE_S = 1.0
 
 
 class NodeResolver:
-    """The gateway's `Resolver`, which locates services through the user agent's cache."""
+    """Resolves host names to services and their running replicas for the gateway, from a local cache."""
 
     def __init__(self, core: Callable[[], Core], links: Links, core_client: CoreClient) -> None:
         self._core = core
@@ -79,6 +79,7 @@ class NodeResolver:
         self._rtt_cache: dict[NodeId, float] = {}
 
     def locate(self, host_name: str) -> ResolvedService | None:
+        """Resolve `SERVICE[.GROUP]` or `PORT.SERVICE` from the cache. Return None if it is unknown."""
         service = self._find_service(host_name)
         return self._describe_location(service) if service is not None else self._locate_port(host_name)
 
@@ -98,6 +99,7 @@ class NodeResolver:
         return None
 
     def locate_domain(self, domain: str) -> ResolvedService | None:
+        """Return the public service that claims `domain`, or None if none does or the claim is disputed."""
         services = self._core().catalog.services()
         claimants = [
             one for one in services if one.specification.public and domain in one.specification.domains
@@ -105,6 +107,10 @@ class NodeResolver:
         return self._describe_location(claimants[0]) if claimants and not is_disputed(claimants) else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
+        """Resolve a service after refreshing its replica locations for at most `timeout_s` seconds.
+
+        Returns None if the service is unknown. If the refresh fails, the cached locations are used.
+        """
         service = self._find_service(host_name)
         if service is None:
             return None
@@ -128,6 +134,7 @@ class NodeResolver:
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
+        """Record that a connection to this replica failed, because its cached location may be stale."""
         self._core().user.report_failure(service, replica, now())
         if (known := self._core().catalog.service(service)) is not None:
             self._describe_volume_error(known, refresh=True)
@@ -140,6 +147,7 @@ class NodeResolver:
         return f"{volume_error[0].upper()}{volume_error[1:]}." if volume_error else ""
 
     def list_services(self) -> Sequence[ListedService]:
+        """Return all services of the group with their cached replica counts."""
         core = self._core()
         listed = []
         for service in core.catalog.services():
@@ -221,6 +229,14 @@ class NodeTunnels:
         caller: CallerClaim,
         port: int | None = None,
     ) -> ByteStream:
+        """Open a byte stream to a replica on `node`, which may be this node.
+
+        Args:
+            caller: On whose behalf the connection is made. The replica's node verifies this claim.
+            port: An index into the service's extra ports, or None for its main port.
+        Raises:
+            TunnelError: The node or replica cannot be reached, or the caller is refused.
+        """
         header = TunnelHeader(service, replica, caller, port)
         if node == self._core().identity.node:
             return await self._accept_tunnel(node, header)
@@ -321,7 +337,8 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
     verification or may not use the service is treated as anonymous.
 
     Raises:
-        TurnedAway: If the peer or service is unknown, or the caller is anonymous and the service is not
+        RequestRejectedError: If the peer or service is unknown, or the caller is anonymous and the service is
+        not
             public.
     """
     target, member = core.catalog.service(header.service), core.membership.owner_of(peer)
@@ -393,10 +410,10 @@ def _format_header(name: str, value: str) -> str:
 
 
 class GatewayListeners:
-    """Manages the node's gateways: the member's loopback gateway and the contributed one.
+    """Manages the node's HTTP gateways: one on loopback for its owner, and optionally one for other hosts.
 
     `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
-    `access_tokens` authenticates clients of the contributed gateway.
+    `access_tokens` authenticates clients of the other gateway.
     """
 
     def __init__(
@@ -440,11 +457,11 @@ class GatewayListeners:
 
     @property
     def lan_gateway(self) -> LanGatewayManager | None:
-        """The contributed gateway if it accepts access tokens, otherwise None."""
+        """The gateway that serves devices in the LAN by access token, or None if this node runs none."""
         return self._contributed if isinstance(self._contributed, LanGatewayManager) else None
 
     async def links_home(self, host_name: str) -> bool:
-        """Return whether the service's front page contains absolute links to its base URL."""
+        """Return whether the service's front page has absolute links to the URL it is configured with."""
         return await self._local.links_to_base_url(host_name)
 
     def create_login_link(self, host_name: str = "") -> str:
@@ -453,7 +470,7 @@ class GatewayListeners:
         return f"http://localhost:{port}{LOGIN_PATH}?code={self._local.authenticator.create_login_code()}&to={host_name}"
 
     async def contribute(self, gateway: str) -> None:
-        """Open or move the contributed gateway to `ADDRESS:PORT`, or close it if `gateway` is empty.
+        """Open or move the gateway for other hosts to `ADDRESS:PORT`, or close it if `gateway` is empty.
 
         Raises:
             CollaError: `bad_gateway` or `port_in_use`.
@@ -502,7 +519,7 @@ def _describe_port_conflict(port: int, error: CollaError) -> str:
 
 
 def parse_gateway_address(text: str) -> ListenerConfig:
-    """Parse `ADDRESS:PORT` into the listener configuration of a contributed gateway.
+    """Parse `ADDRESS:PORT` into the listener configuration of a gateway that serves other hosts.
 
     Raises:
         CollaError: `bad_gateway` if the text is malformed.

@@ -47,16 +47,28 @@ class BootstrapPeer(msgspec.Struct, frozen=True):
 
 
 class CustomEnvironmentConfig(msgspec.Struct, frozen=True):
-    """A custom execution environment: its kind and the command that starts it."""
+    """A plug-in runtime for replicas: the name by which services select it (`kind`), and its command."""
 
     kind: str
     command: tuple[str, ...]
 
 
 class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The contents of `settings.toml`.
+    """The contents of `settings.toml`: this node's configuration for one group.
 
-    If `port` is 0, the node picks a port at its first start and saves it.
+    Attributes:
+        group: The group's ID.
+        node: This node's ID, against which its key file is checked.
+        port: The UDP port for other nodes. If it is 0, the node picks one at its first start and saves it.
+        gateway_port: The loopback HTTP port through which the owner opens services.
+        gateway_port_fixed: Fail instead of choosing another port if `gateway_port` is taken.
+        lan_discovery: Whether to use multicast DNS.
+        port_mapping: Whether to ask the router to forward ports.
+        external_relay: The URL of a relay outside the group, or empty.
+        join_token: The credential for joining the group. It is cleared once the node has joined.
+        peers: The nodes to dial for the first contact.
+        contribution: The resources and roles that this node offers to the group.
+        custom_environments: The plug-in runtimes that the owner has registered.
     """
 
     group: _Hash
@@ -80,7 +92,8 @@ def read_settings(directory: Path) -> NodeSettings:
     """Read and validate `settings.toml` in a group directory.
 
     Raises:
-        CollaError: `no_group` if the file is missing, or `bad_settings` with the offending line or key.
+        CollaError: `no_group` if the file is missing, `bad_settings` with the offending line or key, or
+            `format_too_new` if a newer colla wrote it.
     """
     path = directory / SETTINGS_NAME
     _check_directory_version(directory)
@@ -98,7 +111,9 @@ def read_settings(directory: Path) -> NodeSettings:
             "Run `colla group create` or `colla join` first.",
         ) from None
     except OSError as error:
-        raise CollaError("bad_settings", f"{path} cannot be read: {error.strerror}.") from None
+        raise CollaError(
+            "bad_settings", f"{path} cannot be read: {error.strerror}.", "Check its owner and permissions."
+        ) from None
     except DECODE_ERRORS as error:
         raise CollaError(
             "bad_settings", f"{path} is invalid: {error}.", "Correct that line, or restore the file."

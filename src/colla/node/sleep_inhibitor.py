@@ -57,10 +57,14 @@ async def hand_over_on_sleep(
 
     Sleep is delayed until the call returns. Monitoring starts once this node has a volume replica. Returns
     immediately if logind is not available.
+
+    Args:
+        hand_over: Moves this node's primary leases and votes on volumes to other nodes if passed True, and
+            resumes taking part if passed False.
     """
     if not _has_logind():
         return
-    while not has_volume_replicas():  # noqa: ASYNC110 (the agents, which are made anew now and then, wake nobody)
+    while not has_volume_replicas():  # noqa: ASYNC110 (a restart replaces the core, so it has no event to await)
         await asyncio.sleep(POLL_S)
     async with _run_subprocess(MONITOR_COMMAND) as signals, contextlib.AsyncExitStack() as inhibitor:
         await inhibitor.enter_async_context(_run_subprocess(INHIBIT_COMMAND))

@@ -96,7 +96,10 @@ def build_workload_access(run_directory: Path, token: str = "") -> WorkloadApiAc
 
 
 class WorkloadApiServer:
-    """Serves the workload API on `group.sock`."""
+    """Serves the HTTP API through which running services use the group, on the Unix socket `group.sock`.
+
+    It offers identity, key-value storage, events and service lookup.
+    """
 
     def __init__(
         self,
@@ -152,9 +155,15 @@ class WorkloadApiServer:
                 raise CollaError(
                     "not_allowed",
                     "The token is missing or does not belong to a replica running on this node.",
+                    f"Send this replica's token in the {protocol.TOKEN_HEADER} header.",
                 )
             if self._active_requests >= REQUESTS_MAX:
-                raise CollaError("busy", "Too many concurrent requests.", "Try again soon.")
+                raise CollaError(
+                    "busy",
+                    f"Too many concurrent requests: this node serves at most {REQUESTS_MAX} from "
+                    "its replicas.",
+                    "Try again soon.",
+                )
             self._active_requests += 1
             try:
                 if request.method != "GET" and self._volumes.has_hosted_replica(found[1]):
@@ -222,7 +231,9 @@ class WorkloadApiServer:
         name = request.match_info["name"]
         located = await self._resolver.locate_fresh(name, LOCATE_TIMEOUT_S)
         if located is None:
-            raise CollaError("not_found", f"There is no service named {name!r}.")
+            raise CollaError(
+                "not_found", f"There is no service named {name!r}.", "Run `colla ls` to list the services."
+            )
         replicas = tuple(
             protocol.ServiceReplica(replica=one.replica.hex(), node=one.node_name)
             for one in located.locations
@@ -349,7 +360,7 @@ def _key_path(service: ServiceId, name: str) -> str:
 
 
 def _parse_precondition(request: web.Request) -> ObjectId | None:
-    """Return the object that the key must refer to: `NOTHING` if it must be absent, None for any."""
+    """Return the object that the key must refer to: `NO_OBJECT` if it must be absent, None for any."""
     if request.headers.get("If-None-Match") == "*":
         return NO_OBJECT
     tag = request.headers.get("If-Match")
@@ -357,13 +368,21 @@ def _parse_precondition(request: web.Request) -> ObjectId | None:
         return None
     with contextlib.suppress(ValueError):
         return ObjectId(parse_hex(tag.strip('"'), KEY_BYTES, "object id"))
-    raise CollaError("bad_request", "If-Match must be the key's current object id in double quotes.")
+    raise CollaError(
+        "bad_request",
+        "If-Match must be the key's current object id in double quotes.",
+        "Send the ETag from reading the key.",
+    )
 
 
 async def _decode_body(request: web.Request, kind: type[B]) -> B:
     raw = await request.read()
     if len(raw) > BODY_BYTES_MAX:
-        raise CollaError("too_long", "The request body is too large.")
+        raise CollaError(
+            "too_long",
+            "The request body is too large.",
+            f"It has {len(raw)} bytes. Send at most {BODY_BYTES_MAX}.",
+        )
     return msgspec.json.decode(raw or b"{}", type=kind)
 
 
@@ -372,10 +391,11 @@ def _json_response(value: ProtocolStruct, status: int = 200) -> web.Response:
 
 
 class EgressServer:
-    """Forwards outbound connections of workloads, which arrive on `ways.sock`.
+    """Forwards the outbound connections of sandboxed services to other services or to the Internet.
 
-    The workload or its shim sends one line with its token and the destination, followed by raw bytes. The
-    server closes the connection if the specification or the node's owner does not allow that destination.
+    A connection arrives on the Unix socket `ways.sock` and starts with one line that holds the replica's
+    token and the destination, followed by raw bytes. The server closes the connection if the service's
+    specification or the node's owner does not allow that destination.
     """
 
     def __init__(

@@ -54,9 +54,7 @@ def secret_rotation_warnings(core: Core) -> tuple[str, ...]:
     roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
     if me is None or not roster.former_nodes:
         return ()
-    key_shares = [
-        trace.event for trace in core.group_events.audit_records() if trace.event.kind == "keys_given"
-    ]
+    key_shares = [one.event for one in core.group_events.audit_records() if one.event.kind == "keys_given"]
     warnings = []
     for service in core.catalog.services():
         recipients = [share.node for share in key_shares if share.service == service.id]

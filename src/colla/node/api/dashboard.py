@@ -27,7 +27,11 @@ async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeRes
 
     text = call.body.text
     if not 1 <= len(text.encode()) <= QR_TEXT_BYTES_MAX:
-        raise CollaError("too_long", f"The text of a QR code must be 1 to {QR_TEXT_BYTES_MAX} bytes long.")
+        raise CollaError(
+            "too_long",
+            f"The text of a QR code must be 1 to {QR_TEXT_BYTES_MAX} bytes long.",
+            f"It has {len(text.encode())} bytes. Share longer text in another way.",
+        )
     rows = [bytes(row) for row in segno.make(text, micro=False, error="l").matrix_iter(border=4)]
     path = "".join(f"M{x} {y}h1v1h-1z" for y, row in enumerate(rows) for x, dark in enumerate(row) if dark)
     return types.QrCodeResponse(len(rows), path)

@@ -244,10 +244,10 @@ async def _remove_member(call: ApiCall[types.RemoveMemberRequest]) -> types.Grou
     # repeated with the same name.
     call.core.administering.remove_member(member, call.body.reason, now())
     await remove_invited()
-    answer = await _submit_group_change(call, RemoveMember(member, call.body.reason))
+    response = await _submit_group_change(call, RemoveMember(member, call.body.reason))
     for _ in range(REMOVAL_ROUNDS_MAX):
         if not await remove_invited():
-            return answer
+            return response
     hint = "Run `colla member ls` to see who remains, and remove them too."
     raise CollaError("busy", "The member was removed, but the members it invited keep inviting others.", hint)
 
@@ -350,7 +350,7 @@ async def _rename_service(call: ApiCall[types.RenameRequest]) -> types.GroupChan
     """Rename a service. Its id stays the same."""
     service, name = call.resolve_service(), call.body.name
     if service.name == name:
-        raise CollaError("no_change", f"The service is already named {name}.")
+        raise CollaError("no_change", f"The service is already named {name}.", "Choose a different name.")
     specification = msgspec.structs.replace(service.specification, name=name)
     written: ServiceWritten = await call.submit(ModifyService(service.id, specification))
     return types.GroupChangeResponse(written.copies)

@@ -62,7 +62,11 @@ async def _send_message(call: ApiCall[types.SendMessageRequest]) -> types.SendMe
     """Send a message to members. Offline recipients receive it when they come back online."""
     body = call.body
     if body.to_all == bool(body.to):
-        raise CollaError("bad_usage", "Specify either a list of recipients or all members, but not both.")
+        raise CollaError(
+            "bad_usage",
+            "Specify either a list of recipients or all members, but not both.",
+            "Set either `to` or `to_all`.",
+        )
     to = tuple(call.resolve_member(name) for name in body.to)
     reply_to = _parse_message_id(body.reply_to) if body.reply_to else b""
     sent: MessageSent = await call.submit(SendMessage(to, body.text, reply_to))
@@ -295,7 +299,7 @@ def _parse_message_id(text: str) -> bytes:
     try:
         return parse_hex(text, RANDOM_ID_BYTES, "message id")
     except ValueError as error:
-        raise CollaError("bad_request", str(error)) from None
+        raise CollaError("bad_request", str(error), "Run `colla message ls --json` to see the IDs.") from None
 
 
 def _decode_payload(data: bytes) -> Any:

@@ -57,10 +57,11 @@ routes = RouteTable()
 
 
 async def prepare_invite(node: NodeComponents, external_relay: str) -> None:
-    """Wait until port mapping has finished, and optionally change the external relay.
+    """Prepare for a new invite: wait for the router's port mapping, and optionally change the relay.
 
     Args:
-        external_relay: A relay URL to use from now on, "none" to stop using one, or "" for no change.
+        external_relay: The URL of a relay outside the group to save in the settings and use from now on,
+            "none" to stop using one, or "" for no change.
     Raises:
         CollaError: `bad_external_relay` if the relay is unusable. The setting is then unchanged.
     """
@@ -88,9 +89,10 @@ async def prepare_invite(node: NodeComponents, external_relay: str) -> None:
 
 
 def add_reachability(node: NodeComponents, text: str) -> str:
-    """Return the join token `text` with the group's reachability and external relay added.
+    """Return the join token `text` with information for diagnosing a failed join added.
 
-    A joiner uses these to explain why it gets no response.
+    The additions are whether any node of the group accepts connections from the Internet, and the URL of the
+    relay outside the group, if one is set.
     """
     reachable = node.links.is_reachable() or bool(_list_reachable_peers(node))
     external_relay = node.settings.current.external_relay
@@ -141,10 +143,12 @@ async def _connect_back(call: ApiCall[types.ConnectBackRequest]) -> types.Connec
 
 
 def parse_connect_back_code(code: str) -> tuple[NodeId, tuple[str, ...]]:
-    """Parse a connect-back code into the joiner's node id and addresses.
+    """Parse the text that a joining node prints so that its inviter can dial it: `KEY@ADDRESS,...`.
 
     Whitespace and quotes are ignored, because chat programs may insert them.
 
+    Returns:
+        The joining node's ID and addresses.
     Raises:
         CollaError: `bad_connect_back_code` if the code is malformed.
     """
@@ -161,9 +165,9 @@ def parse_connect_back_code(code: str) -> tuple[NodeId, tuple[str, ...]]:
 
 
 def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | None:
-    """Return a connect-back code and its reason if this node is joining and gets no response.
+    """Return why this joining node gets no response, and a code with which the inviter can dial it instead.
 
-    Returns None if the node has joined, has reached a contact, or has only just started to try.
+    Returns None if the node has joined, has reached a node of the group, or has only just started to try.
     """
     text, joining = node.settings.current.join_token, node.joiner
     if (
@@ -193,7 +197,7 @@ def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | Non
 def explain_no_response(
     join_token: JoinTokenPayload, own_addresses: Iterable[str], *, reachable: bool
 ) -> str:
-    """Explain why no node responds to a join, and whether a connect-back code can help.
+    """Explain why no node responds to a join, and whether it can help if the inviter dials back.
 
     Args:
         own_addresses: The addresses of the joining node.
@@ -280,7 +284,7 @@ def check_reachability(node: NodeComponents) -> types.DoctorCheck:
 
 
 def check_external_relay(node: NodeComponents) -> list[types.DoctorCheck]:
-    """Return a doctor check on the use of the external relay, or an empty list if none is set."""
+    """Return a `colla doctor` check of the configured relay outside the group, or [] if none is set."""
     url = node.settings.current.external_relay
     if not url:
         return []

@@ -43,6 +43,7 @@ async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutR
         raise CollaError(
             "bad_request",
             "Only named objects can be encrypted, because executors must be able to read a service's files.",
+            "Specify a name, or store the files unencrypted.",
         )
     result = await call.node.files.put(order)
     return types.ObjectPutResponse(
@@ -241,7 +242,9 @@ def parse_absolute_path(text: str) -> Path:
     path = Path(text)
     if not path.is_absolute() or "\0" in text:
         raise CollaError(
-            "bad_request", "The path must be absolute, because the node has a different working directory."
+            "bad_request",
+            "The path must be absolute, because the node has a different working directory.",
+            f"Replace {text!r} with a path that starts at the root and has no NUL character.",
         )
     return path
 

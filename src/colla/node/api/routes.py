@@ -143,11 +143,11 @@ class ApiCall(Generic[B]):
 
     @property
     def core(self) -> Core:
-        """The node's current core."""
+        """The node's state machine, which holds the group's state. A restart replaces this object."""
         return self.node.core
 
     async def submit(self, request: CoreRequest) -> Any:
-        """Submit a request to the core and return its result.
+        """Submit a request to the core (the node's state machine) and return its result.
 
         Raises:
             CollaError: The core's error code if it rejects the request, `busy`, or `timeout`.
@@ -204,7 +204,9 @@ def parse_object_id(text: str) -> ObjectId:
     try:
         return ObjectId(parse_hex(text, KEY_BYTES, "object id"))
     except ValueError as error:
-        raise CollaError("bad_request", f"Invalid request: {error}.") from None
+        raise CollaError(
+            "bad_request", f"Invalid request: {error}.", "Run `colla object ls --json` to see object IDs."
+        ) from None
 
 
 @dataclass(frozen=True)
@@ -321,10 +323,17 @@ class LocalApiServer:
     def _authorize(self, request: web.Request) -> None:
         presented = request.headers.get(types.TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
         if not hmac.compare_digest(presented, self._token.encode()):
-            raise CollaError("not_allowed", "The API token is missing or wrong.")
+            raise CollaError(
+                "not_allowed",
+                "The API token is missing or wrong.",
+                f"Send the contents of {types.TOKEN_FILE_NAME} in the {types.TOKEN_HEADER} header. It "
+                "changes when the node restarts.",
+            )
         if request.host.partition(":")[0] not in ALLOWED_HOSTS or "Origin" in request.headers:
             raise CollaError(
-                "not_allowed", "The API accepts requests only from local programs, not from web pages."
+                "not_allowed",
+                "The API accepts requests only from local programs, not from web pages.",
+                "Send `Host: colla` and no Origin header.",
             )
 
     def _make_handler(self, route: ApiRoute[Any, Any]) -> Handler:

@@ -249,7 +249,7 @@ async def _collect_failures(
 @routes.post("placement-check", "no_capacity")
 async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.EmptyResponse:
     """Check whether any online node could run a service, before its files are uploaded."""
-    core, setting, me = call.core, call.core.context, call.core.context.require_member()
+    core, context, me = call.core, call.core.context, call.core.context.require_member()
     fields = msgspec.structs.asdict(call.body.specification)
     wanted = SignedSpecification(
         **fields, owner=me, version=1, object=ObjectId(b""), object_bytes=call.body.object_bytes
@@ -258,13 +258,13 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
     service = existing.id if existing is not None and existing.owner == me else ServiceId(b"")
 
     async def reason(node: NodeId) -> str:
-        is_local = node == setting.me
+        is_local = node == context.me
         capacity = (
             core.executor.capacity_for_update(service)
             if is_local
             else await call.node.replica_rpc.fetch_capacity(service, node)
         )
-        if (entry := setting.presence.entry(node)) is None:
+        if (entry := context.presence.entry(node)) is None:
             return "it has just gone offline"
         contributed, member = entry.announcement.contribution, core.membership.owner_of(node) or me
         runs_replica = any(one.node == node for one in core.user.locations(service))
@@ -275,9 +275,9 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
         return unfit_reason(candidate, wanted, core.member_name(me))
 
     deadline_s = now().boot_s + EXECUTOR_WAIT_S
-    while not (nodes := setting.executors()) and core.presence.absent() and now().boot_s < deadline_s:  # noqa: ASYNC110 - the core is only looked at
+    while not (nodes := context.executors()) and core.presence.absent() and now().boot_s < deadline_s:  # noqa: ASYNC110 - the core offers no event to wait for
         await asyncio.sleep(EXECUTOR_POLL_S)
-    if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (setting.me in nodes and not await reason(setting.me)):
+    if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
         return types.EmptyResponse()
     reasons = await asyncio.gather(*map(reason, nodes))
     if all(reasons):
@@ -391,7 +391,11 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     body = call.body
     default_replicas = 3 if body.specification.environment == STATIC_ENVIRONMENT else 1
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
-        raise CollaError("bad_replicas", f"The number of replicas must be between 1 and {REPLICAS_MAX}.")
+        raise CollaError(
+            "bad_replicas",
+            f"The number of replicas must be between 1 and {REPLICAS_MAX}.",
+            f"You requested {body.replicas}. Choose a number in this range.",
+        )
     core = call.core
     specification = _build_specification(body)
     if specification.used_by:
@@ -540,7 +544,11 @@ async def _close_forward(call: ApiCall[None]) -> types.EmptyResponse:
         if str(forward.port) + ("udp" if forward.udp else "") == text:
             await forward.close()
             return types.EmptyResponse()
-    raise CollaError("not_found", f"There is no port forward on port {text}.")
+    raise CollaError(
+        "not_found",
+        f"There is no port forward on port {text}.",
+        "Specify the local port, such as `8000` or `8000udp`.",
+    )
 
 
 def _resolve_used_by(call: ApiCall[Any], name: str) -> str:
@@ -622,7 +630,11 @@ async def _set_secrets(call: ApiCall[types.SetSecretsRequest]) -> types.ServiceC
     """Set secrets of a service. Its replicas restart with the new values."""
     service = call.resolve_service()
     if service.specification.environment == STATIC_ENVIRONMENT:
-        raise CollaError("not_supported", f"{service.name} is a static site, so it cannot use secrets.")
+        raise CollaError(
+            "not_supported",
+            f"{service.name} is a static site, so it cannot use secrets.",
+            "Secrets apply only to services that run a program.",
+        )
     values = tuple((name, SecretText(value)) for name, value in sorted(call.body.secrets.items()))
     return _build_change_response(call, await call.submit(SetSecrets(service.id, values)))
 

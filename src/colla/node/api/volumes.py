@@ -56,7 +56,13 @@ _RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", *WRITE_ERRORS)
 
 
 class VolumeSource(NamedTuple):
-    """A snapshot, a branch or the live contents (empty `name`) of a volume, and the node that serves it."""
+    """A state of a volume to read from.
+
+    Attributes:
+        node: The node through which it is read.
+        name: The name of a snapshot or branch (a saved, diverged state), or empty for the current contents.
+        snapshot: The snapshot's details, or None if `name` is not a snapshot.
+    """
 
     node: NodeId
     name: str
@@ -276,7 +282,8 @@ async def forecast_volume_failover(
     """Predict what happens to a stateful service if `failed_node` fails now.
 
     Args:
-        master_forecast: The master's forecast, or None if the service does not run on that node.
+        master_forecast: The forecast of the node that schedules the service, which ignores the volume. None
+            if the service does not run on `failed_node`.
     Returns:
         The forecast extended by quorum and data loss, or None if the service is not affected.
     """
@@ -300,14 +307,14 @@ async def forecast_volume_failover(
         if min(volume_replica.behind_s for volume_replica in candidates) > NEGLIGIBLE_LAG_S
         else "last_writes"
     )
-    takers = tuple(
+    candidate_nodes = tuple(
         name(volume_replica.node)
         for volume_replica in candidates
         if name(volume_replica.node) in master_forecast.candidate_nodes
     )
     return replace(
         master_forecast,
-        candidate_nodes=takers or master_forecast.candidate_nodes,
+        candidate_nodes=candidate_nodes or master_forecast.candidate_nodes,
         data_loss="none" if status.consistency == "consistent" else data_loss,
     )
 
@@ -342,7 +349,8 @@ async def snapshot_before_change(
     A failure yields a warning instead of an error, so that a broken service can still be repaired.
 
     Returns:
-        `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty.
+        `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty or
+        the snapshot is still being stored.
     """
     try:
         status = await _fetch_volume_status(call, service)
@@ -454,7 +462,9 @@ async def _restore_from(
     snapshot, warning = await snapshot_before_change(call, service, "import" if changed else "restore")
     if changed and warning:
         raise CollaError(
-            "not_ready", f"Nothing was changed, because the restore could not have been undone. {warning}"
+            "not_ready",
+            f"Nothing was changed, because the restore could not have been undone. {warning}",
+            "Try again when a snapshot can be taken.",
         )
     await _set_secrets(call, service, changed)
     try:

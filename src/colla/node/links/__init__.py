@@ -79,7 +79,7 @@ class LinkStream(Protocol):
     """
 
     async def read(self, max_bytes: int) -> bytes:
-        """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
+        """Return up to `max_bytes` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         ...
 
     async def write(self, data: bytes) -> None:
@@ -110,7 +110,7 @@ class LinkEvents(Protocol):
         ...
 
     def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
-        """Handle one complete frame from `peer`, which may not be accepted as a member yet."""
+        """Handle one complete message from `peer`, whose membership in the group may not be verified yet."""
         ...
 
     def on_dial_slow(self, peer: NodeId) -> None:
@@ -125,7 +125,7 @@ class LinkEvents(Protocol):
         ...
 
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
-        """Handle a stream that an accepted peer opened. The callee takes ownership of the stream."""
+        """Handle a stream of protocol `kind` from a node of the group. The callee must finish or abort it."""
         ...
 
 
@@ -160,9 +160,9 @@ class Links(Protocol):
         ...
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
-        """Set whether `peer` is trusted.
+        """Set whether `peer` is verified to be a node of the group.
 
-        The link to a peer that is not accepted has strict size and time limits.
+        A peer that is not accepted cannot open streams, may send little data, and is disconnected after 10 s.
         """
         ...
 

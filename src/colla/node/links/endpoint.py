@@ -163,11 +163,11 @@ async def bind_endpoint(
     """Bind an iroh endpoint to a UDP port on `bind_host`, for IPv4 and, if available, IPv6.
 
     Args:
+        secret: The node's key, whose public half identifies the endpoint.
         port: The port number, or 0 for any free port.
-
+        alpn: The TLS application protocol name that peers must use.
     Returns:
         The endpoint and the port that it is bound to.
-
     Raises:
         CollaError: `port_in_use` or `cannot_bind`.
     """

@@ -96,7 +96,11 @@ UNKNOWN_INCARNATION = bytes(INCARNATION_BYTES)
 
 
 class LinkVerdict(enum.Enum):
-    """The dialed node's decision on whether to use an incoming connection as the link."""
+    """The dialed node's decision on whether to use an incoming connection as the link.
+
+    `DUPLICATE` means that the two nodes already have a link. `BUSY` means that a limit on connections from
+    unknown nodes is reached.
+    """
 
     GRANTED = 1
     DUPLICATE = 2
@@ -104,10 +108,14 @@ class LinkVerdict(enum.Enum):
 
 
 class LinkHello(msgspec.Struct, frozen=True):
-    """The first message on a new connection, sent by the dialing node.
+    """The first message on a new connection, with which two nodes agree on using exactly one connection.
 
-    `serial` is the newly granted link number if the sender is the arbiter, and otherwise the last number that
-    it knew.
+    Attributes:
+        incarnation: A random ID of the sender's process, which changes at each restart.
+        known_incarnation: The receiver's incarnation as the sender last knew it, or zeros.
+        serial: The number of this connection if the sender has the lower node ID, and so assigns the numbers.
+            Otherwise, the last number that the sender knew.
+        forced: Use this connection even if the receiver believes that another one exists.
     """
 
     incarnation: bytes
@@ -121,9 +129,13 @@ class LinkHello(msgspec.Struct, frozen=True):
 
 
 class LinkReply(msgspec.Struct, frozen=True):
-    """The response to a `LinkHello`.
+    """The dialed node's response to the first message on a new connection.
 
-    `observed_address` is the dialer's `ip:port`, or empty if it is relayed.
+    Attributes:
+        verdict: Whether the connection becomes the one link between the two nodes.
+        incarnation: A random ID of the responder's process, which changes at each restart.
+        serial: The highest connection number that the responder knows for this pair of nodes.
+        observed_address: The dialer's `ip:port` as the responder sees it, or empty if it is relayed.
     """
 
     verdict: LinkVerdict
@@ -177,7 +189,13 @@ class LinkNegotiation:
     def __init__(
         self, my_id: bytes, peer_id: bytes, incarnation: bytes, next_serial: Callable[[], int]
     ) -> None:
-        """`next_serial` must return strictly increasing numbers within `incarnation`, across all peers."""
+        """Create the state for one peer.
+
+        Args:
+            incarnation: A random ID of this process, which changes at each restart.
+            next_serial: Returns connection numbers that increase strictly within this process, across all
+                peers.
+        """
         self.arbiter = my_id < peer_id
         self._incarnation = incarnation
         self._next_serial = next_serial
@@ -189,14 +207,14 @@ class LinkNegotiation:
     def make_hello(self, *, forced: bool) -> LinkHello:
         """Return the first message for a connection that this node dialed.
 
-        `forced` overrides the duplicate check.
+        `forced` asks the peer to use this connection even if it believes that another one exists.
         """
         if self.arbiter:
             self.serial = self._offered = self._next_serial()
         return LinkHello(self._incarnation, self.peer_incarnation, self.serial, forced)
 
     def withdraw(self) -> None:
-        """Withdraw the link offered by `make_hello`, because the dial failed."""
+        """Forget the connection that this node proposed with `make_hello`, because the dial failed."""
         self._offered = 0
 
     def on_hello(self, hello: LinkHello) -> LinkReply:
@@ -338,7 +356,7 @@ class PeerLinkState:
         return count
 
     def cancel_accept_timer(self) -> None:
-        """Cancel the timer that closes the link if the peer is not accepted in time."""
+        """Cancel the timer that closes the link if the peer's membership is not verified in time."""
         if self.accept_timer is not None:
             self.accept_timer.cancel()
             self.accept_timer = None
@@ -475,7 +493,7 @@ def _abandon(task: asyncio.Future[iroh.Connection]) -> None:
 
 
 def ip_of(origin: str) -> str:
-    """Return the address of a connection's origin without its port, as the key for per-address limits."""
+    """Return the IP part of `origin` (`ip:port`, or "relay", which is returned as is), for per-IP limits."""
     return origin if origin == RELAYED else origin.rpartition(":")[0]
 
 
@@ -489,8 +507,8 @@ class LinkListener:
     returns whether the connection is used. `origin` is `ip:port` or `RELAYED`.
     """
 
-    def __init__(self, answer: HelloHandler, background: BackgroundTasks, counters: LinkCounters) -> None:
-        self._on_hello = answer
+    def __init__(self, on_hello: HelloHandler, background: BackgroundTasks, counters: LinkCounters) -> None:
+        self._on_hello = on_hello
         self._background = background
         self._counters = counters
         self._handshakes: Counter[str] = Counter()
@@ -643,7 +661,7 @@ class IrohLinks:
         return await link.open_stream(kind)
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
-        """Set whether `peer` is trusted, which lifts or applies the limits on untrusted peers."""
+        """Set whether `peer` is verified to be a node of the group. Other peers get strict limits."""
         peer_state = self._track_peer(peer) if accepted else self._peers.get(peer)
         if peer_state is None or peer_state.accepted == accepted:
             return
@@ -979,7 +997,7 @@ class IrohLinks:
         self._events.on_link_closed(peer_state.node_id, reason)
 
     def on_frame(self, link: IrohLink, frame: bytes, *, datagram: bool) -> None:
-        """Forward a received frame to the node, enforcing the limits on peers that are not accepted."""
+        """Pass a received message to the node, or disconnect an unverified peer that is over its limits."""
         peer_state = self._peers.get(link.peer)
         if peer_state is None or peer_state.link is not link:
             return
@@ -992,7 +1010,7 @@ class IrohLinks:
         self._events.on_frame_received(link.peer, frame)
 
     def on_stream(self, link: IrohLink, kind: str, stream: IrohStream) -> None:
-        """Forward a stream that an accepted peer opened to the node."""
+        """Pass a stream of protocol `kind` that a peer in the group opened to this node's handler."""
         self._events.on_stream_opened(link.peer, kind, stream)
 
     # -- helpers ----------------------------------------------------------------------------------------

@@ -104,7 +104,7 @@ class LinkTokenBucket:
 
 
 class AddressQuotas:
-    """Per-IP rate limits on the new links and bytes of peers that are not accepted."""
+    """Per-IP rate limits on the connections and bytes of peers whose group membership is not verified."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[str, tuple[LinkTokenBucket, LinkTokenBucket]] = OrderedDict()
@@ -132,7 +132,7 @@ class AddressQuotas:
 
 
 class UntrustedAllowance:
-    """The remaining bytes and frames that a peer may send on one link before it is accepted."""
+    """The bytes and messages that a peer may still send on one link before its membership is verified."""
 
     __slots__ = ("_bytes_left", "_frames_left")
 
@@ -283,7 +283,7 @@ class IrohStream:
         self.close_reason = "the stream is closed"
 
     async def read(self, max_bytes: int) -> bytes:
-        """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
+        """Return up to `max_bytes` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         if self._read_to_end:
             return b""
         if self._receiving is None:
@@ -327,7 +327,10 @@ class IrohStream:
         await self.reset(ABORTED, "the stream was aborted")
 
     async def reset(self, code: int, close_reason: str) -> None:
-        """Reset both directions with the QUIC error `code`. Pending operations raise `LinkError(reason)`."""
+        """Reset both directions with the QUIC error `code`.
+
+        Pending operations raise `LinkError(close_reason)`.
+        """
         sending, receiving = self.release_handles(close_reason)
         # Resetting a direction that has already ended fails, which is harmless.
         if sending is not None:
@@ -528,7 +531,10 @@ class IrohLink:
     # -- closing ----------------------------------------------------------------------------------------
 
     async def close_gracefully(self, reason: str, last_frames: FrameQueue) -> None:
-        """Send `last_frames`, then close the connection with `reason`. The owner is not notified."""
+        """Send `last_frames` for at most 1 s, then close the connection with `reason`.
+
+        `LinkOwner.on_link_ended` is not called.
+        """
         self.closed = True
         self._close_reason = reason
         self._queue = last_frames
@@ -542,7 +548,7 @@ class IrohLink:
         await self._background.cancel_and_wait()
 
     def fail(self, code: int, reason: str) -> None:
-        """Close the link immediately, and report `reason` to both the peer and the owner."""
+        """Close the link at once with the QUIC error `code`. The peer and `on_link_ended` get `reason`."""
         if self.closed:
             return
         self._close_connection(code, reason)
@@ -668,6 +674,6 @@ class IrohLink:
         self._slots.release()
 
     async def abort_streams(self) -> None:
-        """Reset all incoming and outgoing bulk streams, because the peer is no longer accepted."""
+        """Reset all incoming and outgoing bulk streams, because the peer is no longer trusted."""
         for stream in list(self._streams):
             await stream.reset(REFUSED, "the peer is no longer accepted")

@@ -8,7 +8,7 @@ Invariants:
 - On Linux, only the default route's router is contacted. Elsewhere, the device that answers the UPnP search
   is contacted, and only at its own address.
 - A port counts as open only if its external address is public.
-- With `COLLA_ROUTER=off` in the environment, no packet is sent.
+- With `COLLA_PORT_MAPPING=off` in the environment, no packet is sent.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ LIFETIME_S = 3600
 """The lease of a mapping, which is how long the port stays open after a power failure."""
 RENEW_S = 120.0
 RETRY_DELAYS_S = (5.0, 15.0, 60.0, 300.0)
-"""The delays after consecutive failed rounds. A computer often starts before its router."""
+"""The delays after consecutive failed rounds. A machine often starts before its router."""
 ROUTE_POLL_S = 5.0
 """How often the default route is checked for changes. This is also the minimum interval between rounds."""
 ATTEMPT_TIMEOUTS_S = (0.25, 0.5, 1.0)
@@ -104,9 +104,11 @@ class PortMapper:
         secret: bytes,
         on_changed: Callable[[PortMapping], None] = lambda _: None,
     ) -> None:
-        """`secret` must be stable across restarts, because PCP renews a mapping only for the same nonce.
+        """Create the mapper. Nothing is sent until `start` is called.
 
-        It is not sent.
+        Args:
+            secret: The source of the PCP nonce. It must be stable across restarts, because PCP renews a
+                mapping only for the same nonce. It is not sent.
         """
         self.port = self._external_port = port
         self.mapping = PortMapping()
@@ -124,7 +126,7 @@ class PortMapper:
     def start(self) -> None:
         """Start requesting the mapping in the background.
 
-        The caller must check the `port_mapping` setting.
+        This does nothing if `COLLA_PORT_MAPPING` is `off`. The caller must check the `port_mapping` setting.
         """
         if os.environ.get(SWITCH_VARIABLE) != "off":
             self.enabled = True
@@ -132,15 +134,11 @@ class PortMapper:
 
     @property
     def is_settled(self) -> bool:
-        """Whether `mapping` is meaningful, because the first round has finished or port mapping is
-        disabled.
-        """
+        """Whether `mapping` is meaningful: the router has been queried once, or mapping is disabled."""
         return not self.enabled or self._first_round_done.is_set()
 
     async def wait_for_mapping(self) -> PortMapping:
-        """Wait at most `FIRST_ROUND_S` seconds for the first round of requests, then return the current
-        mapping.
-        """
+        """Wait at most 4 s for the first query of the router, then return the mapping, which may be empty."""
         if not self.is_settled:
             await _try_request(asyncio.wait_for, self._first_round_done.wait(), FIRST_ROUND_S)
         return self.mapping

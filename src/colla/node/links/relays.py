@@ -1,7 +1,8 @@
 """Runs this node's relay server and selects which relays of other members it uses.
 
 A relay forwards encrypted packets between nodes that cannot connect directly, like TURN or Tailscale's DERP.
-`contribute.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`. The
+`contribution.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`.
+The
 relay listens on that port on all interfaces and serves only members. A node uses the relays that online
 members offer, except those inside its own networks, unless its own member offers them. An external relay that
 the owner configured is treated like another member's relay.
@@ -74,7 +75,14 @@ SAME_ENDPOINT_CONNECTED = 1
 
 
 class RelayCounters(msgspec.Struct):
-    """Traffic counters of a relay server since it started."""
+    """Traffic counters of a relay server since it started.
+
+    Attributes:
+        clients: The number of nodes that are connected now.
+        dropped: Packets discarded because the recipient was absent or its queue was full.
+        refused: Connections rejected by a limit or by authentication.
+        malformed: Clients disconnected for an invalid message.
+    """
 
     clients: int = 0
     packets: int = 0
@@ -117,8 +125,8 @@ class RelayServer:
     `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`.
     """
 
-    def __init__(self, admits: Callable[[NodeId], bool]) -> None:
-        self._is_allowed = admits
+    def __init__(self, is_allowed: Callable[[NodeId], bool]) -> None:
+        self._is_allowed = is_allowed
         self._clients: dict[NodeId, _RelayClient] = {}
         self._handshakes = 0
         self._counters = RelayCounters()
@@ -316,8 +324,9 @@ class RelayUser(Protocol):
 
 
 class RelayManager:
-    """Runs the relay that this node contributes, and keeps the node connected to relays that members
-    offer.
+    """Runs this node's relay server, if any, and connects the node to the relays that members offer.
+
+    A relay forwards encrypted packets between nodes that cannot connect directly, like TURN.
     """
 
     def __init__(self, core: Callable[[], Core], links: RelayUser, settings: SettingsStore) -> None:

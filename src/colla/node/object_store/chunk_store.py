@@ -9,7 +9,7 @@ Invariants:
 - A marker in `held/` becomes durable only after all chunks of its object.
 - Every read is verified, and a referenced chunk is never removed.
 
-After a crash, `open` scans the directory and `sweep` removes the chunks that no object or unfinished put
+After a crash, `open` scans the directory and `sweep` removes the chunks that no object or unfinished upload
 references. Chunks of objects in `partial/` are retained so that their fetch can resume.
 """
 
@@ -54,14 +54,18 @@ from colla.node.durable_files import (
 QUARANTINED_MAX = 64
 """How many corrupt chunks are retained for inspection. The oldest are deleted first."""
 DISK_RESERVE_BYTES = 512 * 1024 * 1024
-"""A put is refused if it would leave less free disk space than this for the rest of the system."""
+"""A new object is refused if it would leave less free disk space than this for the rest of the system."""
 
 
 class ChunkMissingError(CollaError):
     """The local store does not have the requested chunk (error code `not_held`)."""
 
     def __init__(self, chunk: ChunkId) -> None:
-        super().__init__("not_held", f"The chunk {short_id(chunk)} is not stored on this node.")
+        super().__init__(
+            "not_held",
+            f"The chunk {short_id(chunk)} is not stored on this node.",
+            "Try again to fetch it from another node.",
+        )
         self.chunk = chunk
 
 
@@ -80,7 +84,7 @@ class ObjectIncompleteError(CollaError):
     """Some chunks of the object are not stored on this node (error code `object_incomplete`)."""
 
     def __init__(self, object_id: ObjectId) -> None:
-        hint = "Fetch it first."
+        hint = "Fetch it first, for example with `colla object get`."
         super().__init__(
             "object_incomplete",
             f"The object {short_id(object_id)} is not completely stored on this node.",
@@ -107,7 +111,7 @@ class QuotaExceededError(CollaError):
 
 
 def disk_too_full_error(wanted_bytes: int, free_bytes: int) -> CollaError:
-    """Build the `disk_full` error for a put that does not fit on this node's disk."""
+    """Build the `disk_full` error for `wanted_bytes` of new data that do not fit on this node's disk."""
     message = (
         f"This node's disk is too full to store {wanted_bytes:,} more bytes: only {free_bytes:,} are free."
     )
@@ -115,9 +119,12 @@ def disk_too_full_error(wanted_bytes: int, free_bytes: int) -> CollaError:
 
 
 class HolderOutcome(msgspec.Struct, frozen=True):
-    """How many chunks and bytes one node supplied during a fetch.
+    """What one node supplied while an object was downloaded from several nodes.
 
-    `failure` says why it was dropped, if it was.
+    Attributes:
+        size: The bytes received from it.
+        failure: Why the download stopped using it, or empty.
+        sent_wrong_data: Whether it sent a chunk that did not match its hash.
     """
 
     node: NodeId
@@ -150,10 +157,13 @@ class ChunkCorruption:
 
 @dataclass(slots=True)
 class LocalObject:
-    """The local state of one object. It is not `complete` while it is being fetched or has a corrupt chunk.
+    """The local state of one object: a file or directory tree that is stored as content-addressed chunks.
 
-    `chunks` maps its known chunks, including manifests, to their sizes. `chunks_known` says whether that list
-    is complete.
+    Attributes:
+        complete: False while the object is being fetched or has a corrupt chunk.
+        size: The size of its content in bytes.
+        chunks_known: Whether `chunks` lists all chunks, which requires all of its manifests.
+        chunks: The size in bytes of each known chunk, including manifests.
     """
 
     object: ObjectId
@@ -169,7 +179,8 @@ class ChunkIndex:
 
     `ChunkStore` uses it under its lock and rebuilds it at startup.
 
-    Invariant: `reference_counts[chunk]` is the number of objects and unfinished puts that use the chunk. The
+    Invariant: `reference_counts[chunk]` is the number of objects and unfinished uploads that use the chunk.
+    The
     chunk may be removed only when that number is 0.
     """
 
@@ -315,7 +326,10 @@ class ChunkStore:
         ]
 
     def sweep(self) -> int:
-        """Remove unreferenced chunks, such as those left by a crash, and return how many there were."""
+        """Remove unreferenced chunks, such as those left by a crash, and return how many there were.
+
+        Nothing is removed while any object's manifest is missing, because that object may need the chunks.
+        """
         with self._lock, translate_disk_errors(self.directory):
             if not all(local_object.chunks_known for local_object in self._index.objects.values()):
                 # An object whose manifest is missing may need any of these chunks, and the manifest can be
@@ -401,7 +415,7 @@ class ChunkStore:
     # -- objects ---------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
-        """Check in advance that a put of `total_bytes` can fit.
+        """Check in advance that a new object of `total_bytes` can fit into the quota and on the disk.
 
         Raises:
             CollaError: `quota_exceeded` or `disk_full` if it cannot.
@@ -472,9 +486,12 @@ class ChunkStore:
         return local_object
 
     def complete_put(self, built: BuiltObject) -> None:
-        """Register the result of a put as a complete object. Raises like `finish`.
+        """Durably register an object that was just built from local files as complete.
 
         The caller must have added all of its chunks and must still hold references to them.
+
+        Raises:
+            CollaError: `object_incomplete` if chunks are missing, or `BadManifestError`.
         """
         with self._lock:
             registered = built.object not in self._index.objects

@@ -89,8 +89,9 @@ class _TargetMarker(msgspec.Struct, frozen=True):
 
 
 class ObjectMaterializer:
-    """Writes the objects of a `ChunkStore` out as files, and tracks them in the store's `materialised/`
-    directory.
+    """Writes stored objects out as ordinary files and directories, atomically. Blocking.
+
+    A marker file per target records what was written, for reuse and for cleaning up after a crash.
     """
 
     def __init__(self, chunk_store: ChunkStore) -> None:
@@ -100,7 +101,7 @@ class ObjectMaterializer:
         self._boot_id = _read_boot_id()
 
     def open(self) -> None:
-        """Remove targets left unfinished by a crash, and stale markers.
+        """Delete the partly written files that a crash left behind, and stale bookkeeping files.
 
         Call this once, before any other method.
         """
@@ -118,7 +119,12 @@ class ObjectMaterializer:
     ) -> None:
         """Atomically write the object to `target` as a read-only file or directory.
 
-        See `ObjectStore.materialize`.
+        Args:
+            replace: Overwrite a `target` that has different contents. An identical one is reused.
+            bytes_max: The limit on the content size, or None for no limit.
+            links: Also create the symbolic links that the object lists.
+        Raises:
+            CollaError: `target_exists`, `too_large`, or a disk error.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100 (keeps a link in the path a link)
         with self._lock_for(target), translate_disk_errors(target):
@@ -126,7 +132,9 @@ class ObjectMaterializer:
             if bytes_max is not None and content_size(manifest) > bytes_max:
                 size = content_size(manifest)
                 raise CollaError(
-                    "too_large", f"The object has {size:,} bytes, more than the {bytes_max:,} allowed."
+                    "too_large",
+                    f"The object has {size:,} bytes, more than the {bytes_max:,} allowed.",
+                    "Deploy the service again, so that its declared size matches its files.",
                 )
             if _exists(target):
                 if self._is_intact(object_id, target):
@@ -164,7 +172,7 @@ class ObjectMaterializer:
     def verify(self, object_id: ObjectId, target: Path) -> bool:
         """Return whether the files at `target` still have the object's contents, by reading them from disk.
 
-        Additional files are ignored. If the check fails, the target's marker is removed.
+        Additional files are ignored. After a failed check, the next `materialize` does not trust the target.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with translate_disk_errors(target):

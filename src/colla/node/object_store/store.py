@@ -108,7 +108,7 @@ ExcludeFilter = Callable[[str], bool]
 
 
 class TransferProgress(msgspec.Struct, frozen=True):
-    """The progress of a put or fetch, in bytes of content."""
+    """The progress of storing or downloading an object, in bytes of content."""
 
     done_bytes: int
     total_bytes: int
@@ -153,7 +153,7 @@ def scan(path: Path, exclude: ExcludeFilter | None = None) -> tuple[bool, list[S
     try:
         status = path.stat()
     except FileNotFoundError:
-        raise CollaError("file_missing", f"{path} does not exist.") from None
+        raise CollaError("file_missing", f"{path} does not exist.", "Check the path.") from None
     except OSError as error:
         raise _unreadable_error(path, error) from error
     if not stat.S_ISDIR(status.st_mode):
@@ -258,18 +258,18 @@ def read_file(file: SourceFile) -> Iterator[bytes]:
         raise file_changed_error(file.path)
 
 
-def _split_into_chunks(is_directory: bool, files: list[SourceFile], take: ChunkSink) -> BuiltObject:
+def _split_into_chunks(is_directory: bool, files: list[SourceFile], sink: ChunkSink) -> BuiltObject:
     """Split the files into chunks and pass each to `sink`, manifests last. Raises like `read_file`."""
     builder: DirectoryBuilder | FileBuilder = DirectoryBuilder() if is_directory else FileBuilder()
     for file in files:
         if isinstance(builder, DirectoryBuilder):
-            _emit(builder.begin(file.path, file.size, file.executable), take)
+            _emit(builder.begin(file.path, file.size, file.executable), sink)
         for data in read_file(file):
-            _emit(builder.feed(data), take)
+            _emit(builder.feed(data), sink)
         if isinstance(builder, DirectoryBuilder):
-            _emit(builder.end(), take)
+            _emit(builder.end(), sink)
     last, built = builder.finish()
-    _emit((*last, *built.manifests), take)
+    _emit((*last, *built.manifests), sink)
     return built
 
 
@@ -282,7 +282,7 @@ def _emit(pieces: Iterable[ChunkData], sink: ChunkSink) -> None:
 
 
 class PutJournal:
-    """Records the chunks of one unfinished put, so that it can be resumed after a crash.
+    """Records the chunks stored so far by one upload of local files, so that it can resume after a crash.
 
     It is created by `PutJournals.begin` and used by one thread.
     """
@@ -307,9 +307,7 @@ class PutJournal:
                 os.write(self._descriptor, chunk)
 
     def content_key(self, fresh: bytes) -> bytes:
-        """Return the encryption key of an earlier attempt of this put or, if there is none, save and return
-        `fresh`.
-        """
+        """Return the encryption key of an earlier attempt at this upload, or else save and return `fresh`."""
         path = self.path.with_name(self.path.name + KEY_SUFFIX)
         with translate_disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
@@ -320,7 +318,7 @@ class PutJournal:
         return fresh
 
     def pause(self) -> None:
-        """Close the journal but retain its chunks, so that the put can be resumed."""
+        """Close the journal but retain its chunks, so that the upload can be resumed."""
         self.running = False
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -339,7 +337,7 @@ class PutJournal:
 
 
 class PutJournals:
-    """Manages the journals of all unfinished puts in the store's `puts` directory. Thread-safe."""
+    """Manages the journals that let interrupted uploads of local files resume. Thread-safe."""
 
     def __init__(self, directory: Path, chunk_store: ChunkStore) -> None:
         self._directory = directory
@@ -348,7 +346,7 @@ class PutJournals:
         self._journals: dict[str, PutJournal] = {}
 
     def open(self) -> None:
-        """Load the journals of interrupted puts. Call this once, before unreferenced chunks are swept."""
+        """Load the journals of interrupted uploads. Call this once, before `ChunkStore.sweep`."""
         with translate_disk_errors(self._directory):
             self._directory.mkdir(exist_ok=True, mode=0o700)
             for path in sorted(self._directory.iterdir()):
@@ -363,7 +361,7 @@ class PutJournals:
         self.expire()
 
     def begin(self, put_key: str) -> PutJournal:
-        """Return the journal for `put_key`, resuming an earlier one if possible.
+        """Return the journal for an upload, reusing that of an interrupted attempt with the same `put_key`.
 
         The caller has exclusive use of it.
         """
@@ -379,7 +377,7 @@ class PutJournals:
         return journal
 
     def end(self, journal: PutJournal, *, resumable: bool) -> None:
-        """End a put, and delete its journal unless it is `resumable`."""
+        """End an upload. Unless it is `resumable`, delete its journal and release its chunks."""
         if resumable and journal.path.exists():
             journal.pause()
             return
@@ -440,7 +438,7 @@ class PutOperation:
         self._stopped = threading.Event()
 
     def stop(self) -> None:
-        """Ask the put to stop at the next chunk. It can be resumed later."""
+        """Ask `run` to stop storing files at the next chunk. Storing the same path again resumes it."""
         self._stopped.set()
 
     def run(self, path: Path, encrypted: bool, exclude: ExcludeFilter | None) -> StoredObject:
@@ -453,15 +451,15 @@ class PutOperation:
             self._chunk_store.check_put(total_bytes)
             key = journal.content_key(os.urandom(CONTENT_KEY_BYTES)) if encrypted else b""
 
-            def split(take: ChunkSink) -> BuiltObject:
+            def split(sink: ChunkSink) -> BuiltObject:
                 if encrypted:
                     entries = tuple(
                         ManifestEntry(file.path if is_directory else "file", file.size, file.executable)
                         for file in files
                     )
                     contents = (data for file in files for data in read_file(file))
-                    return encrypt_into_chunks(entries, is_directory, contents, ContentCipher(key), take)
-                return _split_into_chunks(is_directory, files, take)
+                    return encrypt_into_chunks(entries, is_directory, contents, ContentCipher(key), sink)
+                return _split_into_chunks(is_directory, files, sink)
 
             built = self._store(split, journal, total_bytes)
             return StoredObject(built.object, built.size, len(files), total_bytes, key, is_directory)
@@ -561,7 +559,7 @@ class ObjectStore:
         return store
 
     async def close(self) -> None:
-        """Stop running puts, wait for other operations, and shut down the threads.
+        """Stop running uploads, wait for other operations, and shut down the threads.
 
         The store is unusable afterward.
         """
@@ -589,7 +587,7 @@ class ObjectStore:
     ) -> StoredObject:
         """Store a file's contents, or all files in a directory, as one object.
 
-        If the put is canceled or the process exits, putting the same path again resumes it.
+        If the call is canceled or the process exits, storing the same path again resumes it.
 
         Args:
             encrypted: Encrypt the object with a new content key, which is returned in the result.
@@ -660,9 +658,7 @@ class ObjectStore:
         return True
 
     async def sweep(self) -> int:
-        """Remove abandoned puts and unreferenced chunks, and return the number of unreferenced chunks
-        removed.
-        """
+        """Remove abandoned uploads and unreferenced chunks, and return the number of unreferenced chunks."""
 
         def work() -> int:
             self._put_journals.expire()
@@ -685,11 +681,10 @@ class ObjectStore:
         return await self._run(lambda: self._chunk_store.read(chunk))
 
     async def read(self, object_id: ObjectId, path: str = "") -> AsyncIterator[bytes]:
-        """Yield the contents of a file object, or of the file `path` in a directory object, in pieces of up
-        to 1 MiB.
+        """Yield the contents of a file object, or of `path` in a directory object, in pieces of up to 1 MiB.
 
         Raises:
-            CollaError: `no_such_file`, `object_incomplete`, or an error of `read_chunk`.
+            CollaError: `no_such_file`, `not_held` if a chunk is missing, or `corrupt_chunk`.
         """
         for piece in await self._run(lambda: self._find(object_id, path)):
             data = await self.read_chunk(piece.chunk.id)
@@ -711,7 +706,11 @@ class ObjectStore:
                 )
             reader = EncryptedObjectReader(self._chunk_store, manifest, ContentCipher(key))
             if reader.index.directory:
-                raise CollaError("not_a_file", "The object is a directory, not a single file.")
+                raise CollaError(
+                    "not_a_file",
+                    "The object is a directory, not a single file.",
+                    "Download it to a directory with `colla object get`.",
+                )
             return reader, reader.read(reader.index.entries[0].size)
 
         _, pieces = await self._run(begin)
@@ -755,11 +754,13 @@ class ObjectStore:
         key: bytes = b"",
         on_bytes: Callable[[int], None] = lambda count: None,
     ) -> None:
-        """Atomically write the object to `target` as writable files for a user, decrypting it if `key` is
-        given.
+        """Atomically write the object to `target` as writable files, decrypting it if `key` is given.
 
         The files are not tracked afterward. Raises like `materialize`, or `BadManifestError` if `key` is
         wrong.
+
+        Args:
+            on_bytes: Called with the size of each written piece, but only while decrypting.
         """
 
         def write(destination: Path) -> None:
@@ -801,7 +802,8 @@ class ObjectStore:
     async def missing_chunks(self, object_id: ObjectId) -> list[Chunk]:
         """Return the object's chunks to fetch next, or an empty list if it is complete.
 
-        See `ChunkStore.missing`.
+        Manifests come before data chunks, so call this again after fetching the result. Call `begin_fetch`
+        first.
         """
         return await self._run(lambda: self._chunk_store.missing(object_id))
 
@@ -842,8 +844,12 @@ class ObjectStore:
 
 
 class ScrubResult(msgspec.Struct, frozen=True):
-    """The result of one scrub pass: the chunks and bytes read, and how many chunks were corrupt or
-    missing.
+    """The result of verifying all stored chunks against their hashes.
+
+    Attributes:
+        chunks: The number of chunks checked.
+        size: The bytes of the intact chunks.
+        corrupt_chunks: The number of chunks that were corrupt or missing.
     """
 
     chunks: int

@@ -117,6 +117,7 @@ class ServeResult:
     """The outcome of serving one object stream: the chunks and bytes sent, and how the stream ended.
 
     Attributes:
+        not_held: The number of requested chunks that this node lacked.
         violation: How the peer broke the protocol or stalled, or "" if it did not.
         disconnect_reason: Why the stream ended early. This is normal if the peer got the rest elsewhere.
     """
@@ -177,7 +178,13 @@ async def _send_chunk(stream: LinkStream, source: ChunkSource, chunk: ChunkId, s
 
 
 class FetchResult(msgspec.Struct, frozen=True):
-    """The result of a successful fetch: the durably stored object, and what each holder contributed."""
+    """The result of downloading an object from other nodes and storing it durably.
+
+    Attributes:
+        size: The size of the object's content in bytes.
+        received_bytes: The bytes that were actually transferred.
+        holders: What each contacted node supplied.
+    """
 
     object: ObjectId
     size: int
@@ -194,7 +201,7 @@ async def fetch_object(
     on_progress: OnProgress | None = None,
     chunks_in_flight: int = CHUNKS_IN_FLIGHT,
 ) -> FetchResult:
-    """Download an object into `store` from `holders`, trying them in order, `CONCURRENT_HOLDERS` at a time.
+    """Download an object into `store` from the nodes `holders`, in order and up to four at a time.
 
     Returns at once if the object is already stored.
 
@@ -504,9 +511,12 @@ class ObjectFetcher:
     async def fetch(
         self, object_id: ObjectId, holders: Iterable[NodeId], on_progress: OnProgress | None = None
     ) -> FetchResult:
-        """Download an object like `fetch_object`.
+        """Download an object from the nodes `holders` into the local store.
 
-        If it is already being fetched, join that and ignore `holders`.
+        If it is already being fetched, wait for that download and ignore `holders`.
+
+        Raises:
+            CollaError: `fetch_failed` if no node supplies a missing chunk, or an error of the store.
         """
         running = self._running.get(object_id)
         if running is None:

@@ -43,7 +43,7 @@ SUPERSEDED = "another node has written to the volume in the meantime"
 
 
 class SidecarSocket:
-    """Sends and receives messages on a capture sidecar's Unix socket.
+    """The Unix socket connection to a capture sidecar, the process that reports a replica's file changes.
 
     Methods raise `OSError` or `MalformedMessageError`. This class avoids asyncio streams, which would discard
     the sidecar's last batch if a barrier is sent just after the sidecar exits.
@@ -71,13 +71,20 @@ class SidecarSocket:
 
 
 class ChangeIngest:
-    """Stores the file changes that one replica's capture sidecar reports, and gates the replica's responses.
+    """Stores one replica's file changes in its volume, and holds its responses until they are replicated.
 
-    It exists from the replica's launch until some time after its exit.
+    The changes come from the replica's capture sidecar, a process that watches its files. This object exists
+    from the replica's launch until some time after its exit.
     """
 
     def __init__(self, volume_replica: VolumeReplica, get_socket_path: Callable[[], Awaitable[str]]) -> None:
-        """`get_socket_path` returns the path of the sidecar's socket or raises `CollaError`."""
+        """Create the ingest. Nothing is captured until `resume` is called.
+
+        Args:
+            volume_replica: This node's stored copy of the volume.
+            get_socket_path: Returns the socket path of the process that reports file changes, or raises
+                `CollaError`.
+        """
         self.volume_replica = volume_replica
         self.capture_status: CaptureStatus | None = None
         self.finished = False
@@ -104,7 +111,7 @@ class ChangeIngest:
         return self._generation != self.volume_replica.generation
 
     def resume(self) -> None:
-        """Connect to the sidecar, if this node is primary and no session is running."""
+        """Start receiving the replica's file changes, if this node is primary and is not already doing so."""
         if self.volume_replica.role == "writes" and (self._session is None or self._session.done()):
             self._acknowledged_segment = (
                 self._acknowledged_segment or self.volume_replica.head.position.number
@@ -135,13 +142,17 @@ class ChangeIngest:
     # -- output gate ----------------------------------------------------------------------------------------
 
     def gate_closed_reason(self) -> str:
-        """Return why no traffic may reach or leave the replica, or "" if the output gate is open."""
+        """Return why no traffic may reach or leave the replica, such as a lost lease, or "" if it may."""
         return self.volume_replica.gate.closed_reason(self.volume_replica.context.boot_s()) or (
             SUPERSEDED if self.superseded else ""
         )
 
     async def wait_replicated(self) -> None:
-        """Wait until the replica's writes so far are committed. See `VolumeManager.wait_replicated`."""
+        """Wait until the replica's writes so far are replicated, so that a response may be released.
+
+        Raises:
+            CollaError: `volume_unavailable` if this node stops being primary or the writes cannot be stored.
+        """
         volume_replica, barrier = self.volume_replica, self._request_barrier()
         await wait_at_gate(
             volume_replica,
@@ -238,7 +249,7 @@ class ChangeIngest:
                 raise MalformedMessageError("the sidecar did not start with a hello message")
             await volume_replica.run(volume_replica.store.discard)
             await volume_replica.refresh_and_sync()
-            unrepaired, listed = volume_replica.unrepaired, set(damaged := volume_replica.store.corrupt_pages)
+            unrepaired, listed = volume_replica.unrepaired, set(corrupt := volume_replica.store.corrupt_pages)
             cached_version, volume_replica.cached_version = volume_replica.cached_version, None
             if hello.materialized:
                 await self._send(
@@ -253,11 +264,11 @@ class ChangeIngest:
                 )
             # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
             # with the store and restores it.
-            damage = volume_replica.wait_until(
-                lambda: volume_replica.unrepaired != unrepaired and set(damaged) - listed
+            new_corruption = volume_replica.wait_until(
+                lambda: volume_replica.unrepaired != unrepaired and set(corrupt) - listed
             )
             await run_until_first_completes(
-                self._listen(connection, ballot), self._send_barriers(connection), damage
+                self._listen(connection, ballot), self._send_barriers(connection), new_corruption
             )
         finally:
             connection.socket.close()
@@ -372,9 +383,12 @@ class ChangeIngest:
 async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:
     """Wait until `predicate` is true, provided that this node remains the volume's primary.
 
+    Args:
+        generation: The value of `volume_replica.generation` when the caller began. It changes when the data
+            is replaced by a state that was not written here.
     Raises:
-        CollaError: `volume_unavailable` if the primary lease is lost, the volume is no longer at
-            `generation`, or the output gate stays closed for `GATE_CLOSED_S_MAX` seconds.
+        CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or the replica's
+            responses have been blocked for 15 s.
     """
     reason, closed_s = "", 0
 

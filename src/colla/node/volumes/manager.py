@@ -98,7 +98,11 @@ class ReadView:
 
 
 class VolumeManager:
-    """Owns this node's volume replicas, performs the core's volume effects and serves replication."""
+    """Owns this node's copies of service volumes, and does the I/O to store and replicate them.
+
+    The core (the node's state machine) decides which node is primary, and directs this class through
+    `perform`.
+    """
 
     def __init__(
         self, directory: Path, context: VolumeContext, submit: Callable[[CoreRequest], Awaitable[Any]]
@@ -152,7 +156,10 @@ class VolumeManager:
     # -- the core's effects ---------------------------------------------------------------------------------
 
     def perform(self, effect: VolumeEffect) -> None:
-        """Start performing `effect` and return immediately. Any outcome is posted to the core as an event."""
+        """Start a volume operation that the node's state machine requested, and return immediately.
+
+        Any outcome is posted to the state machine as an event.
+        """
         volume_replica = self.get_volume_replica(effect.service)
         if isinstance(effect, SetOutputGate):
             volume_replica.gate = effect.gate
@@ -173,7 +180,7 @@ class VolumeManager:
             raise TypeError(f"unsupported volume effect: {effect!r}")
 
     def fence_all(self) -> None:
-        """Fence every volume replica and close its output gate, because the core has stopped."""
+        """Stop all writes, replication and responses of local volumes, because their controller stopped."""
         for volume_replica in self._volume_replicas.values():
             self._fence_counts[volume_replica.service] += 1
             volume_replica.gate = GateState()
@@ -360,7 +367,8 @@ class VolumeManager:
     async def prepare_live_directory(self, service: ServiceId) -> Path:
         """Return the directory that will hold the volume's files for a replica that is about to start.
 
-        If the service has a warm cache, the cache is moved there first.
+        If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
+        first.
         """
         volume_replica, warm_cache = self.get_volume_replica(service), self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote() if warm_cache else None
@@ -372,7 +380,8 @@ class VolumeManager:
         """Start capturing the writes of a stateful replica that was just started or recovered.
 
         Args:
-            get_socket_path: Returns the path of the Unix socket of the replica's capture sidecar.
+            get_socket_path: Returns the socket path of the sidecar process that reports the replica's file
+                changes.
         """
         if replica not in self._ingests:
             for old in [one for one, ingest in self._ingests.items() if ingest.finished][
@@ -406,13 +415,13 @@ class VolumeManager:
         return ingest.gate_closed_reason() if ingest and ingest.volume_replica.service == service else ""
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
-        """Wait until everything the replica has written so far is committed and the output gate is open.
+        """Wait until everything the replica has written so far is committed, so its response may be sent.
 
         Returns at once for a replica without a volume. Slow replication has no timeout.
 
         Raises:
-            CollaError: `volume_unavailable` if this node stops being primary, capture fails, or the gate
-                stays closed for 15 s. The message is a sentence fragment. The caller must then discard the
+            CollaError: `volume_unavailable` if this node stops being primary, capture fails, or responses
+                stay blocked for 15 s. The message is a sentence fragment. The caller must then discard the
                 pending response.
 
         Source: output commit (Remus, NSDI 2008).
@@ -422,7 +431,7 @@ class VolumeManager:
             await ingest.wait_replicated()
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
-        """Return the capture sidecar's latest status report, or None if the service is not running here."""
+        """Return how the service's file changes are being captured, or None if it is not running here."""
         ingest = self._latest_ingest.get(service)
         return ingest.capture_status if ingest and not ingest.finished else None
 
@@ -436,7 +445,7 @@ class VolumeManager:
         return volume_replica
 
     async def drop_branch(self, service: ServiceId, name: str) -> None:
-        """Delete a branch of the service's volume.
+        """Delete a branch (a saved, diverged state) of the service's volume from this node.
 
         Raises `CollaError` (`no_such_branch`) if it is not here.
         """
@@ -446,7 +455,7 @@ class VolumeManager:
 
     @contextlib.asynccontextmanager
     async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:
-        """Pin and yield a view of the named branch or, by default, of the volume's committed state.
+        """Yield a stable view of the named branch (a saved state) or, by default, of the committed state.
 
         If this node does not know the commit position, the view shows the newest local state, which includes
         every committed write.

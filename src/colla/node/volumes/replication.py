@@ -195,7 +195,10 @@ async def _send_segment(
 
 
 async def receive_from_primary(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
-    """Apply the primary's segments and acknowledge them once synced, until the channel closes."""
+    """As a standby, apply the primary's batches of writes and acknowledge each once it is on disk.
+
+    Runs until the channel closes.
+    """
     ballot, segment_complete = volume_replica.ballot, asyncio.Event()
 
     async def receive() -> None:
@@ -228,7 +231,10 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
 
 
 async def fetch(volume_replica: VolumeReplica, source: NodeId, position: VolumePosition) -> None:
-    """Make the local volume replica identical to the one on `source`, which must be at `position`."""
+    """Make the local copy of a volume identical to the one on the node `source`.
+
+    `position` is the place in the replication log (ballot and sequence number) that `source` must be at.
+    """
     async with volume_replica.connect(
         source, wire.FetchStateRequest(volume_replica.service, position)
     ) as channel:

@@ -94,7 +94,11 @@ _VISIBLE = "born <= ?1 AND (died IS NULL OR died > ?1)"
 class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
     """The size, entry count and digest of one version of a volume.
 
-    `digest` is the sum of the row hashes, so equal contents have equal digests regardless of their history.
+    Attributes:
+        digest: An order-independent hash of the contents, so equal contents have equal digests regardless of
+            their history.
+        entries: The number of files, directories and links.
+        listed_bytes: The size of a listing of all paths and block hashes, which is limited.
     """
 
     digest: bytes = bytes(DIGEST_BYTES)
@@ -104,7 +108,14 @@ class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
-    """One state of a volume in the local store. `number` is local to this store, and 0 is the empty tree."""
+    """One state of a volume in the local multi-version store.
+
+    Attributes:
+        number: A counter that is local to this store. Version 0 is the empty tree.
+        position: Its place in the replication log (ballot and sequence number), which all nodes share.
+        totals: Its size, entry count and digest.
+        written_ms: When it was stored here (Unix time in milliseconds).
+    """
 
     number: int = 0
     position: VolumePosition = NO_POSITION
@@ -116,8 +127,12 @@ EMPTY_VERSION = VolumeVersion()
 
 
 class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The store's root record: the newest version, the totals of uncommitted changes if any, and the
-    branches.
+    """The root record of a volume's multi-version store.
+
+    Attributes:
+        head: The newest version.
+        uncommitted: The totals of `head` plus the pending changes, or None if there are no such changes.
+        branches: The named states that are preserved after a divergence or restore, with their versions.
     """
 
     head: VolumeVersion = EMPTY_VERSION
@@ -126,9 +141,12 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
-    """A range of a file's pages whose data has not been read yet.
+    """A range of a file's 4 KiB pages that is to be transferred, without the data itself.
 
-    `delta_base` names a file in the base version that probably has similar data at the same offset.
+    Attributes:
+        first: The number of the first page.
+        delta_base: A file in the receiver's version that probably has similar data at the same offset, for
+            delta compression. Empty if there is none.
     """
 
     path: bytes
@@ -211,7 +229,7 @@ class VolumeStore:
 
     @property
     def open_version(self) -> VolumeVersion:
-        """The newest version plus the uncommitted changes."""
+        """The version being written: the newest committed version plus the uncommitted changes."""
         return VolumeVersion(
             self.metadata.head.number + 1, NO_POSITION, self.metadata.uncommitted or self.metadata.head.totals
         )
@@ -288,7 +306,11 @@ class VolumeStore:
             raise disk_full_error()
 
     def commit(self, position: VolumePosition) -> VolumeVersion:
-        """Make the open version the newest version, label it with `position` and return it."""
+        """Commit the pending changes as the newest version, at the replication log's `position`.
+
+        Returns that version. Without pending changes, only its position changes. Call `sync` to make it
+        durable.
+        """
         head = replace(self.metadata.head, position=position)
         if self.metadata.uncommitted is not None:
             head = VolumeVersion(
@@ -315,7 +337,7 @@ class VolumeStore:
         return self.metadata.head
 
     def set_branches(self, branches: Iterable[tuple[VolumeBranch, VolumeVersion]]) -> None:
-        """Replace the stored list of branches."""
+        """Replace the stored list of branches: named versions that are protected from garbage collection."""
         with self.transaction():
             self.metadata = replace(self.metadata, branches=tuple(branches))
 
@@ -453,7 +475,7 @@ class VolumeStore:
         return b"".join([data.ljust(PAGE_BYTES, b"\0") for data in pages])[:size_bytes]
 
     def load_changes(self, version: int, plan: Iterable[PlannedChange]) -> list[FileChange]:
-        """Return the changes in `plan`, replacing each `PageSpan` with its data.
+        """Return the changes in `plan`, with the data of each page range read from `version`.
 
         Raises `CorruptPageError`.
         """
@@ -465,7 +487,7 @@ class VolumeStore:
         ]
 
     def find_page(self, name: PageKey) -> bytes:
-        """Return the page's unverified data from any version that has it, or empty bytes if none does."""
+        """Return the unverified data of the page (path, page number, hash), or `b""` if no version has it."""
         query = (
             "SELECT CAST(data AS BLOB) FROM items JOIN contents ON id = content WHERE path = ? AND page = ? "
             "AND value = ?"

@@ -76,7 +76,16 @@ SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 
 @dataclass(frozen=True)
 class VolumeContext:
-    """The node's facilities and limits that volume replicas depend on."""
+    """The node's facilities and limits that volume replicas depend on.
+
+    Attributes:
+        node: This node's ID.
+        post: Delivers an event to the core (the node's state machine).
+        open_stream: Opens a replication stream to a node.
+        notify: Publishes an event for the node's owner.
+        boot_s: Returns monotonic seconds that include suspend.
+        upload: The shared limit on the upload rate.
+    """
 
     node: NodeId
     post: Callable[[CoreEvent], None]
@@ -91,9 +100,10 @@ class VolumeContext:
 
 
 class VolumeReplica:
-    """This node's stored copy of one service's volume, with its role: fenced, standby or primary.
+    """This node's stored copy of one service's volume.
 
-    Methods that access the disk raise `CollaError`.
+    `role` is `fenced` (inactive), `follows` (standby) or `writes` (primary). Methods that access the disk
+    raise `CollaError`.
     """
 
     def __init__(
@@ -187,7 +197,7 @@ class VolumeReplica:
 
     @property
     def contents(self) -> VolumeContents:
-        """The synced position, sizes and branches, as reported to the core."""
+        """A summary of what is durably stored here: the log position, sizes and saved branches."""
         reported, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:]), self.synced
         return VolumeContents(
             synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
@@ -285,7 +295,11 @@ class VolumeReplica:
             await self.sync()
 
     def on_session_failed(self, error: Exception) -> None:
-        """Handle the error that ended a session. On a disk failure, fence and discard uncommitted changes."""
+        """Handle the error that ended a replication or change capture connection.
+
+        After a disk error, this stops all writes and replication, reports the failure and discards
+        uncommitted changes. Other errors are ignored.
+        """
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
             if self.role != "fenced":
                 self.context.post(VolumeReplicaFailed(self.service, str(error)))
@@ -330,7 +344,10 @@ class VolumeReplica:
         yield self.committed
 
     def mark_committed(self, position: VolumePosition) -> None:
-        """Advance `committed` to the newest retained version at or before `position` in the same ballot."""
+        """Record that the primary has confirmed the replication log up to `position`.
+
+        `committed` advances to the newest retained version at or before `position` that has the same ballot.
+        """
         for version in self._retained_versions():
             if version.position.ballot == position.ballot and version.position.number <= position.number:
                 self.committed = version if version.number >= self.committed.number else self.committed
@@ -360,7 +377,13 @@ class VolumeReplica:
     async def build_inventory(
         self, version: VolumeVersion, *, invalidate_corrupt: bool, store: VolumeStore | None = None
     ) -> VolumeInventory:
-        """List the entries and block hashes of `version`. See `VolumeStore.fill_inventory`."""
+        """List the files and block hashes of `version`, for comparison with another copy.
+
+        Args:
+            invalidate_corrupt: Give corrupt blocks a hash that matches nothing, so that they are transferred
+                again.
+            store: The store to read instead of this volume replica's own.
+        """
         inventory = VolumeInventory()
         listing = (store or self.store).fill_inventory(
             version, inventory, invalidate_corrupt=invalidate_corrupt
@@ -419,7 +442,7 @@ class VolumeReplica:
                 return name
 
     async def drop_branches(self, predicate: Callable[[VolumeBranch], bool]) -> None:
-        """Delete the branches for which `predicate` is true."""
+        """Delete the branches (saved, diverged states of the volume) for which `predicate` is true."""
         async with self._branch_lock:
             remaining = tuple(one for one in self.branches if not predicate(one[0]))
             if remaining != self.branches:
@@ -478,7 +501,7 @@ class VolumeReplica:
             pass
 
     async def write(self, work: Callable[[int], T]) -> T:
-        """Run `work(capacity_bytes)` on the store's thread.
+        """Run the store operation `work` on the store's thread, passing it the file's size limit in bytes.
 
         If the disk is full, free recent versions and retry once.
         """

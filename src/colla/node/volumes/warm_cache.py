@@ -77,7 +77,7 @@ class WarmCache:
         """The store and version that the files match. The version is pinned."""
         self._compared_s = 0.0
         self._directory_mtime_ns = 0
-        """The directory's mtime after our last change.
+        """The directory's mtime after the last update.
 
         It reveals whether someone has deleted files to free space.
         """
@@ -123,9 +123,9 @@ class WarmCache:
         self._delete_in_background(self._root)
 
     async def promote(self) -> VolumeVersion | None:
-        """Update the cache and rename it to the live directory.
+        """Update the cached files and move them to the directory that the service will use.
 
-        Return its version, or None if it is unusable.
+        Returns the volume version that they match, or None if the cache is unusable.
         """
         async with self._lock:
             if self._cached is None or not self._is_idle():

@@ -52,14 +52,14 @@ class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StartReplication(ReplicationMessage, frozen=True, tag=0):
-    """Opens a stream on which the primary, elected with `ballot`, sends segments to a standby."""
+    """Opens a stream on which the primary, elected with `ballot`, sends batches of writes to a standby."""
 
     service: ServiceId
     ballot: VolumeBallot
 
 
 class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
-    """Opens a stream to fetch a peer's volume state, which must be at `position`."""
+    """Opens a stream to copy a peer's volume, which must be at `position` in the replication log."""
 
     service: ServiceId
     position: VolumePosition
@@ -85,9 +85,10 @@ class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
-    """The sender's response to `ReceiverDigest`.
+    """The sender's response after a receiver has reported the digest of its copy of a volume.
 
-    If `compare` is set, the receiver must send its inventory.
+    If `compare` is set, the sender does not know that state, and the receiver must send its list of files and
+    block hashes.
     """
 
     compare: bool
@@ -100,17 +101,20 @@ class InventoryChunk(ReplicationMessage, frozen=True, tag=6):
 
 
 class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Ends a segment: its number, and the digest that the volume must have after applying it."""
+    """Ends a segment (an atomic batch of volume writes): its sequence number and the resulting digest."""
 
     number: Count
     digest: bytes
 
 
 class SegmentChunk(ReplicationMessage, frozen=True, tag=7):
-    """One part of a segment: a compressed list of changes and their compressed page data.
+    """One part of a segment, which is an atomic batch of volume writes sent to another node.
 
-    `end` is set on the segment's last chunk. `committed` is the newest committed segment number, or -1 if it
-    is unknown.
+    Attributes:
+        plan: The compressed list of changed entries and page ranges.
+        pages: The compressed data of those ranges.
+        end: The segment's number and resulting digest on its last chunk, otherwise None.
+        committed: The newest committed segment number, or -1 if it is unknown.
     """
 
     plan: bytes
@@ -120,13 +124,13 @@ class SegmentChunk(ReplicationMessage, frozen=True, tag=7):
 
 
 class CommitNotice(ReplicationMessage, frozen=True, tag=8):
-    """Tells a standby that the segments up to `number` are committed."""
+    """Tells a standby that the batches of writes up to sequence number `number` are committed."""
 
     number: int
 
 
 class SegmentAck(ReplicationMessage, frozen=True, tag=9):
-    """Tells the primary that the standby has synced the segments up to `number` to disk."""
+    """Tells the primary that the standby has synced the batches of writes up to `number` to disk."""
 
     number: Count
 
@@ -214,7 +218,7 @@ class ReplicationChannel:
 
 
 class PlanBatches:
-    """Splits a plan of changes into batches of about `CHUNK_BYTES`. Blocking.
+    """Splits a sequence of volume changes into batches that cover about 256 KiB of data. Blocking.
 
     A batch stays `current` until `advance` is called, because reading its pages may have to be retried.
     """
@@ -245,9 +249,10 @@ class PlanBatches:
 def encode_chunk(
     store: VolumeStore, base: int, version: int, plan: list[PlannedChange]
 ) -> tuple[bytes, bytes]:
-    """Return the compressed plan and page data of a segment chunk, delta-encoded against version `base`.
+    """Return the compressed change list and page data for replicating the changes `plan` of `version`.
 
-    Blocking. Raises `CorruptPageError` if a page of `version` is corrupt.
+    The pages are delta-encoded against version `base`, which the receiver has. Blocking. Raises
+    `CorruptPageError` if a page of `version` is corrupt.
     """
     encoded_plan: list[bytes | PageSpan] = []
     old, new = [], []
@@ -327,7 +332,7 @@ def _dictionary(reference: bytes) -> zstandard.ZstdCompressionDict | None:
 
 
 def encode_batch(messages: Iterator[protocol.CaptureMessage]) -> bytes:
-    """Consume and encode about `CHUNK_BYTES` of messages. Return empty bytes when none are left."""
+    """Consume and encode about 256 KiB of `messages`. Return empty bytes when none are left."""
     frames = bytearray()
     while len(frames) < CHUNK_BYTES and (message := next(messages, None)) is not None:
         frames += protocol.encode(message)

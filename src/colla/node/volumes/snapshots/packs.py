@@ -68,10 +68,14 @@ class SnapshotPack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PackedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The location of a block of file data in a snapshot's packs.
+    """The location of one block (up to 64 KiB) of file data in a snapshot's pack files, as in restic.
 
-    `pack` indexes the snapshot's pack list, `sequence` is the block's number in that pack, and `offset` is
-    its byte offset.
+    Attributes:
+        hash: The hash of the block's plaintext.
+        pack: An index into the snapshot's list of packs.
+        sequence: The block's number in that pack.
+        offset: Its byte offset in that pack.
+        size_bytes: Its size after compression and encryption.
     """
 
     hash: Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
@@ -118,7 +122,7 @@ _SECRETS = msgspec.msgpack.Decoder(Annotated[tuple[EncryptedSecret, ...], Meta(m
 def encode_index(index: SnapshotIndex) -> bytes:
     """Serialize and compress an index.
 
-    Raises `CollaError` (`bad_data`) if it is too large to be read back.
+    Raises `CollaError` (`bad_volume_data`) if it is too large to be read back.
     """
     plain = msgspec.msgpack.encode(index)
     if len(plain) > INDEX_BYTES_MAX:
@@ -134,7 +138,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
             applies if it is larger, because the limit may have been lowered since the snapshot.
 
     Raises:
-        CollaError: `bad_data` if the index is invalid or too large, or `format_too_new`.
+        CollaError: `bad_volume_data` if the index is invalid or too large, or `format_too_new`.
     """
     try:
         plain = _decompress(packed, INDEX_BYTES_MAX)
@@ -195,7 +199,7 @@ def reusable_blocks(
 
 
 class SnapshotWriter:
-    """Splits a volume's contents into deduplicated, encrypted packs and builds one snapshot index.
+    """Stores a volume's contents as deduplicated, encrypted pack files with an index, as restic does.
 
     Each pack is written to the file `scratch`, which the callback `store` turns into an object.
     """
@@ -222,7 +226,7 @@ class SnapshotWriter:
         """Store `tree`, whose approximate size is `size_bytes`, as packs and return the index.
 
         Raises:
-            CollaError: `bad_data`, `disk_full`, or an error of the `store` callback.
+            CollaError: `bad_volume_data`, `disk_full`, or an error of the `store` callback.
         """
         async for batch in validated_batches(tree):
             await asyncio.to_thread(self._add_batch, batch)
@@ -301,7 +305,7 @@ class SnapshotReader:
         """Yield the snapshot's entries and pages, verifying each block.
 
         Raises:
-            CollaError: `bad_data`, or an error of `ObjectStore.read_chunk`.
+            CollaError: `bad_volume_data`, or an error of `ObjectStore.read_chunk`.
         """
         try:
             for listed in self._index.entries:

@@ -35,7 +35,11 @@ secrets.
 class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The unencrypted metadata of a snapshot, which every member can read.
 
-    `at_s` is a Unix time, and `version` is the version of the service's specification at that time.
+    Attributes:
+        at_s: When it was taken (Unix time).
+        trigger: Why it was taken: on schedule, on request, or before the named operation.
+        version: The version of the service's specification at that time.
+        position: The place in the volume's replication log that it captures.
     """
 
     at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
@@ -45,7 +49,12 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True):
-    """A stored point-in-time copy of a volume. `node` is the node that took it."""
+    """A stored point-in-time copy of a volume.
+
+    Attributes:
+        binding: The entry in the group's object namespace that points to the snapshot's index and data.
+        node: The node that took it.
+    """
 
     binding: ObjectNameBody
     node: NodeId
@@ -84,7 +93,7 @@ def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> 
 
 
 def stored_bytes(snapshots: Iterable[VolumeSnapshot]) -> int:
-    """Return the storage that one copy of these snapshots uses. Shared objects are counted once."""
+    """Return the bytes that one copy of these snapshots uses. Data that they share is counted once."""
     return sum(
         {
             object_id: size for snapshot in snapshots for object_id, size in snapshot.binding.objects.items()

@@ -48,10 +48,12 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag="Errand"):
     """Asks a node to perform an operation on a service's volume.
 
     Attributes:
-        operation: `capture` reports the capture status, `cut` takes a snapshot, `read` streams contents,
-            `replace` restores contents, and `drop` deletes a branch.
+        operation: `capture` reports how file changes are being captured, `cut` takes a snapshot, `read`
+            streams contents, `replace` restores contents, and `drop` deletes a branch (a saved, diverged
+            state). These names are part of the wire format.
         snapshot: A snapshot, or a branch on the receiving node. Empty means the current contents or, for
             `replace`, the contents that follow on the stream.
+        trigger: When taking a snapshot, the reason to record.
         version: The receiver waits until it knows at least this version of the service.
     """
 
@@ -63,10 +65,14 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag="Errand"):
 
 
 class SnapshotResponse(msgspec.Struct, frozen=True, tag="Reply"):
-    """The result of a `SnapshotRequest`.
+    """The result of a snapshot operation on another node.
 
-    Depending on the operation, `name` is the new snapshot (empty while it is still being stored), the branch
-    that holds the replaced contents, or the capture mode.
+    Attributes:
+        name: Depending on the operation: the new snapshot (empty while it is still being stored), the branch
+            that holds the replaced contents, or the mode in which file changes are captured.
+        text: Why that capture mode was chosen.
+        problem: The latest failure to capture changes or to store a snapshot, or empty.
+        error: Why the request failed, or None on success.
     """
 
     name: str = ""

@@ -139,11 +139,13 @@ async def write_archive(
 ) -> tuple[int, int]:
     """Write a volume's contents and the service's secrets to the new tar archive `target`.
 
+    Args:
+        directories: The volume's paths as the service sees them. Entries outside them are moved aside in the
+            archive.
     Returns:
         The number of files, and the size of the archive in bytes.
-
     Raises:
-        CollaError: `target_exists`, `bad_data`, or a disk error.
+        CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error.
     """
     _check_target(target)
     with (

@@ -32,7 +32,7 @@ TreeBatch: TypeAlias = list[FileEntry | PageWrite]
 
 
 def bad_data_error(reason: str) -> CollaError:
-    """Build the `bad_data` error for volume contents that are invalid."""
+    """Build the `bad_volume_data` error for volume contents that are invalid."""
     return CollaError(
         "bad_volume_data",
         f"The volume data cannot be used: {reason}.",
@@ -44,7 +44,8 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
     """Validate a stream of volume contents and yield it in batches of about `BATCH_BYTES`.
 
     Raises:
-        CollaError: `bad_data` at the first change that is out of order or whose parent is not a directory.
+        CollaError: `bad_volume_data` at the first change that is out of order or whose parent is not a
+        directory.
     """
     kinds = {b"": DIRECTORY}
     last, offset = FileEntry(b"", DIRECTORY), 0
