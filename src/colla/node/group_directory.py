@@ -245,7 +245,7 @@ def reconcile_founding_records(
         The founding records that the database lacked. They are already applied to `durable`, and the caller
         must persist them.
     Raises:
-        CollaError: `damaged` if neither has the records. A single-node group would otherwise be lost
+        CollaError: `records_lost` if neither has the records. A single-node group would otherwise be lost
             silently.
     """
     path = directory / FOUNDING_FILE
@@ -262,7 +262,7 @@ def reconcile_founding_records(
         records = _filter_founding_records(group, stored)
         if not records:
             raise CollaError(
-                "damaged",
+                "records_lost",
                 f"{path} is corrupt, and the database has no copy of its records.",
                 "Restore the file from a backup. If the group has other nodes, you can instead move it and "
                 "group.db away, start the node, and run `colla node connect` with the address of "

@@ -164,7 +164,7 @@ def test_corrupt_bootstrap_records_are_reported_or_restored(directory: Path, dam
     path.write_bytes(data)
     with pytest.raises(CollaError) as caught:
         reconcile_founding_records(directory, GroupId(group), DurableState(), print)
-    assert caught.value.code == "damaged" and caught.value.hint
+    assert caught.value.code == "records_lost" and caught.value.hint
     assert not reconcile_founding_records(directory, own, durable, print) and path.read_bytes() == sound
 
 

@@ -532,7 +532,7 @@ class EncryptedObjectReader:
         try:
             data = self._cipher.decrypt(self._segment, last, self._chunk_store.read(chunk.id))
         except DecryptionError as error:
-            raise BadManifestError(f"The object cannot be decrypted: {error}.", "not_unsealed") from None
+            raise BadManifestError(f"The object cannot be decrypted: {error}.", "decryption_failed") from None
         self._segment += 1
         return data
 

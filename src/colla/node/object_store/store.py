@@ -702,7 +702,7 @@ class ObjectStore:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
                 raise BadManifestError(
-                    "An encrypted object must be stored as a single file object.", "not_unsealed"
+                    "An encrypted object must be stored as a single file object.", "decryption_failed"
                 )
             reader = EncryptedObjectReader(self._chunk_store, manifest, ContentCipher(key))
             if reader.index.directory:
@@ -767,7 +767,7 @@ class ObjectStore:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
                 raise BadManifestError(
-                    "An encrypted object must be stored as a single file object.", "not_unsealed"
+                    "An encrypted object must be stored as a single file object.", "decryption_failed"
                 )
             write_decrypted(
                 EncryptedObjectReader(self._chunk_store, manifest, ContentCipher(key)), destination, on_bytes

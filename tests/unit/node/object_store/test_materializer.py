@@ -279,7 +279,7 @@ async def test_wrong_key_writes_nothing(stores: Any, site: Path, tmp_path: Path)
     stored = await store.put(site, encrypted=True)
     with pytest.raises(CollaError) as caught:
         await store.export(stored.object, tmp_path / "out", key=bytes(CONTENT_KEY_BYTES))
-    assert caught.value.code == "not_unsealed"
+    assert caught.value.code == "decryption_failed"
     assert names(tmp_path) == ["site", "store"]
 
 
