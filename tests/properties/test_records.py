@@ -101,9 +101,7 @@ def test_forged_record_sets_converge_in_one_session(
     """One anti-entropy session makes any two nodes equal, even with forked or dishonest logs."""
     records = forged(lab, contents)
     pair = lab.Lab(2, retention=retention)
-    given_to = data.draw(
-        st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records))
-    )
+    given_to = data.draw(st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records)))
     for record, who in zip(records, given_to, strict=True):
         for box in pair.boxes:
             if who in (box.number, 2):
