@@ -47,9 +47,9 @@ class InvalidSubsystem:
 def test_dispatch_table_rejects_duplicate_and_invalid_handlers() -> None:
     first, second = SampleSubsystem(), SampleSubsystem()
     assert build_dispatch_table([first])[SampleMessage] == (first.asked,)
-    with pytest.raises(TypeError, match="Question is heard by another"):
+    with pytest.raises(TypeError, match="SampleMessage already has a handler"):
         build_dispatch_table([first, second])
-    with pytest.raises(TypeError, match="nobody can hear Outbox"):
+    with pytest.raises(TypeError, match="Outbox cannot be dispatched"):
         build_dispatch_table([InvalidSubsystem()])
 
 

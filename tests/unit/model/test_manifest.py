@@ -129,7 +129,7 @@ def test_changed_manifest_byte_changes_object_or_is_rejected(files, data) -> Non
     except BadPathError:
         return
     encoded = bytearray(built.manifests[-1].data)
-    encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw_figure(st.integers(1, 255))
+    encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
     try:
         manifest = decode_manifest(bytes(encoded))
     except BadManifestError:

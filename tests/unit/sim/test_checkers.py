@@ -179,7 +179,7 @@ def test_detects_partition_that_never_heals(
     with pytest.raises(SimulationFailedError, match="service catalogs differ from that of n0") as failed:
         run_until_consistent(group, 60.0, checks)
     text = str(failed.value)
-    assert "seed 2" in text and "replay: pytest this" in text and "story of n0" in text
+    assert "seed 2" in text and "replay: pytest this" in text and "log of n0" in text
 
 
 def test_healthy_group_passes(group: SimGroup, checks: SafetyChecker) -> None:
@@ -197,7 +197,7 @@ def test_detects_unpersisted_ballot(group: SimGroup, checks: SafetyChecker) -> N
     master = group.get_master(web)
     checks.check_host(master)
     del master.disk._durable.local_entries[CLAIMED_BALLOT_PREFIX + web.hex()]
-    with pytest.raises(SafetyViolationError, match=r"rules by .* which is not on its disk"):
+    with pytest.raises(SafetyViolationError, match=r"acts as master with .* which is not on its disk"):
         checks.check_host(master)
 
 

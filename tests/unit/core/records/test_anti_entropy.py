@@ -48,7 +48,7 @@ def test_nodes_in_sync_exchange_two_messages(lab: ModuleType) -> None:
     group = lab.Lab(2)
     first, second = group.boxes
     first.open_session(second)
-    assert run_exchange(group) == ["Opening", "Closing"]
+    assert run_exchange(group) == ["SessionOpen", "SessionClose"]
     assert session_results(first) == session_results(second) == [(True, True)]
 
 
@@ -59,7 +59,9 @@ def test_both_nodes_receive_missing_records(lab: ModuleType) -> None:
     add_records(second, lab.forge(6, 1, lab.key("c")))
     first.open_session(second)
     said = run_exchange(group)
-    assert said.count("Delta") == 2 and said.count("Finished") == 2 and "InventoryRequest" not in said
+    assert (
+        said.count("RecordsDelta") == 2 and said.count("PullFinished") == 2 and "InventoryRequest" not in said
+    )
     assert len(lab.contents(first.book)) == 3 and lab.contents(first.book) == lab.contents(second.book)
     assert session_results(first) == session_results(second) == [(True, True)]
 
@@ -77,7 +79,7 @@ def test_long_delta_is_paginated(lab: ModuleType) -> None:
     )
     first.open_session(second)
     said = run_exchange(group)
-    assert said.count("Delta") == 3
+    assert said.count("RecordsDelta") == 3
     assert session_results(second) == [(True, True)]
     assert lab.contents(first.book) == lab.contents(second.book)
 
@@ -125,7 +127,7 @@ def test_records_after_gap_are_exchanged(lab: ModuleType) -> None:
     add_records(second, lab.forge(5, 4, lab.key("d")), lab.forge(5, 6, lab.key("f")))
     first.open_session(second)
     said = run_exchange(group)
-    assert said.count("Inventory") == 2
+    assert said.count("InventoryResponse") == 2
     assert len(lab.contents(first.book)) == 3
     assert lab.contents(first.book) == lab.contents(second.book)
     assert session_results(first) == session_results(second) == [(True, True)]
@@ -238,7 +240,7 @@ def test_session_is_refused_without_shared_topic(lab: ModuleType) -> None:
     first, second = group.boxes
     second.sessions.topics = ()
     first.open_session(second)
-    assert run_exchange(group) == ["Opening", "Closing"]
+    assert run_exchange(group) == ["SessionOpen", "SessionClose"]
     assert session_results(first) == [(False, False)] and session_results(second) == []
 
 
@@ -290,7 +292,7 @@ def test_opening_session_is_idempotent(lab: ModuleType) -> None:
     first.open_session(second)
     first.open_session(second)
     first.sessions.open(first.id, (NOTES,), group.now)
-    assert run_exchange(group) == ["Opening", "Closing"]
+    assert run_exchange(group) == ["SessionOpen", "SessionClose"]
 
 
 def test_restarted_peer_gets_new_session(lab: ModuleType) -> None:

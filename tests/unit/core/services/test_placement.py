@@ -25,7 +25,7 @@ def starting(number: int, **changes: Any) -> ObservedReplica:
 
 
 def situation(wanted: int, *replicas: ObservedReplica, **changes: Any) -> ReconcileInput:
-    given = {"offers": 0, "free": True, "may_spare": True, "trim_now": False} | changes
+    given = {"offers": 0, "has_free_executor": True, "may_spare": True, "trim_now": False} | changes
     return ReconcileInput(wanted=wanted, replicas=replicas, **given)
 
 
