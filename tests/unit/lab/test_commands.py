@@ -20,9 +20,9 @@ nodes = 2
 services = [{ name = "web", replicas = 2 }]
 ends_s = 8.0
 consistent_within_s = 0.0
-acts = [
-    { act = "power-off", at_s = 1.0, node = "n1" },
-    { act = "kill", at_s = 2.0, node = "n0", lasts_s = 0.5 },
+actions = [
+    { action = "power-off", at_s = 1.0, node = "n1" },
+    { action = "kill", at_s = 2.0, node = "n0", lasts_s = 0.5 },
 ]
 """
 
@@ -82,7 +82,7 @@ def test_election_option_overrides_scenario(tmp_path: Path, election: str) -> No
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("acts = [{ act = 'kil', at_s = 1 }]", "Invalid value 'kil'"), ("nodes = = 2", "line 1")],
+    [("actions = [{ action = 'kil', at_s = 1 }]", "Invalid value 'kil'"), ("nodes = = 2", "line 1")],
 )
 def test_errors_name_file_and_location(tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "bad.toml"

@@ -61,20 +61,20 @@ def test_scenario_generation_is_deterministic() -> None:
         ("nodes = 'x'", "`$.nodes`"),
         ("colour = 3", "unknown field `colour`"),
         (
-            "nodes = 2\n\n[[actions]]\nact = 'kill'\nat_s = 1\nnode = 'n7'",
+            "nodes = 2\n\n[[actions]]\naction = 'kill'\nat_s = 1\nnode = 'n7'",
             "no node 'n7' - at `$.actions[0]` (line 3)",
         ),
-        ("[[actions]]\nact = 'kil'\nat_s = 1\nnode = 'n0'", "'kil' - at `$.actions[0].act` (line 1)"),
+        ("[[actions]]\naction = 'kil'\nat_s = 1\nnode = 'n0'", "'kil' - at `$.actions[0].action` (line 1)"),
         (
-            "[[actions]]\nact = 'kill'\nnode = 'n0'",
+            "[[actions]]\naction = 'kill'\nnode = 'n0'",
             "missing required field `at_s` - at `$.actions[0]` (line 1)",
         ),
         (
-            "[[actions]]\nact = 'kill'\nat_s = 1\nnode = 'n0'\nlasts = 3",
+            "[[actions]]\naction = 'kill'\nat_s = 1\nnode = 'n0'\nlasts = 3",
             "`lasts` - at `$.actions[0]` (line 1)",
         ),
-        ("[[actions]]\nact = 'kill'\nat_s = 31\nnode = 'n0'", "after the end, at 30 s"),
-        ("[[actions]]\nact = 'scale'\nat_s = 1\nservice = 'web'\nreplicas = 2", "no service 'web'"),
+        ("[[actions]]\naction = 'kill'\nat_s = 31\nnode = 'n0'", "after the end, at 30 s"),
+        ("[[actions]]\naction = 'scale'\nat_s = 1\nservice = 'web'\nreplicas = 2", "no service 'web'"),
         ("services = [{ name = 'web', node = 'x1' }]", "no node 'x1' - at `$.services[0]`"),
         ("[config]\n'presence.silence' = 3.0", "no 'presence.silence'"),
         ("[config]\n'presence.watchers' = 1.5", "`$.presence.watchers`"),
@@ -114,7 +114,7 @@ def test_node_without_hours_is_always_offline() -> None:
 def test_patterns_are_merged_into_actions_in_time_order() -> None:
     scenario = parse_scenario(
         "ends_s = 48.0\n[[presence]]\nnodes = ['n1']\nweekdays = [[0, 12]]\nweekend = []\n"
-        "[[actions]]\nact = 'stall'\nat_s = 20.0\nnode = 'n2'\nseconds = 1.0"
+        "[[actions]]\naction = 'stall'\nat_s = 20.0\nnode = 'n2'\nseconds = 1.0"
     )
     acts = scenario.get_all_actions(Random(3))
     assert [act.at_s for act in acts] == sorted(act.at_s for act in acts)

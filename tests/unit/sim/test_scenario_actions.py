@@ -89,8 +89,8 @@ def test_fixed_chaos_seeds_pass() -> None:
 
 def test_run_is_independent_of_hash_seed() -> None:
     program = (
-        "from lab.chaos import Seed, run_seed; import msgspec;"
-        "print(msgspec.json.encode(run_seed(Seed(9004))).decode())"
+        "from lab.chaos import SeedCase, run_seed; import msgspec;"
+        "print(msgspec.json.encode(run_seed(SeedCase(9004))).decode())"
     )
     told = {
         subprocess.run(
@@ -158,7 +158,7 @@ def test_timed_faults_expire() -> None:
     group = play.group
     assert all(node.is_up for node in group.hosts)
     assert group.network.is_connected(group[0], group[2])
-    assert play.context.action_counts == {"power-off": 1, "kill": 1, "suspend": 1, "deaf": 1}
+    assert play.context.action_counts == {"power-off": 1, "kill": 1, "suspend": 1, "block-inbound": 1}
 
 
 def test_partial_and_one_way_partitions() -> None:
@@ -250,7 +250,10 @@ def test_removed_nodes_are_excluded_from_checks() -> None:
 
 def test_divergence_is_described() -> None:
     play = run_actions(Partition(at_s=1.0, side=("n0",)), Publish(at_s=2.0, node="n0"), ends_s=4.0)
-    assert play.find_divergence() == ["n1 holds other events than n0", "n2 holds other events than n0"]
+    assert play.find_divergence() == [
+        "n1 has different events records than n0",
+        "n2 has different events records than n0",
+    ]
 
 
 def test_power_loss_with_unsynced_disk_counts_as_rollback() -> None:
@@ -293,7 +296,7 @@ def test_failure_report_includes_log_and_scenario(
         "--- what happened",
         " kill node=n0",
         "--- the scenario",
-        'story = "alone"',
+        'description = "alone"',
     ):
         assert part in outcome.report
 
