@@ -41,11 +41,7 @@ def test_shrinking_removes_irrelevant_actions(monkeypatch: pytest.MonkeyPatch) -
     noise = [
         act for act in noise if not act.services() and act.nodes() and set(act.nodes()) <= {"n0", "n1", "n2"}
     ]
-    actions = [
-        *noise[:19],
-        Create(at_s=14.0, node="n2", service="s9"),
-        Kill(at_s=14.5, node="n1", lasts_s=9.0),
-    ]
+    acts = [*noise[:19], Create(at_s=14.0, node="n2", service="s9"), Kill(at_s=14.5, node="n1", lasts_s=9.0)]
     whole = replace_fields(
         Scenario(nodes=6, services=(InitialService(name="s0", replicas=3, node="n4"),), ends_s=60.0),
         actions=acts,
