@@ -49,7 +49,12 @@ class ClockResponse(PeerMessage, frozen=True, tag="clock!"):
 
 
 class ClockSkewDetector:
-    """Compares this node's wall clock with those of its ring neighbors, ignoring slow responses."""
+    """Warns the user when the wall clock of this node or of another node appears to be wrong.
+
+    It periodically asks this node's neighbors (the nodes with which it exchanges failure detection
+    heartbeats) for their time. Responses with a long round trip are too imprecise and are ignored. It never
+    adjusts a clock.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -62,9 +67,11 @@ class ClockSkewDetector:
         self._reported: dict[NodeId, str] = {}
 
     def find_skewed(self, now: Instant) -> dict[NodeId, str]:
-        """Return a warning for each node whose clock is wrong.
+        """Return a warning text, by node id, for each sampled node whose wall clock differs too much from
+        this node's.
 
-        If more than one neighbor and more than half of them differ, only this node is reported.
+        If more than one and more than half of the sampled nodes differ, the local clock is the likely
+        culprit. The result then has a single warning, about this node.
         """
         skewed = {node: ahead_s for node in self._samples if (ahead_s := self._ahead_s(node, now))}
         if len(skewed) > max(1, len(self._samples) / 2):
@@ -82,12 +89,21 @@ class ClockSkewDetector:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
-        """Discard all samples, because some systems' boot clocks do not count all of a sleep."""
+        """Discard the stored readings of other nodes' clocks after this computer wakes from sleep.
+
+        The readings are extrapolated with the monotonic clock, which on some systems misses part of a sleep,
+        so they would cause false warnings.
+        """
         self._samples.clear()
 
     @handles(RoundBegan)
     def compare_clocks(self, now: Instant) -> None:
-        """Warn about newly skewed clocks, and query the neighbors whose samples are old or skewed."""
+        """Run the periodic clock check: warn the user about wrong clocks that were not reported yet, and take
+        new readings.
+
+        It asks each online neighbor (a node that monitors this one or is monitored by it) for its time, if
+        the last reading is missing, is old, or showed a wrong clock.
+        """
         context = self._context
         near = [node for node in context.online_peers() if context.presence.is_neighbor(node)]
         self._samples = {node: self._samples[node] for node in near if node in self._samples}
@@ -107,7 +123,11 @@ class ClockSkewDetector:
 
     @handles(ClockResponse)
     def on_response(self, peer: NodeId, response: ClockResponse, now: Instant) -> None:
-        """Store a neighbor's clock sample if the round trip was short enough."""
+        """Store the wall clock time that `peer` reported, for later comparison with this node's clock.
+
+        The response is ignored if the round trip took too long to give a precise reading, or if `peer`
+        neither monitors this node nor is monitored by it.
+        """
         is_timely = 0 <= now.boot_s - response.sent_ms / 1000 <= self._config.clock_wrong_s / 10
         if is_timely and self._context.presence.is_neighbor(peer):
             self._samples[peer] = Instant(now.boot_s, response.wall_ms / 1000)
@@ -138,10 +158,11 @@ class _RunHistory(msgspec.Struct):
 
 
 class DuplicateKeyDetector:
-    """Detects two processes that run with the same node key.
+    """Warns when two processes run with the same node key, as after a data directory was copied.
 
-    Such processes keep superseding each other's announcements, whereas a run that has ended is superseded
-    only once.
+    A node gossips signed announcements (descriptions of itself) that include the start time of its process.
+    After a normal restart, the old start time never comes back. If it repeatedly does, two processes are
+    overwriting each other's announcements.
     """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox, membership: MembershipView) -> None:
@@ -160,9 +181,14 @@ class DuplicateKeyDetector:
         ]
 
     def on_announcement(self, node: NodeId, started_ms: int, now: Instant) -> None:
-        """Record that the run that started at `started_ms` signed the node's latest announcement.
+        """Record which process signed the newest announcement (gossiped self-description) of `node`.
 
-        The user is warned if earlier runs keep reappearing.
+        If processes that were already superseded announce themselves again often enough within a short time,
+        the user is warned that the node's key is in use twice.
+
+        Args:
+            started_ms: When the signing process started, as Unix time in milliseconds. It identifies the
+                process.
         """
         runs = self._runs.setdefault(node, _RunHistory())
         if started_ms in runs.started_ms[:-1]:

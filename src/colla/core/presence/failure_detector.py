@@ -60,18 +60,22 @@ Ring: TypeAlias = list[tuple[bytes, NodeId]]
 
 
 class FailureDetector:
-    """Detects failed nodes by heartbeats and by agreement among each node's watchers.
+    """Detects failed nodes by heartbeats, and by agreement among the few nodes that monitor each node (its
+    watchers).
 
-    Every node sends heartbeats to its watchers and partners, and probes peers that are late. A watcher that
-    has received nothing from a subject for `silence_s` sends a `SilenceReport` to the other watchers. The
-    subject is suspected when three watchers agree, or all if there are fewer.
+    Every node sends heartbeats to its watchers and to its partners (nodes with which another subsystem asked
+    for heartbeats), and probes peers that are late. A watcher that has received nothing from a node for
+    `silence_s` sends a `SilenceReport` to that node's other watchers. The node is suspected of having failed
+    when three watchers agree, or all if there are fewer.
 
-    Short of that, a watcher that still has contact prevents the suspicion. A watcher that does not respond
-    within `answer_wait_s` counts as agreeing, since it may have failed with the subject. It is then monitored
-    too, so a partitioned node learns within seconds that all others are unreachable.
+    With fewer reports, any watcher that still hears from the node prevents the suspicion. A watcher that does
+    not respond within `answer_wait_s` counts as agreeing, since it may have failed too. This node then
+    monitors that watcher as well, so a partitioned node learns within seconds that all others are
+    unreachable.
 
-    A watcher whose suspicion was refuted without direct contact may be the only one that cannot reach the
-    subject. It stops reporting the subject until it has contact again or `false_suspicion_mute_s` has passed.
+    If a suspected node proves to be alive but a watcher still hears nothing from it, only their connection
+    may be broken. That watcher stops reporting the node until it has contact again or
+    `false_suspicion_mute_s` has passed.
     """
 
     def __init__(
@@ -112,9 +116,16 @@ class FailureDetector:
     # Neighbors and partners.
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the nodes to exchange heartbeats with on behalf of a subsystem, replacing its previous ones.
+        """Set the extra nodes with which a subsystem wants to exchange heartbeats, so that it notices
+        failures quickly.
 
-        `purpose` names the subsystem's use, such as "mastering". New nodes are probed at once.
+        Links to these nodes are kept open, and newly added ones are probed at once if they are connected. At
+        most `partners_max` nodes are used over all purposes.
+
+        Args:
+            purpose: A label for the caller's use, such as "mastering". The call replaces only the list of
+                this label.
+            nodes: The nodes. This node itself is skipped, and an empty list withdraws the request.
         """
         self._by_purpose[purpose] = tuple(node for node in nodes if node != self._own_id)
         if not nodes:
@@ -132,13 +143,17 @@ class FailureDetector:
             self._update_links(now)
 
     def is_monitoring(self, node: NodeId) -> bool:
-        """Return whether this node expects heartbeats from `node`, as its monitor or on behalf of a
-        subsystem.
+        """Return whether this node expects heartbeats from `node`.
+
+        That is so if it is one of the nodes assigned to detect the failure of `node`, or if a subsystem asked
+        for heartbeats with `node` through `set_partners`.
         """
         return node in self._partners or node in self._watched
 
     def is_neighbor(self, node: NodeId) -> bool:
-        """Return whether `node` watches this node or is watched by it."""
+        """Return whether this node is assigned to monitor the heartbeats of `node`, or `node` to monitor this
+        one's.
+        """
         return node in self._watched or node in self._watchers
 
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]:
@@ -146,9 +161,14 @@ class FailureDetector:
         return self._rings.watchers_of(node)
 
     def recipients(self, wide: bool) -> Sequence[NodeId]:
-        """Return the accepted peers to send gossip to, up to a limit that is higher if `wide`.
+        """Choose the connected, authenticated peers to which gossip about who is online is sent.
 
-        If there are more peers, ring neighbors are preferred and the rest are chosen at random.
+        If there are more peers than the limit, the nodes that monitor this one or are monitored by it come
+        first, and the rest are chosen at random.
+
+        Args:
+            wide: Use the higher limit, which is meant for news that originates here instead of being
+                forwarded.
         """
         accepted = self._links.all_accepted()
         bound = self._config.news_spread_max if wide else self._config.forward_links_max
@@ -160,7 +180,12 @@ class FailureDetector:
         return (*chosen, *self._rng.sample(rest, min(len(rest), bound - len(chosen))))
 
     def update_rings(self, now: Instant) -> None:
-        """Recompute the monitoring rings if the online nodes or their group agents have changed."""
+        """Recompute which nodes monitor which, after nodes went online or offline or changed their monitoring
+        role.
+
+        This node starts tracking its newly assigned nodes, forgets its suspicions about those that it no
+        longer monitors, and dials the links that it now needs. Nothing happens if nothing changed.
+        """
         if self._table.change_count == self._changes_seen:
             return
         self._changes_seen = self._table.change_count
@@ -207,7 +232,12 @@ class FailureDetector:
     # Heartbeats and links.
 
     def probe_partner(self, peer: NodeId, now: Instant) -> None:
-        """Probe `peer` if a subsystem asked for heartbeats with it, to prove two-way connectivity at once."""
+        """Ask `peer` for an immediate heartbeat, so that two-way connectivity is proven without waiting for
+        the next one.
+
+        Nothing is sent unless heartbeats are enabled, a subsystem named `peer` in `set_partners`, and an
+        authenticated link to it exists.
+        """
         peer_state = self._heartbeats.get(peer)
         if not self._config.heartbeats:
             return
@@ -215,15 +245,20 @@ class FailureDetector:
             self._heartbeats.probe(peer, peer_state, now)
 
     def dial_missing_links(self, now: Instant) -> None:
-        """Dial the online neighbors and partners to which there is no link."""
+        """Dial the online nodes with which this node should exchange heartbeats but to which it has no link.
+
+        Repeated dials to one node are rate-limited, so this may be called often.
+        """
         self._links.dial_missing(
             [node for node in (*self._ring_neighbors(), *self._partners) if self._table.is_online(node)], now
         )
 
     def send_heartbeats(self, now: Instant) -> None:
-        """Send a heartbeat to each watcher, partner and recent subscriber.
+        """Send one round of heartbeats, and dial the links that are missing for them.
 
-        If heartbeats are disabled, poll the watched nodes instead.
+        Heartbeats go to the connected nodes that monitor this one, that a subsystem named in `set_partners`,
+        or that recently asked for them. If the configuration disables heartbeats, this node instead probes
+        the online nodes that it monitors.
         """
         if not self._config.heartbeats:
             for node in self._watched:
@@ -247,10 +282,11 @@ class FailureDetector:
         return now_s - self._heartbeats.last_contact_s(node) < self._late_s()
 
     def suspects_share(self, now_s: float) -> float:
-        """Return the fraction (0 to 1) of monitored nodes that are suspected or late, or 0 if at most one is.
+        """Return the fraction (0 to 1) of the nodes that this one monitors that are suspected of failure or
+        overdue.
 
-        A high fraction indicates a fault on this node's side. A single late node does not, even among two or
-        three.
+        A high fraction suggests that this node's own network is at fault. One such node suggests nothing,
+        even among two or three, so the result is 0 unless there are at least two.
         """
         monitored = self._monitored()
         if not monitored:
@@ -263,7 +299,12 @@ class FailureDetector:
         return bad / len(monitored) if bad > 1 else 0.0
 
     def detect_failures(self, now: Instant) -> list[NodeId]:
-        """Probe the nodes that are late, and return those whose watchers agree that they are silent."""
+        """Check the monitored nodes for overdue heartbeats, and return those that should be suspected of
+        having failed.
+
+        An overdue node is probed, or dialed if there is no link. If it stays silent, this node tells the
+        other nodes that monitor it. It is returned once enough of them agree or fail to respond.
+        """
         now_s, config, silent, longest_s = now.boot_s, self._config, False, -1.0
         late_after_s = config.late_after_s - TIMER_TOLERANCE_S
         for node in self._monitored():
@@ -313,10 +354,11 @@ class FailureDetector:
     # Agreement on silence.
 
     def on_refuted(self, subject: NodeId, now_s: float) -> None:
-        """Cancel the vote on whether the node `subject` has failed, because it proved to be alive.
+        """Cancel the vote on whether the node `subject` has failed, because a new signed message proves that
+        it is alive.
 
-        If this node reported it as silent and still has no direct contact, it stops reporting it for a
-        while.
+        If this node had reported it as silent and still has not heard from it directly, only their connection
+        may be broken. This node then stops reporting it for a while.
         """
         vote = self._silence_votes.pop(subject, None)
         if (
@@ -327,16 +369,27 @@ class FailureDetector:
             self._refuted_s[subject] = now_s
 
     def forget(self, subject: NodeId) -> None:
-        """Discard the vote and refutation state of a subject that is no longer watched."""
+        """Discard the vote on whether the node `subject` has failed, and any pause in reporting it as silent.
+
+        This is called when the node goes offline or this node no longer has to monitor it.
+        """
         self._silence_votes.pop(subject, None)
         self._refuted_s.pop(subject, None)
 
     def abandon_votes(self) -> None:
-        """Abandon all open votes, because this node was stalled and its observations are unreliable."""
+        """Cancel all open votes on whether other nodes have failed.
+
+        This is called after this node was stalled or asleep, when the silence that it observed may be its own
+        fault.
+        """
         self._silence_votes.clear()
 
     def on_silence_report(self, peer: NodeId, message: SilenceReport, now: Instant) -> None:
-        """Record another watcher's silence report, and respond if this node has contact with the subject."""
+        """Count the report of `peer` that it hears nothing from a node, as a vote that the node has failed.
+
+        If this node has heard from that node recently, it objects with a `ContactReport`. The report is
+        ignored if that node is already offline, is not tracked here, or has restarted since.
+        """
         subject = message.subject
         row, peer_state = self._table.row(subject), self._heartbeats.get(subject)
         if row is None or not row.is_online or row.version[0] != message.start or peer_state is None:
@@ -358,7 +411,11 @@ class FailureDetector:
         vote.responded_s[peer] = now.boot_s
 
     def on_contact_report(self, peer: NodeId, message: ContactReport, now: Instant) -> None:
-        """Record that another watcher has contact with the subject."""
+        """Record that `peer` recently heard from a node that was reported as silent, as a vote against its
+        failure.
+
+        This replaces an earlier silence report of `peer`. It is ignored if no vote about that node is open.
+        """
         vote = self._silence_votes.get(message.subject)
         if vote is not None:
             vote.contact_s[peer] = now.boot_s - message.ago_ms / 1000
@@ -470,10 +527,11 @@ class _SilenceVote:
 
 
 class HeartbeatTracker:
-    """Sends heartbeats and probes, and tracks the last contact with each monitored peer.
+    """Sends heartbeats and probes (requests for an immediate heartbeat), and tracks when each peer was last
+    heard.
 
-    One heartbeat per peer and second serves both presence and mastership, since its envelope proves two-way
-    connectivity.
+    One heartbeat per peer and second serves both failure detection and the election of services' masters,
+    because every message also acknowledges the receiver's recent messages and so proves two-way connectivity.
     """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox) -> None:
@@ -492,9 +550,11 @@ class HeartbeatTracker:
         return peer_state.last_message_s if peer_state is not None else NEVER
 
     def track(self, node: NodeId, baseline_s: float) -> HeartbeatPeer:
-        """Return the state of `node`.
+        """Return the heartbeat state of `node`, and start tracking the node if it is new.
 
-        If it is not tracked yet, start measuring its silence from `baseline_s`.
+        Args:
+            baseline_s: The boot clock time from which a new node's silence is measured. It is ignored for a
+                node that is already tracked.
         """
         peer_state = self._peers.get(node)
         if peer_state is None:
@@ -503,9 +563,14 @@ class HeartbeatTracker:
         return peer_state
 
     def poll(self, node: NodeId, now: Instant, linked: bool) -> None:
-        """Probe `node` and start measuring its silence, unless a probe is pending or heartbeats are enabled.
+        """Ask `node` for a sign of life and start timing its response. This replaces heartbeats when they are
+        disabled.
 
-        Without a link, the first probe is sent when the link is up.
+        Nothing happens if heartbeats are enabled or an earlier request is still unanswered.
+
+        Args:
+            linked: Whether a link to `node` exists. If not, the timing starts now, but the request is sent
+                only later.
         """
         peer_state = self.track(node, now.boot_s)
         if isinstance(peer_state, PolledPeer) and not peer_state.expects_message:
@@ -514,7 +579,10 @@ class HeartbeatTracker:
                 self.probe(node, peer_state, now)
 
     def reset_silence(self, node: NodeId, now_s: float) -> None:
-        """Restart the silence timer of a node whose new announcement shows that it is alive."""
+        """Measure the silence of `node` from `now_s` on, because gossip has shown that it is alive.
+
+        Nothing happens if the node is not tracked.
+        """
         peer_state = self._peers.get(node)
         if peer_state is not None:
             peer_state.baseline_s = max(peer_state.baseline_s, now_s)
@@ -548,13 +616,21 @@ class HeartbeatTracker:
     # Receiving.
 
     def record_contact(self, node: NodeId, now_s: float) -> None:
-        """Record that a message of any kind arrived from `node`."""
+        """Record that a message of any kind arrived from `node`, which ends its silence.
+
+        Untracked nodes are ignored.
+        """
         peer_state = self._peers.get(node)
         if peer_state is not None:
             peer_state.last_message_s = now_s
 
     def on_heartbeat_or_probe(self, node: NodeId, message: Heartbeat | Probe, now: Instant) -> None:
-        """Record a heartbeat or a probe, and respond to a probe at once."""
+        """Record a heartbeat from `node`, or a probe (a request for an immediate heartbeat), which is
+        answered at once.
+
+        If the message asks for heartbeats, as every probe does, `node` receives them for the next `silence_s`
+        seconds. Otherwise a message from an untracked node is ignored.
+        """
         wants_heartbeats = isinstance(message, Probe) or message.wants_heartbeats
         peer_state = self._peers.get(node)
         if peer_state is None:
@@ -570,9 +646,14 @@ class HeartbeatTracker:
 
 @dataclass(slots=True)
 class HeartbeatPeer:
-    """The heartbeat state of one peer.
+    """What this node knows about its exchange of heartbeats with one peer. All times are boot clock seconds.
 
-    Silence is measured from the later of `baseline_s` and the last contact.
+    Attributes:
+        baseline_s: Silence before this time does not count, because monitoring had not begun or this node was
+            stalled.
+        last_message_s: When the peer's last message of any kind arrived, or `NEVER`.
+        subscribed_until_s: Until when the peer gets heartbeats because it asked for them.
+        probed_s: When this node last asked the peer for an immediate heartbeat.
     """
 
     baseline_s: float
@@ -581,22 +662,37 @@ class HeartbeatPeer:
     probed_s: float = -1.0
 
     def silence_s(self, now_s: float) -> float:
-        """Return how many seconds the peer has been silent, excluding time in which this node was stalled."""
+        """Return the seconds since the peer's last message, or since `baseline_s` if that is later.
+
+        `baseline_s` is when monitoring began or was last reset, for example after this node was stalled.
+        """
         return now_s - max(self.last_message_s, self.baseline_s)
 
     @property
     def expects_message(self) -> bool:
-        """Whether a message from the peer is expected, so that its silence matters."""
+        """Whether the peer's silence is a sign of failure.
+
+        It always is here, because heartbeats are due all the time.
+        """
         return True
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
-        """Return the seconds since the peer's last message, or since `baseline_s` if it has sent none."""
+        """Return the seconds since the peer's last message, or since monitoring began or was reset if it has
+        sent none.
+
+        `is_online` is ignored here. Only the subclass `PolledPeer` uses it.
+        """
         return max(0.0, now_s - (self.last_message_s if self.last_message_s > NEVER else self.baseline_s))
 
 
 @dataclass(slots=True)
 class PolledPeer(HeartbeatPeer):
-    """The state of one peer when heartbeats are disabled. Only an unanswered probe counts as silence."""
+    """The monitoring state of one peer when heartbeats are disabled and peers are asked for signs of life
+    instead.
+
+    The peer counts as silent only while such a request is unanswered. `polled_s` is the boot clock time at
+    which the latest request began.
+    """
 
     polled_s: float = NEVER
 
@@ -610,18 +706,23 @@ class PolledPeer(HeartbeatPeer):
         return self.last_message_s < self.polled_s
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
-        """Return the age in seconds of the pending probe, or for an offline peer that of its last message."""
+        """Return for how many seconds the peer has been out of contact, when it is polled instead of sending
+        heartbeats.
+
+        For an online peer, that is the age of the unanswered poll, or 0 if there is none. For an offline
+        peer, it is the age of its last message.
+        """
         # The zero-argument `super` does not work in a dataclass with slots.
         return self.silence_s(now_s) if is_online else HeartbeatPeer.contact_age_s(self, now_s, is_online)
 
 
 class MonitoringRings:
-    """Assigns watchers to nodes, using K rings of the online nodes that are each ordered by a hash of the
-    ids.
+    """Decides which nodes (the watchers) monitor each online node's heartbeats.
 
-    On each ring, a node is watched by the next node that runs a group agent, or by the next node if no other
-    runs one. The cost per node is thus constant, and nodes with the same view compute the same assignment.
-    The links form an expander graph, over which gossip spreads in a few hops.
+    The online nodes are arranged on K rings, each ordered by a different hash of their ids. On each ring, a
+    node is watched by the next node that has taken on the `group` role, or simply by the next node if no
+    other has. The cost per node is thus constant, and nodes that see the same online nodes compute the same
+    assignment. The resulting links form an expander graph, over which gossip spreads in a few hops.
 
     An instance is immutable and is built incrementally from the previous one. Watchers are computed on
     demand, so that one change in a large group does not cost every node a full scan.
@@ -718,7 +819,10 @@ class MonitoringRings:
 
 
 class RingPositions:
-    """A cache of each node's hash positions on the monitoring rings, since hashing is most of the work."""
+    """A cache of each node's positions on the hash rings that decide which nodes monitor which.
+
+    Hashing is most of the work of rebuilding the rings, so the positions are computed only once.
+    """
 
     def __init__(self, rings: int) -> None:
         self._rings = rings
@@ -749,12 +853,14 @@ def _choose_watchers(
 
 
 class PeerLinks:
-    """Tracks open links, decides which nodes to dial, and persists the last known addresses of each node.
+    """Tracks the open links to other nodes, decides which nodes to dial, and persists their last known
+    addresses.
 
-    Together, the online nodes dial each offline node at all known addresses about once per `dial_interval_s`,
-    backing off to `dial_interval_max_s`. Without that, healed partitions would never merge. At startup, all
-    nodes are dialed at once. Links to ring neighbors and partners are kept open and redialed. After a system
-    sleep, all links are reopened, because the peers have closed them unnoticed.
+    At startup, all nodes are dialed at once. Links to the nodes with which this one exchanges heartbeats are
+    kept open and redialed. Offline nodes are dialed too, or else healed partitions would never merge:
+    together, the online nodes try each one about once per `dial_interval_s`, backing off to
+    `dial_interval_max_s`. After a system sleep, all links are reopened, because the peers have closed them
+    unnoticed.
     """
 
     def __init__(
@@ -804,7 +910,10 @@ class PeerLinks:
         self._store_addresses(peer, (*known[:first], *observed[:first], *known[first:]))
 
     def on_closed(self, peer: NodeId, now: Instant) -> None:
-        """Forget a closed link, and redial the peer if `reopen_all` closed it."""
+        """Forget the closed link to `peer`.
+
+        If it was closed to be reopened after a system sleep, dial the peer again.
+        """
         self._links.pop(peer, None)
         self._observed.pop(peer, None)
         self._accepted = None
@@ -838,9 +947,11 @@ class PeerLinks:
             self._outbox.put(KeepLinks(kept))
 
     def dial_missing(self, nodes: Iterable[NodeId], now: Instant) -> None:
-        """Dial those of `nodes` to which there is no link.
+        """Dial those of `nodes` to which there is no link, skipping any that were dialed recently or have no
+        known address.
 
-        Of two nodes, the one with the lower id dials first.
+        If this node has the higher id of the two, it waits a second first, so that both sides do not dial at
+        once. It dials only if it is called again after that.
         """
         for node in nodes:
             if node in self._links or node == self._own_id:
@@ -904,9 +1015,13 @@ class PeerLinks:
                 self._dial(node, now)
 
     def redial_absent(self, absent: Sequence[NodeId], dialer_count: int, now: Instant) -> None:
-        """Dial the offline nodes whose backoff has elapsed.
+        """Dial a few of the offline nodes whose exponential backoff has elapsed, so that healed partitions
+        merge.
+
+        It is called once per heartbeat round. A node that is newly offline only gets a random first delay.
 
         Args:
+            absent: All offline nodes. The backoff of any other node is reset.
             dialer_count: How many online nodes share this work. The intervals are multiplied by it.
         """
         wanted = dict.fromkeys(absent)
@@ -942,9 +1057,11 @@ class _RedialState:
 
 
 class DialBackRequest(PeerMessage, frozen=True, tag="kn"):
-    """Asks `node` to dial `caller`, which cannot reach it.
+    """Asks the target `node` to dial `caller`, which cannot reach it, so that both dial at once (NAT hole
+    punching).
 
-    Others forward the request at most `hops` extra times.
+    The request travels through other nodes. A receiver that has a link to the target delivers it. One that
+    has none passes it on to the nodes that monitor the target, but only if `hops` is not 0.
     """
 
     node: NodeIdField
@@ -956,12 +1073,12 @@ class HolePunchCoordinator:
     """Coordinates NAT hole punching, in which two nodes behind routers dial each other at the same time.
 
     A NAT admits packets only from addresses that it has sent packets to. If a dial does not succeed at once,
-    the caller sends a `DialBackRequest` through peers that are linked to the target, preferably its watchers.
-    The target dials back, and each dial opens the NAT for the other. The intermediary relays no other
-    traffic.
+    the caller sends a `DialBackRequest` through peers that are linked to the target, preferably those that
+    monitor its heartbeats. The target dials back, and each dial opens the NAT for the other. The intermediary
+    relays no other traffic.
 
-    Ring neighbors dial each other anyway, so for them this only saves time. A node dials each caller at most
-    once per interval.
+    Nodes that monitor each other dial each other anyway, so for them this only saves time. Requests for the
+    same pair of nodes are rate-limited.
     """
 
     def __init__(
@@ -983,8 +1100,10 @@ class HolePunchCoordinator:
 
     @handles(DialSlow)
     def on_dial_slow(self, node: NodeId, now: Instant) -> None:
-        """Ask `node`, through other peers, to dial this node, because the direct dial has not
-        succeeded yet.
+        """Ask `node`, through other peers, to dial this node, because the direct dial has not succeeded yet.
+
+        Dialing from both sides gets through NAT routers. Nothing is sent if `node` is not in the group or the
+        rate limit is reached.
         """
         if self._membership.node(node) is not None and not self._is_rate_limited(node, self._own_id, now):
             self._send_request(
@@ -993,7 +1112,13 @@ class HolePunchCoordinator:
 
     @handles(DialBackRequest)
     def on_dial_back_request(self, peer: NodeId, message: DialBackRequest, now: Instant) -> None:
-        """Dial the caller if this node is the target, and otherwise forward the request toward the target."""
+        """Handle a request that one node (the target) dial another (the caller), for NAT hole punching.
+
+        If this node is the target, it dials the caller, provided that it knows an address and has no link
+        yet. Otherwise it forwards the request to the target or, if a hop is left, to the nodes that monitor
+        the target. Requests that are implausible, name unknown nodes or exceed the rate limit are dropped
+        silently.
+        """
         node, caller = message.node, message.caller
         # Only the caller itself may send the full hop count, since forwarding uses up a hop.
         plausible = caller == peer or message.hops < DIAL_BACK_HOPS
@@ -1043,14 +1168,18 @@ class HolePunchCoordinator:
 
 
 class PeerDirectory(Protocol):
-    """The part of the presence interface that `HolePunchCoordinator` needs."""
+    """Lets `HolePunchCoordinator` look up a node's network addresses and the nodes that monitor its
+    heartbeats.
+    """
 
     def addresses(self, node: NodeId) -> tuple[str, ...]: ...
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]: ...
 
 
 class AcceptedPeers(Protocol):
-    """The part of the admission interface that `HolePunchCoordinator` needs."""
+    """Tells `HolePunchCoordinator` which peers are connected and have proven that they belong to the
+    group.
+    """
 
     def is_accepted(self, peer: NodeId) -> bool: ...
     def accepted_peers(self) -> tuple[NodeId, ...]: ...

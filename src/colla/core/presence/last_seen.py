@@ -43,11 +43,11 @@ class LastSeenDue(Timer, frozen=True):
 
 
 class GroupAgent:
-    """Records last-seen times and uptime, and reports presence changes as node events.
+    """Records when other nodes were last online and this node's own uptime, and logs nodes that come and go.
 
-    This is the remainder of the paper's group administration and presence agent (GAPA). A node that
-    contributes the agent also admits joining nodes (`members.admission`) and monitors its ring neighbors
-    (`presence.failure_detector`).
+    It runs on every node. The name comes from the group administration and presence agent (GAPA) of the paper
+    that colla is based on. That agent's other duties are elsewhere: admitting joining nodes in
+    `members.admission`, and monitoring heartbeats in `presence.failure_detector`.
     """
 
     def __init__(self, context: Context) -> None:
@@ -61,14 +61,24 @@ class GroupAgent:
 
     @handles(LastSeenDue)
     def on_last_seen_due(self, timer: Timer, late_s: float, now: Instant) -> list[InternalEvent]:
-        """Persist the last-seen times and the uptime, and check whether this node is still stable."""
+        """Persist when the online nodes were last seen and this node's uptime, and set the timer again.
+
+        Returns:
+            A `ContributionChanged` event if this node became or ceased to be stable (running for enough of
+            the last days to be given votes on volumes), so that the group is told. Otherwise an empty list.
+        """
         self._persist(self._context.presence.present(), now)
         self._schedule(now)
         return self._update_stability()
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
-        """Count a system sleep as downtime, and check whether this node is still stable."""
+        """Count the time that this computer slept as downtime.
+
+        Returns:
+            A `ContributionChanged` event if this node became or ceased to be stable (running for enough of
+            the last days to be given votes on volumes), so that the group is told. Otherwise an empty list.
+        """
         self.uptime.advance(now)
         return self._update_stability()
 
@@ -93,7 +103,11 @@ class GroupAgent:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Persist when departed nodes were last seen, and log a node event for each change."""
+        """Log a notification for each other node that came online, is suspected, went offline or shut down.
+
+        For nodes that went offline or shut down, the current time is also persisted as when they were last
+        seen.
+        """
         gone = (PresencePhase.ABSENT, PresencePhase.LEFT)
         departed = [change.node for change in changes if change.phase in gone]
         if departed:
@@ -109,10 +123,11 @@ class GroupAgent:
 
 
 class UptimeTracker:
-    """Tracks when this node was off or asleep, which other nodes cannot reliably observe.
+    """Tracks when this node was off or asleep, to decide whether it is reliable enough to vote on volumes.
 
-    Time is measured with the boot clock from the node's first start. The wall clock only measures the
-    downtime between two starts.
+    Other nodes cannot observe this reliably, because a partition looks the same to them. Time is measured
+    with the monotonic boot clock from the node's first start. The wall clock only measures the downtime
+    between two starts.
     """
 
     def __init__(self, config: CoreConfig, durable: DurableState) -> None:
@@ -129,7 +144,11 @@ class UptimeTracker:
         self._wall_s, self._age_s, self._gaps = stored
 
     def begin(self, now: Instant) -> bool:
-        """Count the downtime since the last run, and return `is_stable`."""
+        """Count the time since the node last ran as downtime. Call this once at startup.
+
+        Returns:
+            Whether the node is stable, which means that its recent downtime is within the configured limit.
+        """
         self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
         self.advance(now)
         return self.is_stable
@@ -181,8 +200,11 @@ class LastSeen:
     def record(
         self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *extra_writes: StoreLocalEntry
     ) -> None:
-        """Persist that `nodes` were online until now, and drop the times of nodes that are not in
-        `members`.
+        """Persist the current time as when `nodes` were last seen online.
+
+        Args:
+            members: All nodes of the group. The stored times of any other nodes are dropped.
+            extra_writes: Other values to store together with the times.
         """
         at_s = dict(self._at_s)
         at_s.update((node, now.wall_s) for node in nodes)

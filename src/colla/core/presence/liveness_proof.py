@@ -19,8 +19,16 @@ from colla.model.ids import NodeId
 
 
 class PeerEchoState(msgspec.Struct):
-    """The echo state of one peer: its latest nonce, and which of this node's nonces it last echoed,
-    and when.
+    """The state with which this node checks that one peer receives its messages.
+
+    Every message carries a changing number (a nonce), and repeats (echoes) the last one received from the
+    other side.
+
+    Attributes:
+        peer_nonce: The latest nonce received from the peer, to be repeated back to it, or 0.
+        echoed_interval: The number of the time interval of the newest own nonce that the peer repeated, or
+            -1.
+        echoed_s: The boot clock time at which that repetition arrived.
     """
 
     peer_nonce: int = 0
@@ -29,10 +37,11 @@ class PeerEchoState(msgspec.Struct):
 
 
 class EchoTracker:
-    """Tracks when each peer last proved that it receives this node's frames, by echoing a recent nonce.
+    """Tracks when each peer last proved that it receives this node's messages, to detect one-way connections.
 
-    A nonce is the number of the current time interval plus a random offset. Nonces thus need no storage, and
-    an echo from before a restart rarely matches.
+    Every message carries a changing number (a nonce). The peer's proof is an echo: it repeats a recent nonce
+    in its own messages. A nonce is the number of the current time interval plus a random offset. Nonces thus
+    need no storage, and an echo from before a restart rarely matches.
 
     Invariant: `age_s` is the time since the peer echoed a nonce that was at most `echo_s` old. Each
     interval's nonce counts once, and no state outlives a link.
@@ -44,12 +53,22 @@ class EchoTracker:
         self._peers: dict[NodeId, PeerEchoState] = {}
 
     def make_proof(self, peer: NodeId, now: Instant) -> LivenessProof:
-        """Return the nonce and the echo to put in a frame to `peer`."""
+        """Return the two numbers to attach to a message to `peer`, with which both sides check two-way
+        connectivity.
+
+        One is this node's current nonce, for the peer to repeat. The other repeats the peer's latest nonce,
+        or is 0 if none has arrived.
+        """
         echo = self._peers.get(peer)
         return LivenessProof(self._nonce(self._interval(now)), 0 if echo is None else echo.peer_nonce)
 
     def on_frame(self, peer: NodeId, proof: LivenessProof, now: Instant) -> None:
-        """Record the nonce in a frame from `peer`, and its echo if that is recent and new."""
+        """Process the two numbers that a message from `peer` carries to check two-way connectivity.
+
+        The peer's nonce is stored, to be repeated back to it. If the message repeats a recent nonce of this
+        node that the peer has not repeated before, the peer has just proven that it receives this node's
+        messages. A proof without a nonce is ignored.
+        """
         if not proof.nonce:
             return
         echo = self._peers.setdefault(peer, PeerEchoState())
@@ -68,8 +87,8 @@ class EchoTracker:
         return inf if echo is None else now_s - echo.echoed_s
 
     def forget(self, peer: NodeId) -> None:
-        """Discard the peer's state when its link is closed or replaced, since old echoes prove
-        nothing then.
+        """Discard the evidence that `peer` receives this node's messages, because its link was closed or
+        replaced.
         """
         self._peers.pop(peer, None)
 

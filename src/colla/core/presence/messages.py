@@ -43,8 +43,12 @@ PHASES_BY_RANK: tuple[PresencePhase, ...] = (
 
 
 class SignedAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """An encoded `NodeAnnouncement`, with its author's signature over the domain prefix, the group id and the
-    payload.
+    """A node's description of itself (its addresses, resources and roles), signed so that others can forward
+    it.
+
+    Attributes:
+        payload: The encoded `NodeAnnouncement`.
+        signature: The node's signature over a fixed prefix, the group id and the payload.
     """
 
     payload: Annotated[bytes, Meta(max_length=ANNOUNCEMENT_BYTES_MAX)]
@@ -52,13 +56,19 @@ class SignedAnnouncement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
-    """A statement of a node's presence phase at version (start, revision) of its announcement.
+    """A gossiped statement that a node is online, suspected of failure, offline or shut down.
 
-    An announcement with a higher version refutes all claims about lower ones, like SWIM's incarnation
-    numbers. Claims are unsigned, so those about a version that the node never announced are ignored. A claim
-    that the node left takes effect at once, and so needs the node's own signature in `goodbye`.
+    A claim refers to one version of the node's announcement (its signed self-description). The node refutes
+    it by announcing a higher version, as with SWIM's incarnation numbers. Claims are unsigned, so those about
+    a version that the node never announced are ignored.
 
-    `rank` encodes the phase: 0 is present, 1 suspected, 2 absent and 3 left.
+    Attributes:
+        start: The first part of the version, which grows each time the node starts.
+        revision: The second part of the version, which grows with each announcement.
+        rank: The state: 0 is online, 1 suspected, 2 offline and 3 shut down. For one version, the highest
+            wins.
+        goodbye: The node's own signature of its shutdown. Rank 3 requires it, because it takes effect at
+            once.
     """
 
     node: NodeIdField
@@ -87,9 +97,10 @@ class Probe(PeerMessage, frozen=True, tag="hp"):
 
 
 class SilenceReport(PeerMessage, frozen=True, tag="hs"):
-    """Tells the other watchers of `subject` that the sender receives nothing from it.
+    """Reports that the sender hears nothing from the node `subject`, as a vote that it has failed.
 
-    `start` is its start number.
+    It goes to the other nodes that monitor `subject`. `start` counts the starts of `subject`, so that a
+    report from before its latest restart is ignored.
     """
 
     subject: NodeIdField
@@ -97,7 +108,7 @@ class SilenceReport(PeerMessage, frozen=True, tag="hs"):
 
 
 class ContactReport(PeerMessage, frozen=True, tag="hh"):
-    """The response to a `SilenceReport`: the sender received a message from `subject` `ago_ms` milliseconds
+    """Objects to a report that the node `subject` is silent: the sender heard from it `ago_ms` milliseconds
     ago.
     """
 
@@ -106,20 +117,32 @@ class ContactReport(PeerMessage, frozen=True, tag="hh"):
 
 
 class PresenceUpdate(PeerMessage, frozen=True, tag="pn"):
-    """A gossip message with presence claims and announcements. The receiver forwards what is new to it."""
+    """A gossip message about which nodes are online. The receiver forwards what is new to it.
+
+    Attributes:
+        claims: Statements that a node is suspected of failure, offline or shut down.
+        announcements: Nodes' signed descriptions of themselves, each of which shows that its node is online.
+    """
 
     claims: Annotated[tuple[PresenceClaim, ...], Meta(max_length=ITEMS_MAX)]
     announcements: Annotated[tuple[SignedAnnouncement, ...], Meta(max_length=ITEMS_MAX)]
 
 
 class TableDigest(PeerMessage, frozen=True, tag="pd"):
-    """A hash of the sender's presence table. The receiver responds only if its own table differs."""
+    """A hash of the sender's table of which nodes are online, sent to find out whether two nodes disagree.
+
+    The receiver responds with `TableIndex` pages, and only if its own table differs.
+    """
 
     digest: Annotated[bytes, Meta(max_length=KEY_BYTES)]
 
 
 class TableIndex(PeerMessage, frozen=True, tag="pi"):
-    """One page of the sender's presence table without announcements, for node ids in (`after`, `through`]."""
+    """One page of a summary of the sender's table of which nodes are online, sent when two tables differ.
+
+    The page covers the node ids greater than `after` and up to `through`. `claims` gives the state and
+    version of each such node, from which the receiver sees which side has newer information.
+    """
 
     after: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     through: Annotated[bytes, Meta(max_length=KEY_BYTES)]
@@ -127,14 +150,21 @@ class TableIndex(PeerMessage, frozen=True, tag="pi"):
 
 
 class TableRow(msgspec.Struct, frozen=True, array_like=True):
-    """One node's presence claim, with its latest known announcement."""
+    """One row of the table of which nodes are online, as it is sent to another node.
+
+    `claim` says whether the node is online, and `announcement` is its latest known signed description of
+    itself.
+    """
 
     claim: PresenceClaim
     announcement: SignedAnnouncement
 
 
 class TableRows(PeerMessage, frozen=True, tag="pr"):
-    """The presence rows that are newer at the sender, and the nodes whose rows it requests in return."""
+    """Rows of the table of which nodes are online, sent to repair a difference between two nodes' tables.
+
+    `rows` are newer at the sender. `wanted` lists the nodes whose rows the receiver should send back.
+    """
 
     rows: Annotated[tuple[TableRow, ...], Meta(max_length=ITEMS_MAX)]
     wanted: Annotated[tuple[NodeIdField, ...], Meta(max_length=INDEX_MAX)]
@@ -153,11 +183,13 @@ class PresenceGossipDue(Timer, frozen=True):
 
 
 class SuspicionDue(Timer, frozen=True):
-    """Timer that ends a node's time to refute a suspicion.
+    """Timer that ends the time in which a node that is suspected of failure can prove that it is alive.
 
-    It is stale if the node's version or phase has changed.
+    It is ignored if `node` is no longer suspected, or has published a newer description of itself than
+    version (`start`, `revision`).
 
-    (`start`, `revision`) is that version. `stage` 0 can declare it offline, and 1 drops the suspicion.
+    With `stage` 0, another node has declared it offline, and this node follows unless it has recent direct
+    contact. With `stage` 1, nobody confirmed the suspicion in time, and it is dropped.
     """
 
     node: NodeId
@@ -200,16 +232,19 @@ _limits_decoder = msgspec.msgpack.Decoder(_AnnouncementLimits)
 
 
 def sign_announcement(identity: NodeIdentity, announcement: NodeAnnouncement) -> SignedAnnouncement:
-    """Encode this node's announcement and sign it with the node's key."""
+    """Encode this node's description of itself and sign it with the node's key, so that others can
+    gossip it.
+    """
     payload = msgspec.msgpack.encode(announcement)
     return SignedAnnouncement(payload, identity.secret.sign(_ANNOUNCEMENT_DOMAIN + identity.group + payload))
 
 
 def decode_announcement(signed: SignedAnnouncement, addresses_max: int) -> NodeAnnouncement:
-    """Decode an announcement without verifying its signature.
+    """Decode a node's gossiped description of itself, without verifying its signature.
 
     Raises:
-        ValueError: If it is malformed or exceeds a size limit.
+        ValueError: If it is malformed, lists more than `addresses_max` addresses, or exceeds another size
+            limit.
     """
     return _decode_cached(signed.payload, addresses_max)
 
@@ -227,23 +262,37 @@ def _decode_cached(payload: bytes, addresses_max: int) -> NodeAnnouncement:
 
 
 def verify_announcement(group: GroupId, announcement: NodeAnnouncement, signed: SignedAnnouncement) -> bool:
-    """Return whether `signed` has a valid signature of the node that it announces."""
+    """Return whether a node's gossiped description of itself was signed by that node for this group.
+
+    `announcement` must be the decoded form of `signed`.
+    """
     return verify(announcement.node, _ANNOUNCEMENT_DOMAIN + group + signed.payload, signed.signature)
 
 
 def sign_goodbye(identity: NodeIdentity, last: SignedAnnouncement) -> bytes:
-    """Return this node's signature that it is shutting down and that `last` is its final announcement."""
+    """Return a signature with which this node proves to others that it is shutting down.
+
+    It covers `last`, the node's final published description of itself, so it cannot be replayed after a
+    restart.
+    """
     return identity.secret.sign(_GOODBYE_DOMAIN + identity.group + last.payload)
 
 
 def verify_goodbye(group: GroupId, claim: PresenceClaim, last: SignedAnnouncement) -> bool:
-    """Return whether the claim that a node left carries that node's valid signature over `last`."""
+    """Return whether a gossiped statement that a node has shut down carries that node's own valid signature.
+
+    The signature must cover `last`, the node's latest published description of itself.
+    """
     well_formed = len(claim.goodbye) == SIGNATURE_BYTES
     return well_formed and verify(claim.node, _GOODBYE_DOMAIN + group + last.payload, claim.goodbye)
 
 
 class Reconnect(CoreRequest, frozen=True):
-    """Request to dial `node`, or all offline nodes, at `address`. The response is `Reconnected`."""
+    """Request to dial a user-supplied `address`, expecting to find `node` there. The response is
+    `Reconnected`.
+
+    If `node` is empty, the address is tried for every offline node of the group.
+    """
 
     address: str
     node: NodeId = NodeId(b"")

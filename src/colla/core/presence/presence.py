@@ -86,10 +86,12 @@ CORRECTION_INTERVAL_MIN_S = 1.0
 
 
 class Presence:
-    """Tracks which nodes are online, and announces this node to the group.
+    """Tracks which nodes of the group are online, and tells the others about this node's addresses and
+    resources.
 
-    It implements `views.PresenceView` and the `HeartbeatPartners` protocol. Handlers return the resulting
-    `PresenceChanged` events.
+    It combines heartbeats, failure detection and gossip. Other subsystems read the result through
+    `views.PresenceView`, and request extra heartbeats through `HeartbeatPartners`. Event handlers return a
+    `PresenceChanged` event if any node's state changed.
     """
 
     def __init__(
@@ -184,7 +186,8 @@ class Presence:
     def is_neighbor(self, node: NodeId) -> bool:
         """Return whether `node` monitors this node's heartbeats or is monitored by it.
 
-        Only neighbors synchronize records with a node that returns.
+        Such neighbors are a small set that all nodes agree on. For example, only they synchronize the group's
+        replicated state with a node that comes back online.
         """
         return self._detector.is_neighbor(node)
 
@@ -199,7 +202,12 @@ class Presence:
     # Event handlers.
 
     def start(self, now: Instant) -> list[PresenceChanged]:
-        """Announce this node, dial all known peers, and schedule the first heartbeat."""
+        """Gossip this node's description of itself, dial all nodes with known addresses, and schedule the
+        first heartbeat.
+
+        Returns:
+            The event that reports this node as online.
+        """
         self._started_s, self._started_ms = now.boot_s, now.wall_ms
         self._announce(now)
         self._links.dial_all([node.id for node in self._membership.nodes()], now)
@@ -212,8 +220,11 @@ class Presence:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[PresenceChanged]:
-        """Recover from a system sleep: restart the silence timers and, unless the sleep was short, reopen all
-        links.
+        """Recover from a system sleep of `gap_s` seconds, without blaming other nodes for the silence during
+        it.
+
+        All failure timeouts start again. If the sleep was long enough for heartbeats to be overdue, all links
+        are also reopened and the offline nodes are dialed.
         """
         self._on_local_stall(now)
         if gap_s > self._config.late_after_s:
@@ -229,9 +240,11 @@ class Presence:
 
     @handles(PeerAccepted)
     def on_peer_accepted(self, peer: NodeId, start: int, now: Instant) -> list[PresenceChanged]:
-        """Send this node's announcement to an accepted peer and compare tables.
+        """Introduce this node to a peer that has just proven on a link that it belongs to the group.
 
-        May recur on the same link.
+        This node sends its signed description of itself. Of the two nodes, the one with the lower id also
+        starts a comparison of their tables of who is online. This may be called more than once for the same
+        link.
         """
         self._links.on_accepted(peer)
         self.echo_tracker.forget(peer)
@@ -256,8 +269,10 @@ class Presence:
 
     @handles(PeerFound)
     def on_peer_found(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
-        """Store and dial addresses of a member's node that LAN discovery, a join token or the user
-        supplied.
+        """Store addresses of `peer` that LAN discovery, a join token or the user supplied, and dial it if
+        there is no link.
+
+        A peer that is not a node of the group is ignored.
         """
         if self._membership.node(peer) is not None:
             self._links.add_announced_addresses(peer, addresses)
@@ -265,15 +280,24 @@ class Presence:
         return self._flush_changes(now)
 
     def on_frame(self, peer: NodeId, proof: LivenessProof, now: Instant) -> None:
-        """Record contact with `peer` and its nonce echo. Called for every incoming frame."""
+        """Record that a message of any kind arrived from `peer`, which counts like a heartbeat.
+
+        `proof` repeats a number that this node sent recently, and so shows whether the connection works both
+        ways.
+        """
         self.echo_tracker.on_frame(peer, proof, now)
         self._heartbeats.record_contact(peer, now.boot_s)
 
     @handles(*PRESENCE_MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[PresenceChanged]:
-        """Handle a presence message from an accepted peer.
+        """Handle a heartbeat, a vote on a node's failure, gossip about who is online, or a step of a table
+        comparison.
 
-        A `PresenceUpdate` may have been forwarded, so for it `peer` is only the claimed origin.
+        `peer` is authenticated, except for gossip (`PresenceUpdate`), which may have been forwarded and only
+        names `peer` as its origin.
+
+        Returns:
+            An event with the nodes whose state changed, or an empty list.
         """
         match message:
             case Heartbeat() | Probe():
@@ -309,7 +333,13 @@ class Presence:
 
     @handles(*PRESENCE_TIMERS)
     def on_timer(self, timer: Timer, late_s: float, now: Instant) -> list[PresenceChanged]:
-        """Handle a presence timer that fired `late_s` seconds late. A long delay counts as a local stall."""
+        """Handle a timer for heartbeats and failure checks, for sending gossip, or for the end of a
+        suspicion.
+
+        If the timer fired much too late (by `late_s` seconds), this node itself was stalled. All failure
+        timeouts then start again, so that it does not blame others for the silence. Superseded timers have no
+        other effect.
+        """
         if late_s > self._config.loop_late_s:
             self._on_local_stall(now)
         match timer:
@@ -325,7 +355,9 @@ class Presence:
 
     @handles(ContributionChanged)
     def on_contribution_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Announce this node again with its new contribution."""
+        """Gossip a new description of this node, because the resources or roles that it offers have
+        changed.
+        """
         self._announce(now)
         return self._flush_changes(now)
 
@@ -333,7 +365,11 @@ class Presence:
     def on_addresses_changed(
         self, addresses: Sequence[str], reachable: bool, now: Instant
     ) -> list[PresenceChanged]:
-        """Announce this node again with its new addresses."""
+        """Store this node's new network addresses and gossip them to the group.
+
+        `reachable` is published with them, and says whether nodes outside the local network can dial this
+        one.
+        """
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
         self._announce(now)
@@ -341,8 +377,12 @@ class Presence:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Drop removed nodes, apply the new roles to the nodes' agents, and request the rows of unknown
-        nodes.
+        """Update the table of online nodes after members or nodes were added or removed, or a member's role
+        changed.
+
+        Removed nodes are forgotten and reported as offline. Each node's functions, such as running replicas,
+        are limited to what its owner's role now allows. If nothing is known about some node of the group, a
+        random peer is asked.
         """
         members = dict.fromkeys([node.id for node in self._membership.nodes()])
         members[self._identity.node] = None
@@ -359,7 +399,11 @@ class Presence:
         return self._flush_changes(now)
 
     def announce_shutdown(self, now: Instant) -> list[PresenceChanged]:
-        """Gossip a signed goodbye, so that peers mark this node as left without a timeout."""
+        """Gossip a signed notice that this node is shutting down, so that peers need not wait for a timeout.
+
+        From then on, this node sends no periodic heartbeats and no longer objects to being reported as
+        offline.
+        """
         self._stopping = True
         row = self._own_row()
         node = self._identity.node
@@ -369,7 +413,11 @@ class Presence:
         return self._flush_changes(now)
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the nodes to exchange heartbeats with for `purpose`, replacing the previous ones."""
+        """Set the extra nodes with which a subsystem wants to exchange heartbeats, so that it notices
+        failures quickly.
+
+        `purpose` is a label for the caller's use. The call replaces only the previous list of that label.
+        """
         self._detector.set_partners(purpose, nodes, now)
         self._flush_changes(now)
 

@@ -81,7 +81,10 @@ class PresenceTable:
         return row.entry if row else None
 
     def is_online(self, node: NodeId) -> bool:
-        """Return whether the node is present or only suspected."""
+        """Return whether the node counts as online.
+
+        A node that is only suspected of having failed still does.
+        """
         return node in self._online
 
     def present(self) -> tuple[NodeId, ...]:
@@ -91,7 +94,9 @@ class PresenceTable:
         return self._present
 
     def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]:
-        """Return the online nodes that run an agent of the given kind, sorted."""
+        """Return the online nodes that have taken on the role `agent`, such as storing objects,
+        sorted by id.
+        """
         known = self._carrying.get(agent)
         if known is None:
             known = tuple(
@@ -112,9 +117,10 @@ class PresenceTable:
     def apply_announcement(
         self, announcement: NodeAnnouncement, signed: SignedAnnouncement, now_s: float
     ) -> PresenceRow:
-        """Store a node's newer self-description, mark the node as online, and return its row.
+        """Store a node's signed description of itself, mark the node as online, and return its row.
 
-        Agents that its owner's role forbids are dropped.
+        The caller must have checked the signature, and that the description is newer than the stored one.
+        Functions that the node offers but its owner's role forbids, such as running replicas, are left out.
         """
         offered = announcement.contribution
         announcement = self._restrict_to_role(announcement, offered)
@@ -140,7 +146,12 @@ class PresenceTable:
         return row
 
     def reapply_roles(self) -> list[NodeId]:
-        """Apply the members' current roles to all rows, and return the nodes whose agents changed, sorted."""
+        """Limit the functions of each node, such as running replicas, to what its owner's role in the group
+        now allows.
+
+        Returns:
+            The nodes that gained or lost a function, sorted.
+        """
         changed = []
         for node, row in self._rows.items():
             before = row.entry.announcement
@@ -160,7 +171,11 @@ class PresenceTable:
         return replace(announcement, contribution=allowed)
 
     def set_phase(self, node: NodeId, phase: PresencePhase, now_s: float) -> None:
-        """Set the presence phase of a node that already has a row."""
+        """Mark a known node as online, suspected of failure, offline or shut down, as of the boot clock time
+        `now_s`.
+
+        Suspecting it starts the timeout of the suspicion. Going offline is added to its history of absences.
+        """
         row = self._rows[node]
         absences, was_online = row.entry.absences, row.is_online
         if was_online and phase not in ONLINE_PHASES:
@@ -179,14 +194,23 @@ class PresenceTable:
             self._invalidate_caches()
 
     def restart_suspicions(self, now_s: float) -> None:
-        """Restart the timeout of every open suspicion at `now_s`."""
+        """Give every node that is suspected of failure its full time to respond again, counted from `now_s`.
+
+        This is called after this node was stalled and may have missed the responses.
+        """
         for node in self._online:
             row = self._rows[node]
             if row.phase is PresencePhase.SUSPECTED:
                 row.suspected_s = now_s
 
     def retain(self, members: Iterable[NodeId]) -> list[NodeId]:
-        """Delete the rows of nodes that are not in `members`, and return those that were online, sorted."""
+        """Delete the rows of all nodes that are not in `members`, the nodes that still belong to the group.
+
+        If too many rows of offline nodes remain, those that have been offline longest are deleted too.
+
+        Returns:
+            The deleted nodes that were online, sorted.
+        """
         kept = dict.fromkeys(members)
         gone = [node for node in self._rows if node not in kept]
         were_online = [node for node in gone if self._rows[node].is_online]
@@ -208,7 +232,11 @@ class PresenceTable:
     # Comparing tables.
 
     def digest(self) -> bytes:
-        """Return a hash of the table that ignores suspicions."""
+        """Return a short hash of all nodes' states and versions, with which two nodes check whether their
+        tables agree.
+
+        A node that is suspected of failure is hashed as online, because suspicions last only seconds.
+        """
         if self._digest is None:
             parts = [
                 node + b"%d,%d,%d;" % (*row.version, _comparison_rank(row.phase))
@@ -218,7 +246,10 @@ class PresenceTable:
         return self._digest
 
     def index(self) -> list[TableIndex]:
-        """Return all rows without their announcements, in pages that cover the whole id range."""
+        """Return a summary of the table for a peer to compare with its own: each node's state and version.
+
+        The summary is split into pages that together cover all possible node ids.
+        """
         size = self._config.table_index_max
         nodes = sorted(self._rows)
         pages: list[TableIndex] = []
@@ -232,9 +263,11 @@ class PresenceTable:
         return pages
 
     def compare(self, index: TableIndex) -> tuple[list[NodeId], list[NodeId]]:
-        """Compare with a peer's index page.
+        """Compare this table with one page of the summary of a peer's table.
 
-        Return the nodes whose rows are newer here, and those that are older.
+        Returns:
+            The nodes about which this table has newer information, and those about which the peer has. A row
+            that one side lacks counts as newer on the other.
         """
         theirs = {claim.node: (*claim.version, _comparison_rank(claim.phase)) for claim in index.claims}
         newer: list[NodeId] = []
@@ -264,7 +297,15 @@ class PresenceTable:
 
 @dataclass(slots=True)
 class PresenceRow:
-    """The presence state of one node, with its latest signed announcement."""
+    """What this node knows about whether one node is online.
+
+    Attributes:
+        signed: The node's latest signed description of itself, kept for forwarding.
+        entry: Its state and decoded description, as other subsystems see them.
+        offered: The resources and functions that it offered, before its owner's role restricted them.
+        suspected_s: The boot clock time at which it was last suspected of having failed.
+        goodbye: Its signature of its own shutdown, or empty.
+    """
 
     signed: SignedAnnouncement
     entry: PresenceEntry
@@ -283,11 +324,16 @@ class PresenceRow:
 
     @property
     def version(self) -> tuple[int, int]:
-        """The (start number, revision) of the announcement."""
+        """The version of the node's latest description of itself, as (start number, revision).
+
+        The first grows each time the node starts, and the second with each new description.
+        """
         return (self.entry.announcement.start, self.entry.announcement.revision)
 
     def claim(self) -> PresenceClaim:
-        """Return the row's version and phase as a claim to send to other nodes."""
+        """Return a statement for other nodes of whether this row's node is online, suspected, offline or shut
+        down.
+        """
         return PresenceClaim(self.entry.node, *self.version, PHASES_BY_RANK.index(self.phase), self.goodbye)
 
 
@@ -296,11 +342,11 @@ def _comparison_rank(phase: PresencePhase) -> int:
 
 
 class PresenceAntiEntropy:
-    """Reconciles the presence tables of two nodes in a few small messages.
+    """Reconciles two nodes' tables of which nodes are online, to repair what gossip missed.
 
-    The initiator sends a digest, which is the only message if the tables are equal. Otherwise the peer
-    responds with an index, and the initiator sends its newer rows and requests the peer's. A session that
-    found a difference is repeated until the tables are equal.
+    The initiator sends a hash of its table, which is the only message if the tables are equal. Otherwise the
+    peer responds with a summary of its rows, and the initiator sends its newer rows and requests the peer's.
+    A comparison that found a difference is repeated a limited number of times, until the tables are equal.
     """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox, rng: Random, table: PresenceTable) -> None:
@@ -314,7 +360,9 @@ class PresenceAntiEntropy:
         self._next_s: float | None = None
 
     def begin(self, peer: NodeId, now: Instant) -> None:
-        """Compare tables with `peer` now, and again soon in case messages are lost."""
+        """Start comparing the tables of online nodes with `peer`, and schedule a retry in case messages are
+        lost.
+        """
         self._retries_left[peer] = self._config.table_retries_max
         self._retry_at_s[peer] = now.boot_s + self._config.table_retry_s
         self._send_digest(peer)
@@ -326,9 +374,11 @@ class PresenceAntiEntropy:
         self._retries_left.pop(peer, None)
 
     def tick(self, accepted: Sequence[NodeId], now: Instant) -> None:
-        """Run the retries that are due, and occasionally compare with a random peer.
+        """Repeat the comparisons of tables of online nodes that are due, and occasionally start one with a
+        random peer.
 
-        Called about once per second.
+        It is called about once per second. `accepted` lists the connected, authenticated peers to choose
+        from.
         """
         for peer in [peer for peer, due_s in self._retry_at_s.items() if due_s <= now.boot_s]:
             del self._retry_at_s[peer]
@@ -347,7 +397,11 @@ class PresenceAntiEntropy:
     # Messages.
 
     def on_digest(self, peer: NodeId, message: TableDigest, now: Instant) -> None:
-        """Respond to a peer's digest with the table's index if the tables differ, subject to a rate limit."""
+        """Answer the hash of a peer's table of online nodes with a summary of this node's table, if the two
+        differ.
+
+        Nothing is sent if the peer got a summary within the last half second.
+        """
         last_s = self._index_sent_s.get(peer, NEVER)
         if message.digest == self._table.digest() or now.boot_s - last_s < INDEX_INTERVAL_MIN_S:
             return
@@ -356,8 +410,11 @@ class PresenceAntiEntropy:
             self._outbox.send(peer, page, unbarriered=True)
 
     def on_index(self, peer: NodeId, message: TableIndex, now: Instant) -> None:
-        """Respond to a peer's index with the rows that are newer here, and request those that are newer
-        there.
+        """Compare a summary of a peer's table of online nodes with this node's table, and exchange what
+        differs.
+
+        This node sends the rows that are newer here and requests those that are newer there. If anything
+        differed and retries are left, it schedules another comparison.
         """
         newer, older = self._table.compare(message)
         size = self._config.news_items_max
@@ -371,19 +428,22 @@ class PresenceAntiEntropy:
             self._retry_at_s[peer] = now.boot_s + self._config.table_retry_s
 
     def send_rows(self, peer: NodeId, nodes: Sequence[NodeId]) -> None:
-        """Send `peer` the requested rows of `nodes`."""
+        """Send `peer` the rows about `nodes` from the table of online nodes, as it requested.
+
+        Unknown nodes, and any beyond the limit for one message, are skipped.
+        """
         rows = self._table.rows_of(nodes[: self._config.news_items_max])
         if rows:
             self._outbox.send(peer, TableRows(rows, ()), unbarriered=True)
 
 
 class PresenceGossip:
-    """Floods presence updates: every node forwards the updates that are new to it over its existing links.
+    """Spreads news about which nodes are online: every node forwards what is new to it over its existing
+    links.
 
-    The ring links form an expander graph, so an update reaches all nodes in two or three hops on several
-    paths, and a lost message is harmless. Updates are batched for about 100 ms, which keeps a healing
-    partition cheap. Updates that originate here are sent repeatedly. Only the latest update about each node
-    is queued.
+    Those links form an expander graph, so an update reaches all nodes in two or three hops by several routes,
+    and a lost message is harmless. Updates are batched for about 100 ms, which keeps a healing partition
+    cheap. Updates that originate here are sent repeatedly. Only the latest update about each node is queued.
     """
 
     def __init__(
@@ -408,13 +468,27 @@ class PresenceGossip:
     def publish(
         self, node: NodeId, claim: PresenceClaim | None, announcement: SignedAnnouncement | None, now: Instant
     ) -> None:
-        """Queue an update about `node` that originates here, to be sent widely and several times."""
+        """Queue news about `node` that originates here, to be sent several times to as many peers as allowed.
+
+        It replaces any queued news about that node.
+
+        Args:
+            claim: A statement that the node is suspected of failure, offline or shut down, or None.
+            announcement: The node's signed description of itself, or None.
+        """
         self._add(node, claim, announcement, True, self._config.news_repeats - 1, now)
 
     def forward(
         self, node: NodeId, claim: PresenceClaim | None, announcement: SignedAnnouncement | None, now: Instant
     ) -> None:
-        """Queue a received update about `node`, to be sent once to the neighbors."""
+        """Queue news about `node` that came from another node, to be passed on once to a few peers.
+
+        It replaces any queued news about that node.
+
+        Args:
+            claim: A statement that the node is suspected of failure, offline or shut down, or None.
+            announcement: The node's signed description of itself, or None.
+        """
         self._add(node, claim, announcement, False, 0, now)
 
     def on_timer(self, timer: PresenceGossipDue, now: Instant) -> None:
