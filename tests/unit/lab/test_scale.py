@@ -48,7 +48,7 @@ def test_small_group_measurements_are_plausible(cost):
 
 def test_measurement_is_deterministic(cost):
     again = run_scale_case(ScaleCase(6, ElectionKind.CONTENTION, 1))
-    for field in ("idle", "active", "meeting", "changes_s", "first_known_s", "all_known_s", "virtual_s"):
+    for field in ("idle", "active", "discovery", "changes_s", "first_known_s", "all_known_s", "virtual_s"):
         assert getattr(again, field) == getattr(cost, field), field
 
 
