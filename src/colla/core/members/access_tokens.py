@@ -51,9 +51,15 @@ AccessTokenState = Literal["valid", "expired", "revoked", "void"]
 
 
 class AccessTokenBody(msgspec.Struct, frozen=True):
-    """The body of the record that issues an access token. The record's subject is the token's public key.
+    """The body of the record that issues an access token, a password with which a device without colla uses
+    services.
 
-    Empty `services` means all services. `proof` is the token's signature over `issuer_statement`.
+    Attributes:
+        name: Who or what the token is for.
+        services: The services that it grants access to. Empty means all.
+        expires_s: The expiry as Unix time.
+        proof: A signature over the issuing node's id with the key derived from the password. It shows that
+            the issuer knew the password.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -63,11 +69,16 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
 
 
 class AccessToken(msgspec.Struct, frozen=True):
-    """An access token and its state at one point in time.
+    """An access token (a password with which a device without colla uses services) and its current state.
 
-    `id` is its public key, `grant` its name, scope and expiry, and `member` its issuer. `record` and
-    `revocation` are the records that issued and revoked it. The state `void` means that the issuing node left
-    the group, or that two records issued the same token.
+    Attributes:
+        id: The public key derived from the password.
+        grant: The token's name, its services and its expiry.
+        member: The member who issued it.
+        state: `valid`, `expired`, `revoked` or `void`. It is void if the issuing node has left the group, or
+            if two nodes issued the same token.
+        record: The record that issued it.
+        revocation: The record that revoked it, or None.
     """
 
     id: bytes
@@ -83,11 +94,15 @@ class AccessToken(msgspec.Struct, frozen=True):
 
 
 class CreateAccessToken(WriteRequest, frozen=True):
-    """Request to issue an access token for `key`.
+    """Request to issue an access token, a password with which a device without colla uses services.
 
-    The response is the number of nodes that store the record.
+    The response is the number of nodes that store the token's record.
 
-    `key` is derived from the token's password, and `name` says who it is for. Empty `services` means all.
+    Attributes:
+        key: The private key derived from the password. Only its public half is stored.
+        name: Who or what the token is for.
+        services: The services that it grants access to. Empty means all.
+        lifetime_s: For how many seconds from now it is valid.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -98,14 +113,21 @@ class CreateAccessToken(WriteRequest, frozen=True):
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
-    """Request to revoke an access token. The response is the number of nodes that store the revocation."""
+    """Request to revoke the access token whose public key is `id`, so that its password stops working.
+
+    The response is the number of nodes that store the revocation.
+    """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
     id: bytes
 
 
 def make_password(randomness: bytes) -> str:
-    """Return a password that is easy to type on a phone, made from at least 13 random bytes."""
+    """Return the password for a new access token: five groups of four letters and digits, easy to type on a
+    phone.
+
+    It encodes the first 100 bits of `randomness`, which must have at least 13 random bytes.
+    """
     characters = b32encode(randomness).decode().lower()
     return "-".join(characters[at : at + 4] for at in range(0, PASSWORD_CHARS, 4))
 
@@ -125,7 +147,13 @@ def issuer_statement(issuer: NodeId) -> bytes:
 
 
 def make_gateway_proof(key: SecretKey, gateway: NodeId, service: ServiceId) -> bytes:
-    """Return a proof for the serving node that a client presented the token to `gateway` for `service`."""
+    """Return the proof that a client presented a valid access token's password to the reverse proxy on
+    `gateway`.
+
+    That node sends it, instead of the password, to the node that runs `service`. It consists of the public
+    half of `key`, which is derived from the password, and a signature that is valid only for this gateway and
+    service.
+    """
     return key.public + key.sign(_gateway_statement(gateway, service))
 
 
@@ -138,7 +166,11 @@ _verify_cached = lru_cache(PROOF_CACHE_SIZE)(verify)
 
 
 def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
-    """Register the topic of access tokens, with its validator and quota, in the record set."""
+    """Make this node store and replicate the records that issue and revoke access tokens.
+
+    Call it once at startup. It loads those records from disk, and sets how they are validated and how many
+    each node may write.
+    """
     quota = RecordQuota(
         subjects_max=quotas.access_tokens,
         subject_records_max=quotas.subject_records,
@@ -161,7 +193,9 @@ def _validate_record(record: Record) -> None:
 
 
 class AccessTokens:
-    """Issues, revokes, lists and verifies the group's access tokens."""
+    """Issues, revokes, lists and verifies access tokens: passwords with which devices without colla use
+    services.
+    """
 
     def __init__(self, context: Context, membership: Membership, writes: RecordWriter) -> None:
         self._context = context
@@ -182,8 +216,12 @@ class AccessTokens:
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant
     ) -> AccessToken | None:
-        """Verify a proof from `make_gateway_proof`, and return its token if that grants access to
-        `service`.
+        """Return the access token that a client presented to the reverse proxy on node `gateway`, or None to
+        deny access.
+
+        The node that runs `service` calls this with the `proof` that the gateway made with
+        `make_gateway_proof`. The result is None if the token is unknown, no longer valid or not for this
+        service, or if the signature is wrong.
         """
         found = self.find_valid(proof[:KEY_BYTES], now)
         if found is None or not found.allows(service):
@@ -226,7 +264,10 @@ class AccessTokens:
 
     @handles(CreateAccessToken)
     def create(self, request_id: int, request: CreateAccessToken, now: Instant) -> None:
-        """Write the record that issues an access token.
+        """Handle an API request to issue an access token, by writing a record with its public key, scope and
+        expiry.
+
+        The response follows when the write completes, and is the number of nodes that store the record.
 
         Raises:
             CollaError: `bad_token` for an invalid name, lifetime or service list, or `not_a_member`.

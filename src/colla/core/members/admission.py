@@ -146,10 +146,11 @@ def compute_group_proof(group: GroupId, sender: NodeId, receiver: NodeId) -> byt
 
 
 class HandshakeHello(PeerMessage, frozen=True, tag="greet"):
-    """The first handshake message, which each side sends on a new link.
+    """The first message that each side sends on a new link, before the nodes check each other's membership.
 
     Attributes:
-        group_proof: The result of `compute_group_proof`.
+        group_proof: A hash of the group id and both node ids, which shows that the sender knows the group id.
+        versions: The protocol versions that the sender supports.
         start_number: The sender's start counter, which reveals restarts.
         membership_fingerprint: A hash of the sender's membership records. Empty if the receiver is untrusted.
         joining: Whether the sender has a join token and is not a member yet.
@@ -169,9 +170,10 @@ class MembershipProofRequest(PeerMessage, frozen=True, tag="proof?"):
 
 
 class MembershipProof(PeerMessage, frozen=True, tag="proof!"):
-    """One page of the record chain from the group's bootstrap to the sender's admission.
+    """One page of the signed records by which the sender proves to a peer that it belongs to the group.
 
-    `last` marks the final page.
+    Like a certificate chain, they lead from the record that created the group to the sender's admission. The
+    message answers `MembershipProofRequest`, and `last` marks the final page.
     """
 
     records: _Records
@@ -196,15 +198,21 @@ class RemovalProof(PeerMessage, frozen=True, tag="out!"):
 
 
 class JoinRequest(PeerMessage, frozen=True, tag="join?"):
-    """Asks to join the group with a signed claim to a join token. The request is idempotent."""
+    """Asks a node of the group to admit the sender. It is safe to repeat.
+
+    `claim` states the sender's ids and requested names, and is signed with the key from the invite. The
+    response is `JoinAcceptance` or `JoinRejection`.
+    """
 
     claim: JoinClaim
 
 
 class JoinAcceptance(PeerMessage, frozen=True, tag="join!"):
-    """One page of a successful join response, with the membership chains of both nodes.
+    """Tells a joining node that it was admitted to the group. A long response takes several of these
+    messages.
 
-    `last` marks the final page.
+    `records` is one page of the signed records that prove that both the sender and the joining node belong to
+    the group. `last` marks the final page.
     """
 
     records: _Records
@@ -223,9 +231,11 @@ class JoinRejection(PeerMessage, frozen=True, tag="join-"):
 
 
 class HelloRetryDue(Timer, frozen=True):
-    """Timer to resend `HandshakeHello` or time out the handshake.
+    """A timer for resending the first handshake message to `peer`, or closing the link if the handshake is
+    overdue.
 
-    It is stale if the link's serial number has changed.
+    `serial` identifies the link for which it was set. The timer is ignored if that link was closed or
+    replaced, or if its handshake has succeeded.
     """
 
     peer: NodeId
@@ -233,7 +243,11 @@ class HelloRetryDue(Timer, frozen=True):
 
 
 class JoinRetryDue(Timer, frozen=True):
-    """Timer to resend the join request or give up. It is stale if the attempt number has changed."""
+    """A timer for resending this node's request to join the group, or giving up once the time limit has
+    passed.
+
+    `attempt` is the number of the join attempt that set it. The timer is ignored if that attempt is over.
+    """
 
     attempt: int
 
@@ -252,9 +266,11 @@ ADMISSION_TIMERS: tuple[type[Timer], ...] = (HelloRetryDue, JoinRetryDue)
 
 
 class AdmissionController:
-    """Runs the link handshake and both sides of the join protocol on every node.
+    """Decides which peers this node talks to, and runs both sides of joining a group.
 
-    Handlers return the internal events that they cause and put their effects in the outbox.
+    On every new link, it performs a handshake that checks that the peer belongs to the group. It also admits
+    new nodes that present a valid invite, and asks for admission when this node joins. Handlers return the
+    internal events that they cause and put their messages in the outbox.
     """
 
     def __init__(
@@ -302,10 +318,11 @@ class AdmissionController:
         return tuple(sorted(peer for peer, link in self._links.items() if link.accepted))
 
     def exclusion_reason(self) -> str:
-        """Return a sentence on why this node no longer belongs to the group, or "" if it does as far as it
-        knows.
+        """Return a sentence for users on why this node no longer belongs to the group, or "" if it knows of
+        no reason.
 
-        The reason comes from the local records or, if there is no accepted peer, from the last rejection.
+        The sentence comes from the local membership records. If those show no removal, but no peer is
+        connected and the last peer rejected this node as a former member, it is that peer's explanation.
         """
         former = self._membership.former_node(self._identity.node)
         if former is not None:
@@ -317,7 +334,12 @@ class AdmissionController:
 
     @handles(LinkOpened)
     def on_link_opened(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[InternalEvent]:
-        """Start the handshake on a new link, or reject an unknown peer that exceeds the rate limits."""
+        """Start the membership handshake on a new link: send `HandshakeHello`, and set a timer to repeat it.
+
+        If the peer is not a known node of the group and too many such peers are connecting, in total or from
+        its `addresses`, the link is closed instead. That limit does not apply while this node is joining. The
+        result is always empty.
+        """
         self._links.pop(peer, None)
         if self._membership.node(peer) is None and self._attempt is None:
             pending = sum(
@@ -336,7 +358,11 @@ class AdmissionController:
 
     @handles(LinkClosed)
     def on_link_closed(self, peer: NodeId, reason: str, now: Instant) -> list[InternalEvent]:
-        """Discard the link's handshake state. During a join, continue with the next contact."""
+        """Forget the handshake with `peer`, so that it has to authenticate again on its next link.
+
+        If this node is joining the group and was waiting for that peer's answer, it asks another connected
+        node. The result is always empty.
+        """
         self._links.pop(peer, None)
         if self._attempt is not None:
             self._attempt.candidates.pop(peer, None)
@@ -345,7 +371,14 @@ class AdmissionController:
 
     @handles(MembershipChanged, RecordSetWritable)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Check all links against the new membership, and confirm new holders of this node's join tokens."""
+        """Update the open links after the membership has changed or this node has become able to write
+        records.
+
+        Links to nodes that no longer belong are closed. Peers in mid-handshake that now belong are accepted,
+        and a `PeerAccepted` event is returned for each. This node also writes the membership records that are
+        due from it: one that confirms each node that joined elsewhere with its invites, and its owner's
+        promotion if that member stands in for a missing administrator.
+        """
         self._confirm_token_holders(now)
         events: list[InternalEvent] = []
         for peer in list(self._links):
@@ -359,10 +392,12 @@ class AdmissionController:
 
     @handles(PeerFound)
     def on_peer_found(self, node: NodeId, addresses: tuple[str, ...], now: Instant) -> None:
-        """Dial a discovered node that no local record mentions yet, subject to a rate limit.
+        """Dial a discovered node that is not known to belong to the group, so that the handshake can find
+        out.
 
-        The handshake decides whether it belongs. This lets a node that lost its disk find its group again,
-        and lets nodes on a LAN find a new member.
+        This lets a node that lost its disk find its group again, and lets nodes on a LAN find a new member.
+        Nothing happens if the node's id is empty, if it is a known node of the group or already connected, or
+        if it or too many other unknown nodes were dialed recently.
         """
         if not node or self._membership.node(node) is not None or node in self._links:
             return
@@ -380,9 +415,11 @@ class AdmissionController:
     # Joining.
 
     def join(self, claim: JoinClaim, contacts: Sequence[JoinContact], now: Instant) -> list[InternalEvent]:
-        """Start joining the group: dial `contacts` and send `claim` to one after the other.
+        """Start an attempt to join the group, replacing any earlier attempt.
 
-        The attempt ends later with a `JoinSucceeded` or `JoinRefused` event.
+        This dials all `contacts`, the nodes listed in the invite. Those that answer are asked one at a time
+        to accept `claim`, this node's signed join request. The result is always empty; the attempt ends later
+        with a `JoinSucceeded` or `JoinRefused` event.
         """
         number = (self._attempt.number if self._attempt else 0) + 1
         received = ProofCollector(self._identity.group, self._config)
@@ -404,7 +441,11 @@ class AdmissionController:
 
     @handles(*ADMISSION_TIMERS)
     def on_timer(self, timer: Timer, late_s: float, now: Instant) -> list[InternalEvent]:
-        """Retry or time out a handshake or a join attempt."""
+        """Resend an unanswered handshake message or join request, or give up if its time limit has passed.
+
+        Giving up on a handshake closes the link, and giving up on joining returns a `JoinRefused` event. A
+        timer whose handshake or join attempt is already over is ignored.
+        """
         match timer:
             case HelloRetryDue(peer=peer, serial=serial):
                 return self._on_hello_retry_due(peer, serial, now)
@@ -450,7 +491,12 @@ class AdmissionController:
 
     @handles(*ADMISSION_MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[InternalEvent]:
-        """Handle a handshake or join message from a peer, which need not be accepted yet."""
+        """Handle a handshake or join message from a peer, which need not be authenticated yet.
+
+        The message is ignored if there is no link, or if it is not a `HandshakeHello` and comes from an
+        unknown peer that has not shown that it knows the group id. An unauthenticated peer that sends too
+        many messages is disconnected. Returns the resulting events, such as `PeerAccepted`.
+        """
         link = self._links.get(peer)
         if link is None:
             return []
@@ -753,7 +799,17 @@ class AdmissionController:
 
 @dataclass(slots=True)
 class HandshakeState:
-    """The handshake state of one open link, from `LinkOpened` to `LinkClosed`."""
+    """The progress of the handshake that checks whether the peer on one open link belongs to the group.
+
+    Attributes:
+        serial: A number that is unique to this link, by which timers of earlier links are recognized.
+        opened_s: When the link opened, in seconds of the monotonic clock. `hello_sent_s` uses the same clock.
+        hello: The peer's first handshake message, or None until a valid one has arrived.
+        accepted: Whether the peer has passed the handshake.
+        message_count: The number of messages received before that, which is limited.
+        proof: The records received so far that prove the peer's membership.
+        removal_proof: The records received so far that prove that this node was removed.
+    """
 
     serial: int
     opened_s: float
@@ -771,7 +827,20 @@ class HandshakeState:
 
 @dataclass(slots=True)
 class JoinAttempt:
-    """The state of this node's attempt to join a group."""
+    """The state of this node's attempt to join a group, in which it asks the group's nodes one at a time.
+
+    Attributes:
+        number: Identifies the attempt in its timers.
+        claim: This node's signed join request.
+        until_s: When to give up, in seconds of the monotonic clock.
+        received: The records received so far in the answer of `current_peer`.
+        token_contacts: The nodes that the invite lists.
+        referred: The further (node, address) pairs that rejecting nodes suggested and that were dialed.
+        current_peer: The node that was last asked, at the time `requested_s`.
+        candidates: The connected nodes that can be asked.
+        rejected_by: The nodes that have said no since the last retry timer.
+        last_error: The error code and text to report if the attempt times out.
+    """
 
     number: int
     claim: JoinClaim
@@ -790,10 +859,12 @@ class JoinAttempt:
     """The error code and text to report if the attempt times out."""
 
     def select_referrals(self, contacts: Sequence[JoinContact], addresses_max: int) -> list[JoinContact]:
-        """Choose which to dial of the other nodes that a node suggested when it rejected this node's join
-        request. Each contact's first addresses are preferred.
+        """Return the nodes and addresses to dial, out of the `contacts` that a peer suggested when it refused
+        the join.
 
-        At most `addresses_max` distinct addresses are chosen over the whole attempt.
+        The choice is remembered, and at most `addresses_max` distinct addresses are chosen over the whole
+        attempt, so that a peer cannot make this node dial without limit. Each contact's first addresses are
+        preferred.
         """
         ranked = [
             (rank, contact.node, address)
@@ -808,15 +879,21 @@ class JoinAttempt:
         return [JoinContact(node, addresses) for node, addresses in followed.items()]
 
     def next_node(self) -> NodeId | None:
-        """Return the next candidate that has not rejected the join, preferring one that was not just
-        tried.
+        """Return the connected node to send the join request to next, or None if there is none left to ask.
+
+        Nodes that have rejected the request are skipped. The node that was asked last is chosen only if there
+        is no other.
         """
         willing = [node for node in self.candidates if node not in self.rejected_by]
         others = [node for node in willing if node != self.current_peer]
         return next(iter(others or willing), None)
 
     def record_rejection(self, node: NodeId, code: str, text: str) -> None:
-        """Record that `node` rejected the join. The last reason is reported if the attempt times out."""
+        """Record that `node` rejected the join request, so that it is not asked again until the next retry
+        timer.
+
+        The error `code` and `text` of the last rejection are reported to the user if the attempt times out.
+        """
         self.rejected_by[node] = None
         self.last_error = (code, text)
 
@@ -828,9 +905,11 @@ def validate_join(
     config: MembershipConfig,
     now: Instant,
 ) -> JoinDecision:
-    """Check a join request's signatures, its token's expiry and remaining uses, and the group's size limits.
+    """Decide whether to admit the node that sent the signed join request `claim`. Nothing is changed.
 
-    The admitting node makes this decision once, for the whole group.
+    The signatures must be valid, and the invite must be known, unexpired, unrevoked and not used up. The
+    inviter must still be allowed to invite, the node must not have been removed before, and the limits on the
+    number of nodes must hold. A repeated request of an admitted node is granted.
 
     Args:
         peer: The authenticated sender, which must be the node that `claim` names.
@@ -875,10 +954,12 @@ def validate_join(
 
 
 class JoinDecision(msgspec.Struct, frozen=True):
-    """The result of validating a join request.
+    """The decision whether to admit a node that asks to join the group.
 
-    An empty `code` means that the request is granted. `already_admitted` means that it repeats an earlier,
-    successful one.
+    Attributes:
+        code: The stable reason for a rejection, or "" if the request is granted.
+        text: The explanation of a rejection for users.
+        already_admitted: Whether the request repeats a successful one, so that no new record is needed.
     """
 
     code: str = ""
@@ -906,7 +987,10 @@ class HandshakeRateLimiter:
         self._attempts: dict[str, list[float]] = {}
 
     def try_acquire(self, addresses: Sequence[str], pending: int, now: Instant) -> bool:
-        """Count a handshake attempt from `addresses`, and return whether the limits allow it.
+        """Return whether an unknown peer at `addresses` may start a handshake, and count the attempt if so.
+
+        It may not if too many handshakes are in progress, or if one of its hosts made too many attempts
+        recently.
 
         Args:
             pending: The number of unknown peers whose handshake is in progress.

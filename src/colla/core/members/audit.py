@@ -24,8 +24,10 @@ from colla.model.service import EncryptedSecret, Service
 
 
 def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
-    """Yield (fact, stable event kind, description) for the group's creation, each admission and each
-    administrative action.
+    """Yield the group's membership history for the audit log, in no chronological order.
+
+    There is one entry for the creation of the group, and one for each valid admission, role change, removal
+    and revocation of an invite. Each is (decoded record, stable kind such as `joined`, sentence for users).
     """
 
     def name_of(subject: bytes) -> str:
@@ -71,10 +73,13 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
 def removed_nodes_with_secret(
     roster: Roster, service: Service, secret: EncryptedSecret, key_recipients: Collection[NodeId]
 ) -> list[NodeId]:
-    """Return the nodes that were removed after `secret` was set and may know its value.
+    """Return the nodes that were removed after `secret` was set and may know its value, so that it should be
+    changed.
+
+    A node may know the value if it received a key for it, or if it was allowed to run `service`.
 
     Args:
-        key_recipients: Nodes that are known to have received keys of the service.
+        key_recipients: Nodes that are known to have received decryption keys of the service.
     """
     roles = roster.roles
     known = roles.causal_graph.closure(secret.membership_heads)

@@ -25,7 +25,14 @@ from colla.model.record import (
 
 
 class BootstrappedGroup(msgspec.Struct, frozen=True):
-    """A new group's id, and the records to store before the founder's node first starts."""
+    """A newly created group, before anything about it is stored.
+
+    Attributes:
+        group: The group's id.
+        records: The signed record that creates the group.
+        writes: The disk writes that store that record and its sequence number. They must be applied before
+            the founder's node first starts.
+    """
 
     group: GroupId
     records: tuple[Record, ...]

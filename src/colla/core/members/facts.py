@@ -48,11 +48,14 @@ They define its causal past.
 
 
 class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
-    """The body of a group's first record. The group id is the digest of this body.
+    """The body of the record that creates a group. The group id is the hash of this body.
 
-    `certificate` is the founder's signature over the other fields, which certifies the founder's node.
-
-    `election` is the algorithm that elects each service's master, and `random` makes the group id unique.
+    Attributes:
+        election: The algorithm by which the group elects the node that schedules each service.
+        member: The founder, who is the first administrator.
+        node: The founder's first node.
+        random: Random bytes that make the group id unique.
+        certificate: The founder's signature over the other fields.
     """
 
     group_name: _Name
@@ -66,15 +69,19 @@ class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"
 
 
 class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
-    """The body of a record that registers a join token.
+    """The body of the record that announces a join token (an invite), so that other nodes can admit its
+    bearer.
 
     Attributes:
+        join_token: The token's public key. The private key is only in the text that the invited person gets.
+        inviter: The member who created the token.
         expires_s: The expiry as Unix time. Only the admitting node checks it against a clock.
         own_node: Whether the token adds a node for an existing member instead of inviting new members.
         role: The role that new members receive.
         uses: How many nodes the token admits.
         member: With `own_node`, the member who will own the node, such as one who lost all nodes. Empty means
             the inviter.
+        past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
     join_token: JoinTokenKey
@@ -88,16 +95,19 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
 
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
-    """The signed statement with which a node asks to join. Its admission record contains it verbatim.
+    """The signed request with which a node asks to join a group. The record that admits the node contains it.
 
     If the token adds a node for an existing member, `member`, `member_name` and `certificate` are empty.
 
     Attributes:
-        author: The node that created the join token.
-        signature: The join token's signature over the claim.
-        certificate: The member's signature over the group id and the node id.
-        node_signature: The joining node's signature, which stops a member from claiming another member's
-            node. Claims from earlier versions lack it.
+        join_token: The public key of the invite.
+        author: The node that created the invite.
+        node: The joining node.
+        member: The new member who will own the node.
+        signature: A signature with the invite's private key, which shows that the sender has the invite.
+        certificate: The new member's signature over the group id and the node id.
+        node_signature: The joining node's own signature, which stops a member from registering another
+            member's node as theirs. Requests from earlier versions lack it.
     """
 
     join_token: JoinTokenKey
@@ -112,15 +122,20 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def own_node(self) -> bool:
-        """Whether the claim adds a node for an existing member instead of a new member."""
+        """Whether this join request adds a node for an existing member, instead of bringing in a new
+        member.
+        """
         return not self.member
 
 
 class AdmissionBody(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
-    """The body of a record that admits a node. `admitted_s` is Unix time on the admitting node's clock.
+    """The body of the record with which a node of the group admits a new node.
 
-    `claim` is the node's signed join request, and `past` identifies the administrative actions that the
-    admitting node knew.
+    Attributes:
+        claim: The new node's signed join request.
+        admitted_s: The Unix time on the admitting node's clock.
+        past: The digests of the latest role changes, removals and revocations that the admitting node knew.
+        name_conflicts: Whether the requested member name and node name were taken, and so get a suffix.
     """
 
     claim: JoinClaim
@@ -131,9 +146,10 @@ class AdmissionBody(msgspec.Struct, frozen=True, array_like=True, tag="admitted"
 
 
 class TokenHolderBody(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The body of a record in which a join token's author confirms a node as a holder of the token.
+    """The body of a record in which the creator of an invite confirms that `node` rightfully joined with it.
 
-    It resolves the race in which several nodes admit different joiners with the same token.
+    `join_token` is the invite's public key. Nodes that cannot reach each other may together admit more nodes
+    than the invite allows. The confirmed nodes then stay in the group, and the others are excluded.
     """
 
     join_token: JoinTokenKey
@@ -141,7 +157,11 @@ class TokenHolderBody(msgspec.Struct, frozen=True, array_like=True, tag="settled
 
 
 class LogPosition(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The highest record number that the author had seen in one log. `log` is the result of `log_name`."""
+    """How far a node had received one log, which is the numbered sequence of one node's records in one topic.
+
+    `log` is the hash that identifies the log, and `number` is the highest sequence number seen. A removal or
+    role change lists these positions to mark from where on it applies to the affected member's records.
+    """
 
     log: _Digest
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
@@ -153,11 +173,14 @@ PreservedAdmissions: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=
 
 
 class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
-    """The body of a record that changes a member's role, for all of its records after `log_positions`.
+    """The body of the record that gives `member` the new `role`.
 
-    `log_positions` says how far the author had seen the member's logs. `preserved_admissions` are the
-    joins through that member that stay valid, and `past` identifies the administrative actions that the
-    author knew.
+    Attributes:
+        log_positions: The last sequence numbers of the member's records that the author had seen. The new
+            role applies to all later records.
+        preserved_admissions: The digests of the known admissions that used the member's invites. They stay
+            valid even if the new role may not invite.
+        past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
     member: Annotated[MemberId, KEY]
@@ -168,12 +191,16 @@ class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointe
 
 
 class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
-    """The body of a record that permanently removes a member.
+    """The body of the record that permanently removes `member` and all of its nodes from the group.
 
-    Records that the member's nodes wrote up to `log_positions` stay valid, and later ones are invalid.
-
-    `preserved_admissions` are the joins through that member that stay valid, and `past` identifies the
-    administrative actions that the author knew. `removed_s` is Unix time.
+    Attributes:
+        reason: An optional explanation for users.
+        removed_s: The Unix time of the removal.
+        log_positions: The last sequence numbers of the member's records that the author had seen. Later
+            records are ignored.
+        preserved_admissions: The digests of the known admissions that used the member's invites. They stay
+            valid.
+        past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
     member: Annotated[MemberId, KEY]
@@ -185,11 +212,16 @@ class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="remov
 
 
 class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
-    """The body of a record that permanently removes one node, at the Unix time `removed_s`.
+    """The body of the record that permanently removes `node` from the group. Its owner stays a member.
 
-    The node's records after `log_positions`, the last that the author had seen, are invalid.
-    `preserved_admissions` are the joins through that node that stay valid, and `past` identifies the
-    administrative actions that the author knew.
+    Attributes:
+        reason: An optional explanation for users.
+        removed_s: The Unix time of the removal.
+        log_positions: The last sequence numbers of the node's records that the author had seen. Later records
+            are ignored.
+        preserved_admissions: The digests of the known admissions that used the node's invites. They stay
+            valid.
+        past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
     node: Annotated[NodeId, KEY]
@@ -201,7 +233,15 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
 
 
 class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
-    """The body of a record that revokes a join token of `author`. Only the listed admissions stay valid."""
+    """The body of the record that revokes a join token (an invite), so that no more nodes can join with it.
+
+    Attributes:
+        author: The node that created the token, which need not be the one that revokes it.
+        join_token: The token's public key.
+        preserved_admissions: The digests of the admissions with this token that stay valid. All others become
+            invalid.
+        past: The digests of the latest role changes, removals and revocations that the revoking node knew.
+    """
 
     author: Annotated[NodeId, KEY]
     join_token: JoinTokenKey
@@ -210,10 +250,12 @@ class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="rev
 
 
 class RenameBody(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
-    """The body of a record that renames a member or a node. The highest `revision` wins.
+    """The body of the record that gives a member or a node the new `name`.
 
-    `subject` is the id of the member (if `is_member`) or node, and `past` identifies the administrative
-    actions that the author knew.
+    Attributes:
+        subject: The id of the member if `is_member` is true, and otherwise of the node.
+        revision: A counter of the subject's renames. The valid rename with the highest one wins.
+        past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
     subject: Annotated[bytes, KEY]
@@ -259,12 +301,18 @@ def decode_body(kind: str, data: bytes) -> MembershipBody | None:
 
 
 def kind_of(body: MembershipBody) -> str:
-    """Return the kind that the key of a record with this body contains."""
+    """Return the type tag of a membership record's body, such as `admitted`, which is part of the record's
+    key.
+    """
     return str(body.__struct_config__.tag)
 
 
 def membership_key(body: MembershipBody) -> RecordKey:
-    """Return the content-addressed record key for `body`."""
+    """Return the key under which the membership record with this body is stored: its type and a hash of the
+    body.
+
+    Different bodies thus have different keys, so no membership record can overwrite another.
+    """
     return RecordKey(kind_of(body), digest(encode_body(body))[:SUBJECT_BYTES])
 
 
@@ -281,7 +329,9 @@ def validate_membership_record(record: Record) -> None:
 
 
 def group_id_of(bootstrap: bytes) -> GroupId:
-    """Return the group id, which is the digest of the encoded bootstrap body."""
+    """Return a group's id, which is the hash of `bootstrap`, the encoded body of the record that created the
+    group.
+    """
     return GroupId(digest(bootstrap))
 
 
@@ -289,12 +339,16 @@ def group_id_of(bootstrap: bytes) -> GroupId:
 
 
 def sign_bootstrap(bootstrap: BootstrapBody, member: SecretKey) -> BootstrapBody:
-    """Return a copy of `bootstrap` that is signed with the founding member's key."""
+    """Return a copy of the body of a group's first record, with the founder's signature in its `certificate`
+    field.
+    """
     return msgspec.structs.replace(bootstrap, certificate=member.sign(_bootstrap_statement(bootstrap)))
 
 
 def verify_bootstrap(bootstrap: BootstrapBody) -> bool:
-    """Return whether the founder's signature and the group, member and node names are valid."""
+    """Return whether the record body that creates a group has the founder's signature and well-formed
+    names.
+    """
     names = (bootstrap.group_name, bootstrap.member_name, bootstrap.node_name)
     signed = verify(bootstrap.member, _bootstrap_statement(bootstrap), bootstrap.certificate)
     return signed and all(is_valid_name(name) for name in names)
@@ -319,11 +373,15 @@ def sign_claim(
     member: SecretKey | None,
     member_name: str,
 ) -> JoinClaim:
-    """Build a joining node's claim and sign it with the join token's key.
+    """Build the request with which `node` asks to join the group, and sign it with the invite's private key.
+
+    The caller still has to add the node's own signature with `add_node_signature`.
 
     Args:
-        author: The node that created the join token.
-        member: The new member's key, or None if the token adds a node for an existing member.
+        join_token: The invite's private key.
+        author: The node that created the invite.
+        member: The new member's private key, which signs that it owns the node. None means that the invite
+            adds a node for an existing member, and `member_name` is then ignored.
     """
     member_id = MemberId(member.public) if member else MemberId(b"")
     claim = JoinClaim(
@@ -340,12 +398,21 @@ def sign_claim(
 
 
 def add_node_signature(group: GroupId, claim: JoinClaim, node: SecretKey) -> JoinClaim:
-    """Return a copy of `claim` that is also signed with the joining node's own key."""
+    """Return a copy of the join request `claim` that is also signed with `node`, the joining node's private
+    key.
+
+    The signature shows that the node itself agreed to join, so that no member can register another's node as
+    theirs.
+    """
     return msgspec.structs.replace(claim, node_signature=node.sign(_consent_statement(group, claim)))
 
 
 def verify_claim(group: GroupId, claim: JoinClaim) -> bool:
-    """Return whether all signatures and names in a join claim are valid."""
+    """Return whether the join request `claim` has well-formed names and correct signatures.
+
+    It must be signed with the invite's key and, for a new member, with that member's key. The node's own
+    signature is checked if it is present. Whether the invite exists or is still usable is not checked.
+    """
     names_valid = is_valid_name(claim.node_name) and (claim.own_node or is_valid_name(claim.member_name))
     if not names_valid or not verify(claim.join_token, _claim_statement(group, claim), claim.signature):
         return False
@@ -378,9 +445,10 @@ def _claim_statement(group: GroupId, claim: JoinClaim) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class MembershipFact:
-    """A membership record with its decoded body, whose inner signatures are verified.
+    """One membership record, such as an admission or a removal, together with its decoded `body`.
 
-    `log` is its log's name.
+    The signatures inside the body have been verified, but not whether the author was allowed to make the
+    change. `log` is the hash that identifies the author's sequence of membership records.
     """
 
     record: Record
@@ -394,31 +462,41 @@ class MembershipFact:
 
     @property
     def number(self) -> int:
-        """The record's sequence number in its log."""
+        """The record's sequence number among the membership records that its author wrote, starting at 1."""
         return self.record.number
 
     @property
     def past(self) -> CausalHeads:
-        """The digests of the latest administrative actions that the author knew."""
+        """The digests of the latest role changes, removals and revocations that the record's author knew.
+
+        They order the record relative to those changes without relying on clocks. The result is empty for the
+        two record types that do not list them: the group's first record and the confirmation of an invite's
+        use.
+        """
         return () if isinstance(self.body, BootstrapBody | TokenHolderBody) else self.body.past
 
     @property
     def is_admin_action(self) -> bool:
-        """Whether the fact is a role change, a removal or a token revocation."""
+        """Whether this record changes a role, removes a member or node, or revokes an invite."""
         return isinstance(
             self.body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody
         )
 
     @property
     def sort_key(self) -> tuple[Stamp, bytes, int, bytes]:
-        """A total order in which most facts follow their dependencies. It does not decide validity."""
+        """The key that sorts membership records identically on all nodes, by timestamp first.
+
+        Most records then come after those that they depend on. The order does not decide which records are
+        valid.
+        """
         return (self.record.stamp, self.log, self.number, self.record.digest)
 
 
 def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
-    """Decode a membership record and verify the signatures in its body.
+    """Decode a membership record, and verify the signatures and names inside its body.
 
-    Return None if it is invalid or unknown.
+    Returns None if the body is malformed, wrongly signed or of an unknown type, or if it creates a different
+    group. Whether the author was allowed to make the change is not checked here.
     """
     body = decode_body(record.key.kind, record.body)
     match body:
@@ -437,14 +515,20 @@ def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
 
 
 def sort_facts(facts: Iterable[MembershipFact]) -> tuple[MembershipFact, ...]:
-    """Return the facts without duplicates, ordered by `sort_key`."""
+    """Return the decoded membership records without duplicates, by timestamp, in the same order on every
+    node.
+    """
     return tuple(
         sorted({fact.record.digest: fact for fact in facts}.values(), key=lambda fact: fact.sort_key)
     )
 
 
 def token_covers_admission(join_token: JoinTokenBody, admitted: AdmissionBody) -> bool:
-    """Return whether the token is of the type that the admission claims and had not expired at that time."""
+    """Return whether the invite `join_token` permits the admission `admitted`, as far as type and expiry go.
+
+    Both must agree on whether a new member or only an additional node joins, and the admission's reported
+    time must not be after the invite's expiry.
+    """
     same_sort = join_token.own_node == admitted.claim.own_node
     return same_sort and admitted.admitted_s <= join_token.expires_s
 
@@ -462,10 +546,11 @@ ActionSet: TypeAlias = int
 
 
 class CausalGraph:
-    """The hash DAG of administrative actions, which gives the causal past of each fact.
+    """Tells which role changes, removals and revocations the author of each membership record knew about.
 
-    Each fact lists the digests of the latest actions that its author knew. Digests cannot form cycles, so the
-    graph is acyclic even with malicious authors. A listed action that has not arrived yet is skipped.
+    Like a Git commit, each record in `facts` lists the digests of the latest such changes that its author had
+    seen. That orders changes without clocks, and even a malicious author cannot create a cycle. A listed
+    record that has not arrived yet is skipped.
     """
 
     def __init__(self, facts: Sequence[MembershipFact]) -> None:
@@ -478,16 +563,21 @@ class CausalGraph:
             self._compute_past(index)
 
     def past_of(self, index: int) -> ActionSet:
-        """Return the administrative actions that the author of record `index` knew, as a bit set
-        of indexes.
+        """Return all role changes, removals and revocations that the author of the record at `index` had
+        seen.
+
+        The result is a bit set, in which bit i stands for the i-th of the sorted membership records.
         """
         known = self._known[index]
         assert known is not None
         return known
 
     def closure(self, heads: Sequence[bytes]) -> ActionSet:
-        """Return the actions with the digests `heads` and all actions before them, as a bit set
-        of indexes.
+        """Return the role changes, removals and revocations with the digests `heads`, and all that preceded
+        them.
+
+        The result is a bit set, in which bit i stands for the i-th of the sorted membership records. Unknown
+        digests are ignored.
         """
         known: ActionSet = 0
         for index in [self._indexes[one] for one in heads if one in self._indexes]:
@@ -495,7 +585,12 @@ class CausalGraph:
         return known
 
     def heads(self) -> tuple[bytes, ...]:
-        """Return the sorted digests of the actions that are in no other action's past."""
+        """Return the sorted digests of the latest role changes, removals and revocations, like branch tips in
+        Git.
+
+        These are the ones that no other such change follows. A new membership record lists them to state what
+        its author knew.
+        """
         covered: ActionSet = 0
         for index in self._indexes.values():
             covered |= self.past_of(index)

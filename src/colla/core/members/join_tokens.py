@@ -68,10 +68,16 @@ class JoinContact(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
-    """The decoded content of a join token's text. `author` is the node that wrote the token's record.
+    """The decoded content of an invite's text, which is everything that a node needs to join a group.
 
-    `seed` is the token's private key, `expires_s` is Unix time, and `contacts` are the nodes to dial. With
-    `own_node`, the token adds a node for an existing member instead of a new member.
+    Attributes:
+        seed: The invite's private key, with which the joining node signs its request.
+        author: The node that created the invite.
+        own_node: Whether the invite adds a node for an existing member instead of a new member.
+        expires_s: The expiry as Unix time.
+        contacts: The nodes to dial, with their addresses.
+        reachable: Whether one of those was known to accept inbound connections.
+        external_relay: The URL of a relay outside the group through which `author` can be reached, or "".
     """
 
     group: Annotated[GroupId, KEY]
@@ -90,9 +96,10 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
     """
 
     def make_claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
-        """Build the signed claim with which `node` asks to join.
+        """Build the request with which `node` asks to join the group, signed with this invite's private key.
 
-        `member` and `member_name` are ignored if the token adds a node for an existing member.
+        `member` is the private key of the new member. It and `member_name` are ignored if the invite adds a
+        node for an existing member.
 
         Raises:
             CollaError: `bad_name` if a name is not a valid DNS label.
@@ -126,12 +133,18 @@ def make_invitation(
     uses: int = 1,
     member: MemberId = NO_MEMBER,
 ) -> Invitation:
-    """Create a join token. The caller checks permissions with `MembershipAdmin.check_may_invite`.
+    """Create an invite: the text for the invited person, and the body of the record that the caller must
+    write.
+
+    The caller checks permissions first, with `MembershipAdmin.check_may_invite`.
 
     Args:
-        contacts: This node first, then other nodes, the most reachable ones first.
-        own_node: Add a node for this node's member, or for `member`, instead of inviting new members.
-        valid_s: The token's lifetime in seconds.
+        contacts: The nodes that the joining node may dial: this node first, then the most reachable ones.
+        own_node: Whether to add a node for an existing member instead of inviting new members.
+        valid_s: The invite's lifetime in seconds.
+        role: The role that new members get.
+        uses: How many nodes may join with the invite.
+        member: With `own_node`, the member who will own the node. Empty means this node's owner.
     Raises:
         CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `invite_too_long`.
     """
@@ -172,9 +185,11 @@ def make_invitation(
 
 
 def join_token_state(membership: Membership, author: NodeId, status: JoinTokenStatus, wall_s: float) -> str:
-    """Return a join token's state at Unix time `wall_s`: `revoked`, `used`, `void`, `expired` or `open`.
+    """Return the state at Unix time `wall_s` of an invite that the node `author` created, for showing to
+    users.
 
-    `void` means that the author has left or the inviter has lost the required role.
+    It is the first that applies of `revoked`, `used` (no uses are left), `void` (that node has left the
+    group, or the inviter has lost the required role), `expired` and `open` (still usable).
     """
     (token_body, *_) = [fact.body for fact in status.token_facts if isinstance(fact.body, JoinTokenBody)]
     role = membership.role(token_body.inviter)
@@ -188,10 +203,10 @@ def join_token_state(membership: Membership, author: NodeId, status: JoinTokenSt
 
 
 def list_contacts(me: NodeId, membership: Membership, presence: Presence) -> list[JoinContact]:
-    """Return the group's other nodes with their addresses, as candidate contacts for a join token.
+    """Return the group's other nodes with their addresses, in the order in which an invite should list them.
 
-    Nodes that accept inbound connections come first, even if they are offline now. A remote node can reach no
-    others, and a token has space for only a few contacts.
+    An invite has space for only a few nodes to dial. Nodes that accept inbound connections come first, even
+    if they are offline now, because someone who joins over the Internet can reach no others.
     """
 
     def is_unreachable(node: NodeId) -> bool:
@@ -207,9 +222,10 @@ def list_contacts(me: NodeId, membership: Membership, presence: Presence) -> lis
 
 
 def choose_contacts(candidates: Sequence[JoinContact]) -> tuple[JoinContact, ...]:
-    """Return the first contacts and addresses, as many as fit in a join token.
+    """Return the first four `candidates` that have a usable address, each with at most six addresses.
 
-    Relay addresses are omitted, because relays serve only members.
+    That is as many as fit in an invite. Overlong addresses are omitted, and so are relay addresses, because
+    the group's relays do not serve nodes that have not joined yet.
     """
     chosen: list[JoinContact] = []
     for contact in candidates:

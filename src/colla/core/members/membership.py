@@ -82,14 +82,19 @@ class Membership:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
-        """Resolve the membership again if membership records changed, and report a different result."""
+        """Recompute the members, nodes and roles if any of the changed records is a membership record.
+
+        Returns a `MembershipChanged` event if the result differs from before, and otherwise no event.
+        """
         relevant = any(change.topic == TOPIC_MEMBERSHIP for change in changes)
         return [MembershipChanged()] if relevant and self.refresh() else []
 
     def refresh(self) -> bool:
-        """Resolve the membership again if its records changed.
+        """Recompute the group's members and nodes from the stored membership records, if those have changed.
 
-        Return whether members, nodes, roles or names changed.
+        Returns whether current or former members or nodes, their roles or names, or the set of valid role
+        changes, removals and revocations changed. If the computation fails, the previous result stays in
+        effect.
         """
         records = self._records.all_records(TOPIC_MEMBERSHIP)
         digests = tuple(record.digest for record in records)
@@ -114,7 +119,9 @@ class Membership:
 
     @property
     def group_name(self) -> str:
-        """The group's name, or "" while a joining node lacks the bootstrap record."""
+        """The group's name, or "" while a joining node has not yet received the record that created the
+        group.
+        """
         return self._roster.bootstrap.group_name if self._roster.bootstrap else ""
 
     @property
@@ -149,24 +156,28 @@ class Membership:
     # Validity of records.
 
     def valid_through(self, log: LogName) -> int | None:
-        """Return the highest valid record number of `log`: None if all records are valid, 0 if none is.
+        """Return the sequence number up to which the records of `log` (one node's writes in one topic) count.
 
-        No record is valid if the author is not a member's node yet, or lost the race for a join token. For a
-        removed node or member, only the records that the remover had seen are valid.
+        The result is None, meaning no limit, if the node belongs to the group. It is 0 if the node is not
+        admitted, which includes a node whose invite went to another node. If the node or its owner was
+        removed, it is the last number that the remover had seen.
         """
         return self._roster.valid_through(log)
 
     def author_of(self, record: Record) -> RecordAuthor | None:
-        """Return the member who wrote `record` and its role at that time, or None if the record is
-        invalid.
+        """Return the member whose node wrote `record`, and the role that the member had when it was written.
+
+        Returns None if the record must be ignored, because its node was never validly admitted, or was
+        removed by someone who had not seen the record.
         """
         return self._roster.writer(record)
 
     def is_within_node_limit(self, node: NodeId, nodes_max: int) -> bool:
-        """Return whether `node` is among the first `nodes_max` nodes, current or former, of its member.
+        """Return whether `node` is among the first `nodes_max` nodes, current or former, that its owner
+        added.
 
-        Only the records of such nodes count against the member's quota instead of the one for unknown
-        authors.
+        Such a node may use its owner's full quota for stored records. Later nodes, and nodes that were never
+        admitted, share one small quota for unknown authors.
         """
         ownership = self._roster.roles.ownership_of(node)
         return ownership is not None and self._roster.roles.is_among_oldest_nodes(ownership, nodes_max)
@@ -193,12 +204,13 @@ class Membership:
         return tuple(roles.nodes_of(member)) if roles.has_member(member) else ()
 
     def nodes_sharing_quota(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Return all nodes whose records share a storage quota with those of `node`, including `node`.
+        """Return all nodes whose records count against the same storage quota as those of `node`, including
+        itself.
 
-        Normally these are the current and former nodes of its member. New members who are accounted to the
-        same inviter share one quota. It is separate from the inviter's, so they cannot stop the inviter from
-        writing. Administrators and the members whom they invited each have their own quota. A removed member
-        no longer counts against the others.
+        Normally these are the current and former nodes of its owner. Members who joined recently through the
+        same inviter share one quota, so that invitations cannot multiply storage. It is separate from the
+        inviter's own, and removed members no longer count against it. Administrators, and the members whom
+        they invited, each have their own quota.
         """
         ownership = self._roster.roles.ownership_of(node)
         if ownership is None:
@@ -224,8 +236,9 @@ class Membership:
     # Invitations.
 
     def invitations(self) -> dict[MemberId, tuple[MemberId, float]]:
-        """Map each invited member, current or former, to its inviter and its reported admission time (Unix
-        time).
+        """Map each current or former member, except the founder, to (inviter, Unix time of joining).
+
+        The time is what the admitting node reported, and is not verified.
         """
         roles = self._roster.roles
         return {
@@ -236,7 +249,11 @@ class Membership:
         }
 
     def admitted_s(self, node: NodeId) -> float:
-        """Return the node's reported admission time as Unix time, or infinity if it was never admitted."""
+        """Return the Unix time at which the node joined the group, or infinity if it never did.
+
+        The time is what the admitting node reported, and is not verified. For the founder's node, it is the
+        time at which the group was created.
+        """
         ownership = self._roster.roles.ownership_of(node)
         if ownership is None:
             return math.inf
@@ -253,9 +270,11 @@ class Membership:
         return member
 
     def invited_by(self, member: MemberId, excluded: MemberId) -> list[MemberId]:
-        """Return the current members whom `member` invited, directly or through current or former members.
+        """Return the current members whom `member` invited, directly or through a chain of further
+        invitations.
 
-        The search skips `excluded` and everyone who was invited through it.
+        The chain may pass through former members. The member `excluded`, and everyone who joined through that
+        member, is left out.
         """
         invited: dict[MemberId, list[MemberId]] = {}
         for one, (inviter, _) in self.invitations().items():
@@ -270,7 +289,9 @@ class Membership:
 
     @property
     def acting_admin(self) -> MemberId | None:
-        """The member who acts as administrator because the group has no appointed one, or None."""
+        """The longest-standing member, if it stands in because no administrator with a node is left, or else
+        None.
+        """
         return self._roster.acting_admin
 
     def heads(self) -> tuple[bytes, ...]:
@@ -285,12 +306,16 @@ class Membership:
         return self._roster.admin_actions
 
     def valid_actions(self) -> tuple[bytes, ...]:
-        """Return the record digests of the valid administrative actions, in a deterministic order."""
+        """Return the digests of the role changes, removals and invite revocations that took effect.
+
+        Nodes with the same records return them in the same order.
+        """
         return self._roster.valid_actions
 
     def name_revision(self, subject: bytes) -> int:
-        """Return the highest rename revision of the member or node with id `subject`, or 0 if there
-        is none.
+        """Return the highest version number among the renames of the member or node with the id `subject`.
+
+        It is 0 if there was no rename. A new rename must use a higher number to take effect.
         """
         return self._roster.name_revisions.get(subject, 0)
 
@@ -316,13 +341,13 @@ class Membership:
         return tuple((*token_id, status) for token_id, status in sorted(self._roster.join_tokens.items()))
 
     def unconfirmed_holders(self, author: NodeId) -> tuple[tuple[JoinTokenKey, NodeId], ...]:
-        """Return the (token key, node) pairs of admissions that `author` still has to confirm for its join
-        tokens.
+        """Return (token key, node) for each node that joined with an invite of `author` and awaits its
+        confirmation.
 
-        The earliest admissions are chosen, up to each token's remaining uses.
-
-        Confirmation by the token's creator settles the race in which several nodes use the same token at
-        once.
+        Several nodes can admit newcomers with the same join token at once, and so exceed its number of uses.
+        The token's creator, `author`, settles who stays by writing a record for each returned pair. The
+        earliest admissions are chosen, up to each token's remaining uses. The result is empty if `author` has
+        left the group.
         """
         known = self._unconfirmed_cache.get(author)
         if known is None:
@@ -343,15 +368,20 @@ class Membership:
         return tuple(sorted(waiting))
 
     def membership_proof(self, *nodes: NodeId) -> tuple[Record, ...]:
-        """Return the chain of records that proves that `nodes` belong, in dependency order from the bootstrap
-        record.
+        """Return the signed records that prove to a peer that `nodes` belong to the group, like a certificate
+        chain.
+
+        They lead from the record that created the group through each invite and admission. If that chain
+        alone would not convince the peer, because of conflicting removals, all membership records are
+        returned.
         """
         return self._ensure_sufficient_proof(build_proof(self._roster, nodes), nodes, belong=True)
 
     def removal_proof(self, node: NodeId) -> tuple[Record, ...]:
-        """Return the records that prove the removal of `node`, with their dependencies.
+        """Return the signed records that prove to `node` that it or its owner was removed from the group.
 
-        Empty if it was not removed.
+        They include the records that show the remover's authority. The result is empty if the node still
+        belongs, was never admitted, or is named by no removal.
         """
         ownership = self._roster.roles.ownership_of(node)
         if ownership is None or node in self._roster.nodes:
@@ -370,7 +400,11 @@ class Membership:
         )
 
     def resolve_with(self, more: Iterable[Record]) -> Roster:
-        """Return the roster that would result if the records `more` were stored too, without storing them."""
+        """Return the members, nodes and roles that would result from the stored records together with `more`.
+
+        Nothing is stored or changed, so this can check records from an untrusted peer before they are
+        accepted.
+        """
         facts = dict(self._facts)
         for record in more:
             if record.digest not in facts:
@@ -438,13 +472,23 @@ class NewMemberTracker:
 
     @handles(RoundBegan)
     def on_round_began(self, now: Instant) -> None:
-        """Refresh the set of new members if one of them has stopped being new."""
+        """During periodic maintenance, recompute which members count as new if the period of one of them has
+        ended.
+
+        A member is new for 30 days by default, during which its resource use is charged to its inviter.
+        """
         if now.wall_s >= self._next_s:
             self.refresh(now)
 
     @handles(MembershipChanged)
     def refresh(self, now: Instant) -> None:
-        """Recompute which members count as new."""
+        """Recompute which members joined so recently that their resource use is still charged to their
+        inviter.
+
+        The result goes to `Membership.new_member_inviters`, and authors that were over their record quota get
+        another chance. If this node has long belonged to the group but only now learns of a member who
+        allegedly joined long ago, it saves the current time to disk and counts that member as new from now.
+        """
         long_ago_s = now.wall_s - self._config.arrival_skew_max_s
         established = self._membership.admitted_s(self._context.me) < long_ago_s
         self._membership.new_member_inviters, self._next_s = {}, math.inf
@@ -467,11 +511,12 @@ LogPositionLookup: TypeAlias = Callable[[Sequence[NodeId]], Sequence[tuple[bytes
 
 
 class MembershipAdmin:
-    """Checks this member's permissions and builds the record bodies for membership changes.
+    """Checks that this node's owner may make a membership change, and builds the body of the record for it.
 
-    Each body captures what this node knows: the latest administrative actions, its positions in the affected
-    logs, and the admissions that stay valid. Methods raise `CollaError` if the change is not allowed. These
-    checks only give users clear errors; `resolution` invalidates records that bypass them.
+    The caller writes the record. Each body states which earlier records this node had seen, so that all nodes
+    agree on which records of a removed or demoted member stay valid. Methods raise `CollaError` if the change
+    is not allowed. These checks only give users clear errors, since every node ignores unauthorized records
+    anyway.
     """
 
     def __init__(self, node: NodeId, membership: Membership, log_positions: LogPositionLookup) -> None:
@@ -480,10 +525,13 @@ class MembershipAdmin:
         self._log_positions = log_positions
 
     def change_role(self, member: MemberId, role: Role) -> RoleChangeBody:
-        """Return the record body that gives `member` a new role.
+        """Return the body of the record that gives `member` a new role. The caller writes the record.
+
+        Members may lower their own role. Any other change requires an administrator.
 
         Raises:
-            CollaError: `not_allowed`, `not_found`, `last_administrator` or `no_change`.
+            CollaError: `not_allowed`, `not_found`, `last_administrator` if the group would have no
+                administrator left, or `no_change` if the member already has the role.
         """
         info = self._require_member(member)
         if self._own_member().id != member or role.rank > Role(info.role).rank:
@@ -548,11 +596,13 @@ class MembershipAdmin:
         )
 
     def leave(self, now: Instant, *, force: bool = False) -> MemberRemovalBody | NodeRemovalBody:
-        """Return the record body with which this node leaves the group. A member leaves with its last node.
+        """Return the body of the record with which this node leaves the group. The caller writes the record.
+
+        If this is its owner's last node, the record removes the member, and otherwise only the node.
 
         Raises:
-            CollaError: `last_administrator`, unless `force` is set. The most senior member then becomes
-                administrator.
+            CollaError: `last_administrator` if the group's only administrator would leave other members
+                behind. With `force`, it leaves anyway, and the longest-standing member becomes administrator.
         """
         info = self._require_node(self._node)
         nodes = self._membership.nodes_of(info.member)
@@ -578,10 +628,14 @@ class MembershipAdmin:
         )
 
     def revoke_join_token(self, author: NodeId, join_token: JoinTokenKey) -> TokenRevocationBody:
-        """Return the record body that revokes a join token. Nodes that already joined with it stay.
+        """Return the body of the record that revokes an invite. Nodes that are known to have joined with it
+        stay.
+
+        `author` is the node that created the invite, and `join_token` is the invite's public key.
 
         Raises:
-            CollaError: `not_allowed`, `not_found` or `no_change`.
+            CollaError: `not_found`, `no_change` if it is already revoked, or `not_allowed` if another member
+                created it and this node's owner is not an administrator.
         """
         status = self._membership.join_token_status(author, join_token)
         if status is None:
@@ -625,10 +679,11 @@ class MembershipAdmin:
         return self._build_rename(node, False, info.name, check_name("node", name), others)
 
     def appoint_acting_admin(self) -> RoleChangeBody | None:
-        """Return the record body that formally makes this node's owner an administrator, or None.
+        """Return the body of a record that promotes this node's owner in a group that has no administrator
+        left.
 
-        It applies only if the group has no administrator left and the owner, as the most senior member,
-        acts as one.
+        The longest-standing member of such a group stands in as administrator, and the record makes that
+        permanent. Returns None if the group has an administrator, or if the stand-in is another member.
         """
         me = self._membership.owner_of(self._node)
         if me is None or me != self._membership.acting_admin:
@@ -636,8 +691,15 @@ class MembershipAdmin:
         return self.build_role_change(me, Role.ADMINISTRATOR)
 
     def check_may_invite(self, role: Role, own_node: bool, member: MemberId) -> None:
-        """Check that this node's member may create a join token with these properties.
+        """Raise an error unless this node's owner may create an invite with these properties.
 
+        Anyone may add a node of their own. Guests may not invite people. Only administrators may invite
+        administrators or add a node for another member.
+
+        Args:
+            role: The role that the invited person would get.
+            own_node: Whether the invite adds a node for an existing member instead of a new person.
+            member: The existing member who would own that node. Empty means this node's owner.
         Raises:
             CollaError: `not_allowed`, or `not_found` if `member` is unknown.
         """

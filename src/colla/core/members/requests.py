@@ -38,9 +38,14 @@ from colla.model.record import TOPIC_MEMBERSHIP, encode_body
 
 
 class CreateJoinToken(WriteRequest, frozen=True):
-    """Request to create a join token for `uses` new members with `role`. The response is `JoinTokenIssued`.
+    """Request to create a join token, the credential in an invite. The response is `JoinTokenIssued`.
 
-    With `own_node`, the token instead adds nodes for the inviter, or for `member` if that is set.
+    Attributes:
+        own_node: Whether the token adds nodes for an existing member instead of inviting new members.
+        expiry_s: For how many seconds from now the token is valid.
+        role: The role that new members get.
+        uses: How many nodes may join with the token.
+        member: If set, the token adds nodes for this existing member. Otherwise `own_node` means the inviter.
     """
 
     own_node: bool = False
@@ -51,7 +56,11 @@ class CreateJoinToken(WriteRequest, frozen=True):
 
 
 class JoinTokenIssued(msgspec.Struct, frozen=True):
-    """A new join token as text, and the number of nodes that durably store its record."""
+    """The response to a request for an invite.
+
+    `text` is the join token to send to the invited person. `copies` is the number of nodes, including this
+    one, that have the token's record on disk.
+    """
 
     text: str
     copies: int
@@ -100,7 +109,10 @@ class RemoveMember(WriteRequest, frozen=True):
 
 
 class RemoveNode(WriteRequest, frozen=True):
-    """Request to permanently remove a node, whose owner stays a member. The response is `GroupChanged`."""
+    """Request to permanently remove one node from the group. Its owner stays a member.
+
+    `reason` is an optional explanation that is shown to users. The response is `GroupChanged`.
+    """
 
     node: NodeId
     reason: str = ""
@@ -133,7 +145,8 @@ class RevokeJoinToken(WriteRequest, frozen=True):
 class LeaveGroup(WriteRequest, frozen=True):
     """Request that this node permanently leave the group. The response is `GroupChanged`.
 
-    A member leaves with its last node. The only administrator can leave only with `force`.
+    If it is its owner's last node, the owner stops being a member too. That is refused for the only
+    administrator of a group with other members, unless `force` is set.
     """
 
     force: bool = False
@@ -181,7 +194,12 @@ class MemberRequests:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Emit `ContributionChanged` if this node has just joined or stopped belonging to the group."""
+        """Return a `ContributionChanged` event if this node has just joined or stopped belonging to the
+        group.
+
+        The event makes the other subsystems reconsider which resources and functions this node offers to the
+        group. Any other membership change produces no event.
+        """
         before = self._belongs
         self._belongs = self._membership.node(self._context.me) is not None
         return [ContributionChanged()] if before != self._belongs else []
@@ -190,10 +208,14 @@ class MemberRequests:
 
     @handles(JoinGroup)
     def join(self, request_id: int, request: JoinGroup, now: Instant) -> list[InternalEvent]:
-        """Start joining through the contacts in the join token. The response follows when the attempt ends.
+        """Handle an API request to join a group: sign a join request, and dial the nodes that the invite
+        lists.
+
+        The API response is sent later, when a node has admitted this one or the attempt has failed.
 
         Raises:
-            CollaError: `other_group`, or an error of `decode_join_token`.
+            CollaError: `other_group` if the invite is for a different group, `bad_name`, or an error of
+                `decode_join_token` if its text is damaged.
         """
         identity = self._context.identity
         join_token = decode_join_token(request.join_token)
@@ -208,14 +230,22 @@ class MemberRequests:
 
     @handles(JoinSucceeded)
     def on_joined(self, peer: NodeId, now: Instant) -> None:
-        """Allow writes and respond to the join request, now that the group has admitted this node."""
+        """Finish joining, now that `peer` has admitted this node to the group.
+
+        This lifts the block on writing replicated records that applies after every start, and answers the
+        waiting API request, if there is one, with `GroupJoined`.
+        """
         self._record_set.allow_writes()
         owner = self._membership.owner_of(self._context.me) or MemberId(b"")
         self._finish_join(GroupJoined(owner, self._membership.group_name))
 
     @handles(JoinRefused)
     def on_join_refused(self, code: str, text: str, now: Instant) -> None:
-        """Respond to the join request with the reason for the rejection."""
+        """Answer the waiting API request to join, if there is one, with the error `code` and the message
+        `text`.
+
+        This is called when the group has rejected this node or the attempt has timed out.
+        """
         self._finish_join(RequestRefusal(code, text))
 
     def _finish_join(self, result: GroupJoined | RequestRefusal) -> None:
@@ -252,7 +282,15 @@ class MemberRequests:
 
     @handles(*MEMBERSHIP_CHANGE_REQUESTS)
     def change_membership(self, request_id: int, request: CoreRequest, now: Instant) -> None:
-        """Write the record for a requested membership change, and respond when it is durable."""
+        """Handle an API request to change a role, to remove or rename a member or node, to revoke an invite
+        or to leave.
+
+        It checks the permission, writes one membership record, and responds with `GroupChanged` once the
+        record is on disk and replicated, or the wait for other nodes has timed out.
+
+        Raises:
+            CollaError: If the change is not allowed; see `MembershipAdmin`.
+        """
         self._write(request_id, self._build_body(request, now), GroupChanged, now)
 
     def _build_body(self, request: CoreRequest, now: Instant) -> MembershipBody:

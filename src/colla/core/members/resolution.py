@@ -87,7 +87,12 @@ Subject = TypeVar("Subject", bound=bytes)
 
 
 def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
-    """Compute the group's members, nodes and roles from `facts`. Order and duplicates do not matter."""
+    """Compute the group's members, nodes and roles from `facts`, the decoded membership records.
+
+    Records whose authors lacked the permission have no effect. Order and duplicates do not matter, so all
+    nodes with the same records get the same result. Without the record that created the group, the result is
+    empty.
+    """
     ordered = sort_facts(facts)
     resolver = MembershipResolver(ordered)
     resolver.decide_all()
@@ -106,7 +111,22 @@ def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
 
 @dataclass(slots=True)
 class Roster:
-    """The resolved membership of the group. It is empty if there is no valid bootstrap record."""
+    """The group's current and former members and nodes, with their roles, as computed from the records.
+
+    It is empty if the record that created the group (the bootstrap record) is missing.
+
+    Attributes:
+        former_members: Why each member who left or was removed no longer belongs. `former_nodes` says the
+            same for nodes.
+        join_tokens: The state of each validly created invite, by (creating node, public key).
+        facts: All decoded membership records, valid or not.
+        heads: The digests of the latest administrative actions (role changes, removals and revocations).
+        valid_actions: The digests of those `admin_actions` that took effect.
+        member_cutoffs: For each removal of a member, the last sequence number of each of its record logs that
+            stays valid. `node_cutoffs` holds the same for removed nodes.
+        appointments: For each role change, the last sequence number of each log under the old role.
+        unique_names: The names in use, which are the `requested_names` with a suffix where they collide.
+    """
 
     bootstrap: BootstrapBody | None = None
     members: dict[MemberId, MemberInfo] = field(default_factory=dict)
@@ -139,7 +159,11 @@ class Roster:
     """
 
     def name_conflicts(self, claim: JoinClaim) -> tuple[bool, bool]:
-        """Return whether the member name and the node name in `claim` are already used or requested."""
+        """Return (member name is taken, node name is taken) for the names in the join request `claim`.
+
+        A name is taken if a current member or node, respectively, has it or asked for it. The joining node is
+        still admitted, but a name that is taken gets a suffix.
+        """
         return (
             any(
                 claim.member_name in (self.requested_names[one], self.unique_names[one])
@@ -150,11 +174,20 @@ class Roster:
 
     @property
     def election(self) -> ElectionKind:
-        """The group's method of electing masters."""
+        """The algorithm by which the group elects the node that schedules each service (the service's
+        master).
+
+        It is chosen when the group is created, and is `hashing` while this node lacks the group's first
+        record.
+        """
         return self.bootstrap.election if self.bootstrap else ElectionKind.HASHING
 
     def valid_through(self, log: LogName) -> int | None:
-        """Return the highest valid record number of `log`: None if all records are valid, 0 if none is."""
+        """Return the sequence number up to which the records of `log` (one node's writes in one topic) count.
+
+        The result is None, meaning no limit, if the node belongs to the group, and 0 if it was never validly
+        admitted. If the node or its owner was removed, it is the last number that the remover had seen.
+        """
         ownership = self.roles.ownership_of(log.node)
         if ownership is None:
             return 0
@@ -163,8 +196,10 @@ class Roster:
         return min((seen.get(name, 0) for seen in cutoffs), default=None)
 
     def writer(self, record: Record) -> RecordAuthor | None:
-        """Return the member who wrote `record` and its role at that time, or None if the record is
-        invalid.
+        """Return the member whose node wrote `record`, and the role that the member had when it was written.
+
+        Returns None if the record must be ignored, because its node was never validly admitted, or was
+        removed by someone who had not seen the record.
         """
         valid_through = self.valid_through(record.log)
         if valid_through is not None and record.number > valid_through:
@@ -181,11 +216,14 @@ class Roster:
 
 
 class Departure(msgspec.Struct, frozen=True):
-    """The reason why an admitted node or member no longer belongs.
+    """The reason why a node or member that once joined the group no longer belongs to it.
 
-    `code` is stable and `text` is for users.
-
-    `name` is its last name, and `at_s` is the Unix time of the removal, or 0.
+    Attributes:
+        code: A stable identifier: `left`, `removed` (a member), `retired` (a single node), or a `ticket_...`
+            code if the invite that it joined with turned out to be invalid.
+        name: The last name of the node or member.
+        text: The explanation for users.
+        at_s: The Unix time of the removal, or 0 if the reason is an invalid invite.
     """
 
     code: str
@@ -196,7 +234,15 @@ class Departure(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class JoinTokenStatus:
-    """The state of one join token: its valid records, its valid admissions, and its confirmed holders."""
+    """The state of one join token (an invite), from which a node decides whether it can still be used.
+
+    Attributes:
+        token_facts: The valid records that created the token. There is normally one.
+        admissions: The valid records that admitted a node with the token.
+        holders: The nodes whose use of the token its creator has confirmed. If more nodes joined than the
+            token allows, these stay in the group and the others are excluded.
+        revoked: Whether the token was revoked, so that it admits no more nodes.
+    """
 
     token_facts: list[MembershipFact] = field(default_factory=list)
     admissions: list[MembershipFact] = field(default_factory=list)
@@ -205,7 +251,7 @@ class JoinTokenStatus:
 
     @property
     def uses(self) -> int:
-        """The number of nodes that the token may admit."""
+        """The total number of nodes that may join with this token, including those that already have."""
         return max(
             (fact.body.uses for fact in self.token_facts if isinstance(fact.body, JoinTokenBody)), default=1
         )
@@ -459,9 +505,11 @@ def _with_reason(text: str, reason: str) -> str:
 
 
 class MembershipResolver:
-    """Decides the validity of all membership facts.
+    """Decides which membership records are valid, meaning that their authors were allowed to write them.
 
-    After `decide_all`, `verdicts` has one result per fact.
+    It takes the sorted, decoded records (`facts`) and refers to each by its index in that list. After
+    `decide_all`, `verdicts[i]` says whether record i is valid, and `roles` holds the resulting members, nodes
+    and roles.
     """
 
     def __init__(self, facts: Sequence[MembershipFact]) -> None:
@@ -491,7 +539,12 @@ class MembershipResolver:
             self._sort_confirmations(join_token)
 
     def decide_all(self) -> None:
-        """Decide for every fact whether it is valid, breaking dependency cycles by seniority."""
+        """Decide for every membership record whether it is valid, and store the results in `verdicts` and
+        `roles`.
+
+        Where records depend on each other in a cycle, such as when two administrators remove each other, the
+        record of the longer-standing member wins.
+        """
         while True:
             self._apply_rules()
             undecided = [index for index, one in enumerate(self.verdicts) if one is None]
@@ -509,9 +562,15 @@ class MembershipResolver:
                 self._break_cycle(_find_cycle(waits), tentative)
 
     def invalidators(self, index: int, needs: Sequence[RoleRequirement]) -> Iterator[int]:
-        """Yield the indexes of the removals, demotions and revocations that would invalidate record `index`.
+        """Yield the indexes of the records that would cancel the membership record at `index` if they are
+        valid.
 
-        `needs` lists the roles on which that record relies. The yielded actions may themselves be invalid.
+        These are removals and demotions of those who authorized the record and, for an admission, revocations
+        of its invite. They count only if their author had not yet seen the record, so they do not undo
+        earlier changes.
+
+        Args:
+            needs: The nodes, members and minimum roles whose authority the record relies on.
         """
         fact, known = self.facts[index], self.causal_graph.past_of(index)
         for requirement in needs:
@@ -533,12 +592,18 @@ class MembershipResolver:
             yield from (action for action in admin_actions if not self._had_seen(action, index))
 
     def holders(self, join_token: JoinTokenFacts, uses: int, before: int | None = None) -> list[NodeId]:
-        """Return the nodes that the token's author confirmed, at most `uses` of them.
+        """Return the nodes that the creator of a join token (an invite) has confirmed as its rightful users.
+
+        The creator confirms a node by admitting it itself or by writing a record that names it. If too many
+        nodes joined with the token, only the confirmed ones stay in the group.
 
         Args:
-            before: If this fact index is itself a confirmation, only earlier confirmations count.
+            uses: How many nodes the token admits. Only that many of the earliest confirmed nodes are
+                returned.
+            before: The index of the record that is being evaluated. If that record itself confirms a node, it
+                and all later ones are left out. Otherwise this has no effect.
         Raises:
-            _UndecidedError: If a relevant confirmation has no verdict yet.
+            _UndecidedError: If the validity of one of the confirming records is not known yet.
         """
         relevant = join_token.confirmations
         if before in relevant:
@@ -548,7 +613,9 @@ class MembershipResolver:
         return list(dict.fromkeys(named))[:uses]
 
     def is_revoked(self, join_token: JoinTokenId) -> bool:
-        """Return whether a valid action revoked the join token."""
+        """Return whether a record that was found valid revokes the invite with this (creating node, public
+        key).
+        """
         return any(self.verdicts[action] for action in self._revoked.get(join_token, ()))
 
     # Indexing.
@@ -858,7 +925,11 @@ class MembershipResolver:
 
 
 class RoleRequirement(NamedTuple):
-    """A requirement that the member who owns `node` has at least `role`, given the actions in `past`."""
+    """A condition for a membership record to be valid: `member` owns `node` and has at least `role`.
+
+    `past` is a bit set of the role changes, removals and revocations that the record's author knew. The
+    member's role is judged as of those.
+    """
 
     node: NodeId
     member: MemberId
@@ -879,7 +950,14 @@ class _InvalidFactError(Exception):
 
 @dataclass(slots=True)
 class JoinTokenFacts:
-    """The indexes of all facts about one join token."""
+    """The membership records, valid or not, that concern one join token (an invite), as list indexes.
+
+    Attributes:
+        token_facts: The records that create the token.
+        admissions: The records that admit a node with the token.
+        confirmations: The records in which the token's creator names a node as a rightful user of the token.
+            They decide who stays if too many nodes joined with it.
+    """
 
     token_facts: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
@@ -927,10 +1005,14 @@ def _reachable(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None
 
 @dataclass(frozen=True, slots=True)
 class OwnershipEvidence:
-    """The evidence that a node belongs to a member: the facts that state it, and the nodes that authorized
-    them.
+    """The signed records that show that a node belongs to a member, as one link in the chain of trust.
 
-    `parents` are those authorizing (node, member) pairs, and `depth` is the distance from the founder.
+    Attributes:
+        depth: The number of admissions between the founder's node (0) and this node.
+        facts: The records themselves: the invite and the admission, or only the group's first record.
+        parents: The (node, member) pairs that invited and admitted the node. Empty for the founder's node.
+        role: The role that the member joined with, or None for an additional node of an existing member.
+        claim: The signed request with which the node asked to join, or None for the founder's node.
     """
 
     depth: int
@@ -944,29 +1026,39 @@ class OwnershipEvidence:
 
     @property
     def is_signed_by_node(self) -> bool:
-        """Whether the node itself signed that it belongs to this member."""
+        """Whether the node signed its join request with its own key, or is the founder's node.
+
+        That signature shows that the node agreed to belong to this member, so nobody else can register it as
+        theirs.
+        """
         return self.claim is None or bool(self.claim.node_signature)
 
     @property
     def preference(self) -> tuple[bool, Seniority]:
-        """The sort key among competing claims to a node.
+        """The sort key that picks one of several admissions of the same node. The smallest wins.
 
-        Claims that the node signed come first, then senior ones.
+        An admission whose join request the node signed with its own key comes first. Next comes the one that
+        is fewer invitations away from the founder, and then the earlier one.
         """
         return (not self.is_signed_by_node, self.seniority)
 
     @property
     def seniority(self) -> Seniority:
-        """The sort key for seniority. Smaller is more senior."""
+        """The sort key that orders nodes by how long-standing they are. Smaller is more senior.
+
+        It compares the number of invitations between the founder and the node, then the time of the
+        admission, and then the record's digest.
+        """
         record = self.facts[-1].record
         return (self.depth, record.stamp, record.digest)
 
 
 class RoleTable:
-    """Answers who owns which node and who has which role, given a set of administrative actions.
+    """Answers which member owns a node and which role a member has, either now or at an earlier point.
 
-    The set is the causal past of one fact, or all valid actions. The table grows as the resolver decides
-    facts.
+    A point in history is given as `past`, a bit set of the role changes, removals and revocations that had
+    happened. Bit i stands for `facts[i]`, the i-th decoded membership record. `MembershipResolver` fills the
+    table as it finds records to be valid.
     """
 
     def __init__(self, facts: Sequence[MembershipFact], causal_graph: CausalGraph) -> None:
@@ -988,7 +1080,11 @@ class RoleTable:
     # Updates.
 
     def record_verdict(self, index: int, valid: bool) -> None:
-        """Record whether the administrative action at `index` is valid."""
+        """Record whether the role change, removal or revocation at position `index` of the records is valid.
+
+        It then no longer counts as undecided. Only a valid one affects later queries about roles and
+        removals.
+        """
         self._undecided_actions &= ~(1 << index)
         if not valid:
             return
@@ -1004,7 +1100,12 @@ class RoleTable:
                 pass
 
     def add_ownership(self, ownership: NodeOwnership, evidence: OwnershipEvidence) -> None:
-        """Record a valid admission or bootstrap fact, keeping the preferred evidence."""
+        """Record that a node belongs to a member, after the record that admitted the node was found valid.
+
+        `ownership` is the (node, member) pair, and `evidence` holds the records that show it. If the pair is
+        already known, the new evidence replaces the old only if it ranks better by
+        `OwnershipEvidence.preference`.
+        """
         known = self.evidence_by_ownership.get(ownership)
         if known is None:
             self._nodes.setdefault(ownership[0], []).append(ownership)
@@ -1015,13 +1116,18 @@ class RoleTable:
     # Reading.
 
     def undecided(self, admin_actions: ActionSet) -> list[int]:
-        """Return the indexes of the given actions that have no verdict yet."""
+        """Return the indexes of those records in the bit set `admin_actions` whose validity is not known yet.
+
+        The records are role changes, removals and revocations. A record that depends on them has to wait.
+        """
         return list(iter_indexes(admin_actions & self._undecided_actions))
 
     def ownership_of(self, node: NodeId) -> NodeOwnership | None:
-        """Return the effective (node, member) pair of `node`, or None if it was never validly admitted.
+        """Return (node, owning member) for a current or former node, or None if it was never validly
+        admitted.
 
-        If several members claim the node, the claim that the node signed wins, and then the most senior one.
+        If the node was admitted for several members, an admission that the node signed itself wins, and then
+        the one that is closest to the founder in the chain of invitations.
         """
         claims = self._nodes.get(node, ())
         if len(claims) == 1:
@@ -1037,7 +1143,12 @@ class RoleTable:
         return sorted(self._members, key=lambda member: (self.seniority(member), member))
 
     def seniority(self, member: MemberId) -> Seniority:
-        """Return the seniority of a current or former member. Smaller is more senior."""
+        """Return the sort key that orders current and former members by standing. Smaller is more senior.
+
+        It is that of the member's most senior node: first the number of invitations between the founder and
+        the node, then the time of admission. It decides conflicts between administrators, and who succeeds
+        the last one.
+        """
         claims = self._members[member]
         return min([self.evidence_by_ownership[one].seniority for one in claims])
 
@@ -1047,37 +1158,56 @@ class RoleTable:
         return [one[0] for one in own if self.ownership_of(one[0]) == one]
 
     def is_among_oldest_nodes(self, ownership: NodeOwnership, nodes_max: int) -> bool:
-        """Return whether the node is one of its member's `nodes_max` most senior nodes."""
+        """Return whether the node of a (node, member) pair is among the member's first `nodes_max` nodes.
+
+        Removed nodes count too. This keeps a member from gaining storage quota by adding ever more nodes.
+        """
         node, member = ownership
         if len(self._members[member]) <= nodes_max:
             return True
         return node in self.nodes_of(member)[:nodes_max]
 
     def member_removals(self, member: MemberId, past: ActionSet) -> ActionSet:
-        """Return the valid removals of the member among the actions in `past`. Both are bit sets
-        of indexes.
+        """Return the valid records that remove `member`, among the membership records selected by `past`.
+
+        Both `past` and the result are bit sets, in which bit i stands for the i-th record. A result of 0
+        means that the member had not been removed at that point in history.
         """
         return self._member_removals.get(member, 0) & past
 
     def node_removals(self, node: NodeId, past: ActionSet) -> ActionSet:
-        """Return the valid removals of the node among the actions in `past`. Both are bit sets of indexes."""
+        """Return the valid records that remove `node`, among the membership records selected by `past`.
+
+        Both `past` and the result are bit sets, in which bit i stands for the i-th record. A result of 0
+        means that the node had not been removed at that point in history. A removal of the node's owner is
+        not included.
+        """
         return self._node_removals.get(node, 0) & past
 
     def role_at(self, member: MemberId, past: ActionSet) -> Role:
-        """Return the member's role after the actions in `past`.
+        """Return the role that the member had at the point in history given by `past`, ignoring any removal.
 
-        Among concurrent role changes, the lowest role wins.
+        `past` is a bit set of the membership records that had taken effect. If it includes no role change of
+        the member, this is the role that the member joined with. Among concurrent changes, the lowest role
+        wins.
         """
         return self.role_from(
             member, [index for index in self._role_changes_by_member.get(member, ()) if past >> index & 1]
         )
 
     def role_changes(self, member: MemberId) -> Sequence[int]:
-        """Return the fact indexes of the member's valid role changes."""
+        """Return the positions, in the sorted membership records, of the valid records that change the
+        member's role.
+        """
         return self._role_changes_by_member.get(member, ())
 
     def role_from(self, member: MemberId, appointments: Sequence[int]) -> Role:
-        """Return the member's role after the given role changes, or its initial role if there are none."""
+        """Return the role that results for `member` from the role changes `appointments`, given as record
+        indexes.
+
+        The latest change wins, and among concurrent ones the lowest role. Without any change, this is the
+        role that the member joined with.
+        """
         last: list[Role] = []
         for index in appointments:
             body = self._facts[index].body
@@ -1090,16 +1220,22 @@ class RoleTable:
         return next((role for role in initial_roles if role), Role.GUEST)
 
     def initial_ownership(self, member: MemberId) -> list[NodeOwnership]:
-        """Return the (node, member) pair with which the member first joined, as a list of at most one
-        item.
+        """Return a list with the one (node, member) pair with which the member first joined the group.
+
+        That admission determines the member's initial role, name and inviter. The list is empty if only
+        admissions of additional nodes of the member are known.
         """
         own = [one for one in self._members[member] if self.evidence_by_ownership[one].role]
         return own if len(own) < 2 else sorted(own, key=self._seniority_key)[:1]
 
     def acting_admin(self, past: ActionSet) -> MemberId | None:
-        """Return the member who acts as administrator if the actions in `past` leave none, or else None.
+        """Return the member who stands in as administrator because the group has none left, or else None.
 
-        That is the most senior member. Guests are considered last.
+        Of the members who still have a node, that is the longest-standing one, and a guest only if all are
+        guests.
+
+        Args:
+            past: The point in history, as a bit set of the role changes and removals that had happened.
         """
         current = self._active_members(past)
         if any(self.role_at(one, past) is Role.ADMINISTRATOR for one in current):
@@ -1107,8 +1243,12 @@ class RoleTable:
         return min(current, key=lambda one: self.role_at(one, past) is Role.GUEST, default=None)
 
     def is_founder_admin(self, past: ActionSet) -> bool:
-        """Return whether the group's founder is still an administrator after the actions in the bit set
-        `past`.
+        """Return whether the group's founder was still an administrator and still had the group's first node.
+
+        If so, the group certainly had an administrator, and no other member needed to stand in as one.
+
+        Args:
+            past: The point in history, as a bit set of the role changes and removals that had happened.
         """
         founders = [one for one, evidence in self.evidence_by_ownership.items() if evidence.claim is None]
         return any(
@@ -1136,13 +1276,14 @@ class RoleTable:
 def build_proof(
     roster: Roster, nodes: Sequence[NodeId], extra_actions: Sequence[int] = ()
 ) -> tuple[Record, ...]:
-    """Return the records that prove the admission of `nodes`, in dependency order from the bootstrap record.
+    """Return the signed records that prove to a peer that `nodes` were admitted, like a certificate chain.
 
-    The proof includes the actions in the causal past of those records, with the chains of their authors. The
-    chain of trust is acyclic, because each admission depends only on smaller depths.
+    They lead from the record that created the group through each invite and admission, and include the role
+    changes, removals and revocations that the authors knew. Nodes that were never admitted are skipped.
 
     Args:
-        extra_actions: The fact indexes of further actions to prove, such as removals.
+        extra_actions: Indexes into `roster.facts` of further records to include together with the proof of
+            their authors' membership, such as a removal.
     """
     roles, facts = roster.roles, roster.facts
     indexes = {fact.record.digest: index for index, fact in enumerate(facts)}
@@ -1185,7 +1326,10 @@ def build_proof(
 def paginate_proof(
     records: Sequence[Record], config: MembershipConfig
 ) -> Iterator[tuple[tuple[SignedRecord, ...], bool]]:
-    """Split `records` into size-limited pages, and yield (page, is last). At least one page is yielded."""
+    """Split the records that prove a node's membership into pages that each fit in one message.
+
+    Yields (signed records, whether this is the last page). Without records, it yields one empty page.
+    """
     page: list[SignedRecord] = []
     size = 0
     for record in records:
@@ -1199,9 +1343,10 @@ def paginate_proof(
 
 
 class ProofCollector:
-    """Collects the pages of one membership proof.
+    """Collects the pages of the chain of signed records by which a peer proves a membership or a removal.
 
-    It rejects an oversized proof before verifying signatures.
+    The peer is not trusted yet, so the total size is checked before any signature. The collector verifies
+    each record by itself; the caller decides whether `records` prove anything.
     """
 
     def __init__(self, group: GroupId, config: MembershipConfig) -> None:
@@ -1211,9 +1356,11 @@ class ProofCollector:
         self.records: list[Record] = []
 
     def add(self, page: Sequence[SignedRecord]) -> str:
-        """Verify a page and append it to `records`.
+        """Verify the signed records of one page of a membership proof, and append them to `records`.
 
-        Return "" on success, or `proof_too_long` or `bad_proof`.
+        Returns:
+            "" on success, `proof_too_long` if the page or the proof so far exceeds its limit, or `bad_proof`
+            at the first record that is malformed or wrongly signed.
         """
         self._bytes += sum(len(signed.payload) + len(signed.signature) for signed in page)
         too_many = len(page) > self._config.proof_page_records_max
