@@ -306,7 +306,7 @@ class BenchmarkRun:
             name="site",
             replica=secrets.token_hex(16),
             limits=limits,
-            health=HealthCheck(start_period_s=TIMEOUT_S),
+            healthcheck=HealthCheck(start_period_s=TIMEOUT_S),
             **more,
         )
         before, program_bytes = all_pids(), memory_of([psutil.Process(client.pid)])

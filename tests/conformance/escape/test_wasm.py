@@ -305,7 +305,7 @@ async def test_module_gets_no_host_variables_or_workload_api(
     """WASI cannot open sockets, so a module does not get the workload API's token."""
     monkeypatch.setenv("OWNERS_SECRET", SECRET.decode())
     group = WorkloadApiAccess(socket="/run/nobody.sock", token="a-token")
-    body, _ = await run_replica(module("variables"), env={"COLOUR": "green"}, group=group)
+    body, _ = await run_replica(module("variables"), env={"COLOUR": "green"}, workload_api=group)
     names = {line.partition(b"=")[0].decode() for line in body.split(b"\0") if line}
     own = {"COLOUR", "COLLA_SERVICE", "COLLA_REPLICA"}
     assert own <= names and all(name.startswith(CGI) for name in names - own)
