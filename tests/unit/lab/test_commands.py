@@ -65,7 +65,7 @@ def test_failure_is_reported_and_shrunk(tmp_path: Path) -> None:
     for part in (f"replay: python -m lab run {file} --seed 3", "--- what happened", "power-off node=n1"):
         assert part in failed.stdout
     assert len(load_scenario(small).actions) < 2
-    assert "It fails with: python -m lab run" in failed.stderr
+    assert "To reproduce the failure, run: python -m lab run" in failed.stderr
 
 
 @pytest.mark.parametrize("election", ["hashing", "contention"])
