@@ -102,17 +102,20 @@ SELF_MESSAGES_MAX = 10_000
 
 
 class SetContribution(CoreRequest, frozen=True):
-    """A request to change this node's contribution.
+    """A request to change the resources and functions that this node offers to the group (its contribution).
 
-    It needs no other node. Response: `ContributionApplied`.
+    It works even if no other node is online. The response is `ContributionApplied`.
     """
 
     contribution: Contribution
 
 
 class ContributionApplied(msgspec.Struct, frozen=True):
-    """The response to `SetContribution`: the new contribution, and how many replicas are still on
-    this node.
+    """The response to `SetContribution`.
+
+    Attributes:
+        contribution: The resources and functions that this node now offers to the group.
+        replicas_left: How many replicas are still on this node, including any that must now move or stop.
     """
 
     contribution: Contribution
@@ -120,13 +123,22 @@ class ContributionApplied(msgspec.Struct, frozen=True):
 
 
 class WriteWaitExpired(Timer, frozen=True):
-    """A timer that fires when a request has waited too long for permission to write."""
+    """Timer that rejects an API request that has waited too long to change the group's replicated state.
+
+    After a start, a node must synchronize with a peer before it writes, in case its disk was restored from an
+    old copy. `request` is the id of the waiting request.
+    """
 
     request: int
 
 
 class Core:
-    """The deterministic state machine of one node, composed of all its subsystems."""
+    """All the protocol logic of one node, as a deterministic state machine that performs no input or output.
+
+    The real runtime and the simulator call `start` once, and then `step` for each event, such as a message or
+    a timer. Both return effects: instructions such as sending a message or writing to disk, which the caller
+    carries out.
+    """
 
     def __init__(
         self,
@@ -347,7 +359,7 @@ class Core:
 
     @property
     def joined(self) -> bool:
-        """Whether the local membership records list this node."""
+        """Whether this node belongs to the group, according to its own copy of the membership list."""
         return self.membership.node(self.identity.node) is not None
 
     def node_name(self, node: NodeId) -> str:
@@ -355,8 +367,10 @@ class Core:
         return self.context.node_name(node)
 
     def display_name(self, service: Service) -> str:
-        """Return the name under which the service resolves: `name`, or `name--owner` if another service has
-        it.
+        """Return the name by which users address the service.
+
+        That is its plain name, or `NAME--OWNER` if it does not hold that name, as when another member's
+        service has the same one.
         """
         return (
             service.name if service.has_short_name else f"{service.name}--{self.member_name(service.owner)}"
@@ -370,7 +384,12 @@ class Core:
     # Entry points.
 
     def start(self, now: Instant) -> list[Effect]:
-        """Start all subsystems and return the initial effects. Call this once, before any `step`."""
+        """Start all subsystems. Call this once, before any `step`.
+
+        Returns:
+            The first effects (instructions such as dialing a peer or setting a timer) for the caller to carry
+            out.
+        """
         self.own.role = self.membership.role_of(self.identity.node)
         self.newcomers.refresh(now)
         self.meetings.start(now)
@@ -386,7 +405,10 @@ class Core:
         return self._finish(now)
 
     def step(self, event: CoreEvent, now: Instant) -> list[Effect]:
-        """Handle one event and return the effects that the runtime must perform, in order.
+        """Handle one event, such as a message, a timer or an API request, and return the resulting effects.
+
+        Effects are instructions, such as sending a message or writing to disk, that the caller must carry out
+        in order.
 
         Raises:
             InvariantViolationError: The core has a bug. The error includes a trace of the latest steps.
@@ -581,7 +603,9 @@ class StepTrace:
         self._entries: deque[tuple[float, CoreEvent, tuple[Effect, ...]]] = deque(maxlen=entries_max)
 
     def add(self, now: Instant, event: CoreEvent, effects: Sequence[Effect]) -> None:
-        """Record one step."""
+        """Remember one handled event and the instructions (effects) that it produced, dropping the oldest
+        entry if full.
+        """
         self._entries.append((now.boot_s, event, tuple(effects)))
 
     def format(self) -> str:
@@ -594,9 +618,12 @@ class StepTrace:
 
 
 def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
-    """Register all topics of a group in the record set, and return it.
+    """Register every category (topic) of the group's replicated records, with its validation and quota.
 
-    Anti-entropy syncs topics in this order, so membership and the catalog arrive first.
+    Nodes synchronize topics in the order of registration, so the lists of members and services arrive first.
+
+    Returns:
+        `record_set`, the node's store of those records.
     """
     quotas = config.quotas
     membership = RecordQuota(numbers_max=quotas.membership_records, earliest_logs=True)

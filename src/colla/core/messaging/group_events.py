@@ -106,9 +106,12 @@ _OPTIONAL_KEY = Meta(max_length=KEY_BYTES)
 
 
 class ApplicationEventBody(msgspec.Struct, frozen=True, array_like=True):
-    """An event that an application published.
+    """An event that an application published to the group's publish-subscribe system, as it is replicated.
 
-    `data` is JSON text, and `service` is the publisher or empty.
+    Attributes:
+        topic: The name that the application chose, by which subscribers filter.
+        data: The payload, as JSON text.
+        service: The service that published it, or empty if it did not come from a service.
     """
 
     topic: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
@@ -165,11 +168,16 @@ class EventPublished(msgspec.Struct, frozen=True):
 
 
 class ListEvents(CoreRequest, frozen=True):
-    """Request for the events after position `after`, or after a subscriber's cursor. The response is
-    `EventPage`.
+    """Request for a page of the events that were published in the group. The response is `EventPage`.
 
-    Empty `topics` means all topics. A new subscriber starts at the end, or with `from_start` at the oldest
-    retained event. If there is no event, the request waits up to `wait_s` seconds.
+    Attributes:
+        after: The `position` of an earlier page, or 0 to start at the oldest retained event.
+        subscriber: The name of a durable cursor on this node, which is created if it is new. If set, the page
+            starts after its last acknowledged event, and `after` is ignored.
+        topics: The topics to include. Empty means all.
+        from_start: Start a new subscriber at the oldest retained event instead of at the end.
+        limit: The most events to return.
+        wait_s: How long to wait for an event if there is none yet (a long poll).
     """
 
     after: int = 0
@@ -218,7 +226,10 @@ class EventPage(msgspec.Struct, frozen=True):
 
 
 class AckEvents(CoreRequest, frozen=True):
-    """Request to advance a subscriber's cursor to `position`. The response is `SubscriberPosition`."""
+    """Request to record that the named subscriber has processed all events up to and including `position`.
+
+    They are then no longer delivered to it. The response is `SubscriberPosition`.
+    """
 
     subscriber: str
     position: int
@@ -237,16 +248,22 @@ class RemoveSubscriber(CoreRequest, frozen=True):
 
 
 class SubscriberPosition(msgspec.Struct, frozen=True):
-    """The journal position up to which a subscriber has acknowledged events."""
+    """How far the event subscriber `name` has come: it has acknowledged all events up to and including
+    `position`.
+
+    A position is an event's sequence number on this node, and has no meaning on other nodes.
+    """
 
     name: str
     position: int
 
 
 class AuditExec(CoreRequest, frozen=True):
-    """Request to audit a command that the node `requester` is about to run in a local replica.
+    """Request to record in the audit log that a command is about to run in a replica of `service` on this
+    node.
 
-    The response is None, and is sent once the audit record is on disk.
+    `requester` is the node that asked for it, as with `docker exec`. The response is None, and is sent once
+    the entry is on disk.
     """
 
     requester: NodeId
@@ -264,7 +281,11 @@ class EventPollTimeout(Timer, frozen=True):
 
 
 class GroupEvents:
-    """Handles requests to publish, list and subscribe to events, and publishes this node's group events."""
+    """The group's publish-subscribe system, as seen from one node.
+
+    It handles applications' requests to publish, list and acknowledge events. It also publishes colla's own
+    events, such as a member joining or a service being updated, and keeps this node's audit log.
+    """
 
     TOPICS = (TOPIC_EVENTS, TOPIC_GROUP_EVENTS)
 
@@ -293,7 +314,10 @@ class GroupEvents:
         self._pending_changes: dict[int, GroupEvent] = {}
 
     def start(self, now: Instant) -> None:
-        """Assign journal positions to events that a crash left without one."""
+        """Make stored events visible to readers that a crash left without a local sequence number.
+
+        Call it at startup.
+        """
         self._update_journal((), now)
 
     def _update_journal(self, changes: Sequence[RecordChange], now: Instant) -> None:
@@ -309,15 +333,22 @@ class GroupEvents:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Add new event records to the journal, and wake the long polls."""
+        """Make newly stored events visible to readers, forget expired ones, and answer requests that wait for
+        events.
+
+        Changes to other kinds of replicated records are ignored.
+        """
         relevant = [change for change in changes if change.topic in self.TOPICS]
         if relevant:
             self._update_journal(relevant, now)
 
     @handles(SessionEnded)
     def on_session_ended(self, *session: Any) -> None:
-        """Index newly readable events and publish queued ones after a sync with a peer, which may unblock
-        both.
+        """Continue the work on events that was waiting for a synchronization with a peer to end.
+
+        Received events that were held back because earlier ones were missing become visible to readers. This
+        node's own queued events are published, since a node may write only after its first synchronization.
+        Only the last argument, the current time, is used.
         """
         now = session[-1]
         self._update_journal((), now)
@@ -325,14 +356,20 @@ class GroupEvents:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
-        """Update the journal, since records of more authors may be valid now."""
+        """Make events visible to readers that were held back because their author was not yet known to be in
+        the group.
+        """
         self._update_journal((), now)
 
     # Requests.
 
     @handles(ListEvents)
     def list_events(self, request_id: int, request: ListEvents, now: Instant) -> None:
-        """Respond with the matching events, waiting up to `wait_s` seconds if there is none yet."""
+        """Respond with a page of the matching events, waiting up to `request.wait_s` seconds if there is none
+        yet.
+
+        If the request names a new subscriber, its durable cursor is created. Listing never advances a cursor.
+        """
         if request.subscriber:
             self.subscribers.get_or_create(
                 request.subscriber, 0 if request.from_start else self.journal.last_position
@@ -343,14 +380,22 @@ class GroupEvents:
 
     @handles(EventPollTimeout)
     def on_poll_timeout(self, timer: EventPollTimeout, late_s: float, now: Instant) -> None:
-        """Respond to a long poll that has timed out."""
+        """Answer a request that waited in vain for new events, normally with an empty page.
+
+        Nothing happens if it was already answered.
+        """
         request = self._long_polls.release(timer.request)
         if request is not None:
             self._respond(timer.request, self._read_page(request))
 
     @handles(AckEvents)
     def ack(self, request_id: int, request: AckEvents, now: Instant) -> None:
-        """Advance a subscriber's cursor, and respond with its position."""
+        """Record that a subscriber has processed the events up to a position, and respond with its resulting
+        position.
+
+        A position that is behind the subscriber's cursor or beyond the newest event changes nothing. An
+        unknown subscriber raises `CollaError` (`not_found`).
+        """
         name = request.subscriber
         position = self.subscribers.ack(name, request.position, self.journal.last_position)
         self._respond(request_id, SubscriberPosition(name, position))
@@ -439,9 +484,11 @@ class GroupEvents:
 
     @handles(AuditExec)
     def audit_exec(self, request_id: int, request: AuditExec, now: Instant) -> None:
-        """Record an exec in the audit log, and publish it as a group event.
+        """Record in the audit log that a member runs a command in a local replica, and publish an event about
+        it.
 
-        The group sees only the program name. The arguments may contain passwords and stay on this node.
+        The group sees only the program's name. The arguments may contain passwords and stay in this node's
+        audit log.
         """
         context = self._context
         member = context.membership.owner_of(request.requester) or MemberId(b"")
@@ -466,7 +513,12 @@ class GroupEvents:
         return found
 
     def unpersisted_write_warnings(self) -> dict[ServiceId, dict[NodeId, str]]:
-        """Return the nodes' warnings, since each service's last update, that it writes outside its volume."""
+        """Return the warnings that a service writes files outside its volume, which are lost when its replica
+        stops.
+
+        The result maps each service to the latest warning text of each node that reported it. Updating or
+        removing a service clears its warnings.
+        """
         for position, record in self.journal.after(self._warnings_position):
             one = self._try_decode(position, record)
             if one is not None and one.kind == "unkept" and self._context.catalog.service(one.service):
@@ -479,8 +531,10 @@ class GroupEvents:
     # Publishing group events.
 
     def on_node_event(self, node_event: LocalEvent, now: Instant) -> None:
-        """Publish a node event as a group event if it concerns the whole group and is within the rate
-        limit.
+        """Publish one of this node's local notifications to the whole group, if its kind concerns everyone.
+
+        Notifications that repeat too often are dropped. Security-relevant ones never are, and are also added
+        to this node's audit log.
         """
         kind = self._event_filter.event_kind(node_event, now)
         if kind:
@@ -490,9 +544,12 @@ class GroupEvents:
             self._publish_group_event(event, now)
 
     def on_request(self, request_id: int, request: Any, now: Instant) -> None:
-        """Prepare the group event for an API request that changes the group or a service.
+        """Prepare the event, such as "ana updated wiki", that tells the group about the change that an API
+        request makes.
 
-        It is published on success.
+        It is called before the request runs, and `on_response` publishes the event if the request succeeds. A
+        request to leave the group is published at once, because the node cannot publish afterward. Most
+        requests cause no event.
         """
         change = event_for_request(self._context, request) if self._config.publish_group_events else None
         if isinstance(request, LeaveGroup) and change is not None:
@@ -502,7 +559,11 @@ class GroupEvents:
             self._pending_changes[request_id] = change
 
     def on_response(self, request_id: int, result: Any, now: Instant) -> None:
-        """Publish the event that was prepared for a request, unless the request was rejected."""
+        """Tell the group about the change that an API request made, by publishing the event that `on_request`
+        prepared.
+
+        Nothing is published if no event was prepared or `result` is a refusal.
+        """
         change = self._pending_changes.pop(request_id, None)
         if change is not None and not isinstance(result, RequestRefusal):
             self._publish_group_event(change, now)
@@ -529,7 +590,10 @@ class GroupEvents:
 
 
 def decode_event(record: Record) -> ApplicationEventBody | GroupEvent | None:
-    """Decode the event in a stored record. Return None if its kind is unknown in its topic."""
+    """Decode the application event or colla's own event that a replicated record contains.
+
+    The result is None for any other kind of record, such as one from a newer version of colla.
+    """
     what = (record.log.topic, record.key.kind)
     if what == (TOPIC_EVENTS, KIND_PUBLISHED):
         return _application_event_decoder.decode(record.body)
@@ -551,11 +615,11 @@ def check_topic(topic: str, chars_max: int) -> str:
 
 
 class SubscriberCursors:
-    """Durable cursors that record up to which journal position each local subscriber has acknowledged events.
+    """Durable cursors that record how far each subscriber on this node has processed the group's events.
 
-    A subscriber is a name that an application chooses, and it exists until it is removed. Its cursor moves
-    only on acknowledgment, so delivery is at least once: an application that crashes earlier receives the
-    events again.
+    A subscriber is a name that an application chooses, and it exists until it is removed. Its cursor is an
+    event's local sequence number (position), and moves only on acknowledgment. Delivery is thus at least
+    once: an application that crashes before acknowledging receives the events again.
     """
 
     def __init__(self, subscribers_max: int, outbox: Outbox, durable: DurableState) -> None:
@@ -601,8 +665,11 @@ class SubscriberCursors:
         return first
 
     def ack(self, name: str, position: int, last: int) -> int:
-        """Advance a cursor to `position` and return its new position. It never moves backward or beyond
-        `last`.
+        """Persist that the subscriber `name` has processed the events up to `position`, and return its
+        resulting cursor.
+
+        The cursor stays unchanged if `position` is behind it, or is beyond `last`, the position of the newest
+        event.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
@@ -635,8 +702,10 @@ class SubscriberCursors:
 
 
 class LocalAuditLog:
-    """This node's latest audit records of each kind, stored locally so that other events cannot displace
-    them.
+    """This node's durable log of security-relevant actions, such as running a command in a replica.
+
+    It keeps the latest entries of each kind. They are stored apart from the group's replicated events, so
+    that a flood of other events cannot displace them.
     """
 
     def __init__(self, config: GroupEventsConfig, outbox: Outbox, durable: DurableState) -> None:
@@ -671,11 +740,11 @@ class LocalAuditLog:
 
 
 class GroupEventFilter:
-    """Decides which node events become group events, and rate-limits them.
+    """Decides which of this node's local notifications are published to the whole group, and rate-limits
+    them.
 
-    A node event concerns the whole group if it comes from the responsible node: the master of a service, the
-    executor of a replica, or the admitting node. A token bucket for each kind and service or node stops a
-    flapping condition from pushing other events out of retention.
+    The decision depends on the notification's kind (`GROUP_EVENT_KINDS`). A token bucket for each kind and
+    service or node stops a flapping condition from pushing other events out of the group's limited history.
     """
 
     def __init__(self, config: GroupEventsConfig) -> None:
@@ -683,8 +752,12 @@ class GroupEventFilter:
         self._buckets: dict[tuple[str, bytes], tuple[float, float]] = {}
 
     def event_kind(self, node_event: LocalEvent, now: Instant) -> str:
-        """Return the kind of group event to publish for `node_event`, or "" if there is none or it is
-        rate-limited.
+        """Return the kind under which a local notification should be published to the whole group, or "" to
+        not publish it.
+
+        The result is "" if the notification is only of local interest, publishing is turned off, or the rate
+        limit is reached. Each other result counts against that limit, except for audited kinds, which have
+        none.
         """
         kind = GROUP_EVENT_KINDS.get(node_event.kind, "") if self._config.publish_group_events else ""
         if not kind or kind in AUDITED_KINDS:
@@ -709,7 +782,12 @@ CREATED = "created"
 
 
 def event_for_request(context: Context, request: Any) -> GroupEvent | None:
-    """Return the group event to publish when an API request succeeds, or None if the request causes none."""
+    """Return the event, such as "ana updated wiki", that tells the group about an API request once it has
+    succeeded.
+
+    The result is None if the request is not a change to a service or a member that is worth reporting, or if
+    this node is not in the group.
+    """
     me = context.membership.owner_of(context.me)
     if me is None:
         return None
@@ -793,7 +871,10 @@ def _membership_change_event(context: Context, me: MemberId, request: Any) -> Gr
 
 
 def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) -> GroupEvent:
-    """Build the group event of the given `kind` for one of this node's events."""
+    """Turn one of this node's local notifications into an event of the given `kind` for the whole group.
+
+    The text is reworded to name the node, member or service, so that it makes sense on other nodes.
+    """
     # A node event that names no node is about this node.
     about = node_event.node or context.me
     node, service = context.node_name(about), _service_name(context, node_event.service)
@@ -825,7 +906,11 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
 
 
 def with_service_id(context: Context, event: GroupEvent) -> GroupEvent:
-    """Return `event` with the id of the service filled in, if it reports a service that was just created."""
+    """Return an event that reports a service's creation with the new service's id filled in.
+
+    The id is unknown when the event is prepared, so it is looked up by name and owner. Any other event, or
+    one whose service is not found, is returned unchanged.
+    """
     if event.kind != CREATED or event.service:
         return event
     name = event.text.rpartition(" ")[2]
@@ -844,7 +929,12 @@ def _service_name(context: Context, service: ServiceId) -> str:
 
 
 def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: QuotaConfig) -> None:
-    """Register the separate streams of group events and application events in the record set."""
+    """Set up the replication of colla's own events and of applications' events in the node's store of
+    records.
+
+    The two kinds have separate retention limits, so that a noisy application cannot displace the group's
+    history.
+    """
     record_set.register(
         TOPIC_GROUP_EVENTS,
         check_group_event,
@@ -860,7 +950,11 @@ def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: Qu
 
 
 def check_application_event(record: Record) -> None:
-    """Raise `ValueError` if an application event is malformed or uses the group's topic. Other kinds pass."""
+    """Validate a replicated record that holds an application's event. Records of other kinds pass unchecked.
+
+    Raises:
+        ValueError: It is malformed, or uses the topic name `group`, which is reserved for colla's own events.
+    """
     if (
         record.key.kind == KIND_PUBLISHED
         and _application_event_decoder.decode(record.body).topic == GROUP_TOPIC
@@ -869,6 +963,10 @@ def check_application_event(record: Record) -> None:
 
 
 def check_group_event(record: Record) -> None:
-    """Raise `ValueError` if a group event's record is malformed. Other kinds pass."""
+    """Validate a replicated record that holds one of colla's own events, and raise `ValueError` if it is
+    malformed.
+
+    Records of other kinds pass unchecked.
+    """
     if record.key.kind == KIND_GROUP_EVENT:
         _group_event_decoder.decode(record.body)

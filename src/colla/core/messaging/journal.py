@@ -36,8 +36,11 @@ R = TypeVar("R")
 
 
 class JournalUpdate(msgspec.Struct, frozen=True):
-    """The result of a journal update: new (position, record) pairs in order, and the records that were
-    dropped.
+    """What changed in a `StreamJournal`, which numbers messages or events in their local order of arrival.
+
+    Attributes:
+        added: The newly numbered records, as (position, record) pairs in order.
+        dropped: The records that lost their number because this node no longer stores them.
     """
 
     added: list[tuple[int, Record]]
@@ -45,7 +48,7 @@ class JournalUpdate(msgspec.Struct, frozen=True):
 
 
 class StreamSource(Protocol):
-    """The part of the record set's interface that a journal reads."""
+    """The read access that a `StreamJournal` needs to the node's store of replicated messages or events."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]: ...
     def versions(self, topic: str, key: RecordKey) -> tuple[Record, ...]: ...
@@ -61,7 +64,12 @@ def author_of(membership: MembershipView, record: Record) -> MemberId | None:
 
 
 class StreamJournal:
-    """Assigns durable, increasing local positions to the records of some stream topics."""
+    """Numbers replicated messages or events in a durable local order, so that readers can resume from a
+    cursor.
+
+    Records arrive from many nodes in any order. Each gets the next number (its position) once all earlier
+    records from its author have arrived. Positions have no meaning on other nodes.
+    """
 
     def __init__(
         self,
@@ -98,21 +106,24 @@ class StreamJournal:
         return self._last_position
 
     def after(self, position: int) -> Iterable[tuple[int, Record]]:
-        """Iterate over the (position, record) pairs after `position`, in order.
+        """Iterate in order over the (position, record) pairs after `position`, which is a reader's cursor.
 
-        A position beyond the last assigned one is treated as 0, so that the reader misses nothing.
+        A position is a record's local sequence number. One beyond the last assigned is treated as 0, so that
+        a reader with an invalid cursor misses nothing.
         """
         first = bisect_right(self._order, position if position <= self._last_position else 0)
         return ((at, self._by_position[at]) for at in self._order[first:])
 
     def update(self, changes: Sequence[RecordChange] = ()) -> JournalUpdate:
-        """Assign positions to the records whose predecessors have all arrived, and forget dropped records.
+        """Give the next local sequence numbers (positions) to records that are ready for readers, and persist
+        them.
 
-        Call this when records change, after a session, which may move frontiers, and when the membership
-        changes.
+        A record is ready when its author is authorized and all earlier records from that author have arrived.
+        Records that are no longer stored lose their position. Call this when records change, after a
+        synchronization with a peer, and when the membership changes.
 
         Args:
-            changes: The keys whose records have changed.
+            changes: The keys whose records were added or dropped, if any.
         """
         fresh: list[Record] = []
         dropped: list[Record] = []
@@ -229,9 +240,12 @@ class LongPolls(Generic[R]):
         self._waiting: dict[int, R] = {}
 
     def hold(self, request_id: int, request: R, wait_s: float, now: Instant) -> bool:
-        """Park a request for up to `wait_s` seconds.
+        """Keep a request waiting for a result, and set a timer for `wait_s` seconds or the configured
+        maximum.
 
-        Return False if it cannot wait and must be answered now.
+        Returns:
+            False if the caller must answer now, because `wait_s` is not positive or too many requests are
+            waiting.
         """
         if wait_s <= 0.0 or len(self._waiting) >= self._waiting_max:
             return False

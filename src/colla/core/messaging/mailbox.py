@@ -66,8 +66,12 @@ class SendMessage(WriteRequest, frozen=True):
 
 
 class MessageSent(msgspec.Struct, frozen=True):
-    """The id of a sent message, the number of recipient nodes that can decrypt it, and its durable
-    `copies`.
+    """The response after a message to other members was sent.
+
+    Attributes:
+        message: The new message's id.
+        node_count: How many nodes of the recipients can decrypt it.
+        copies: How many nodes have stored it durably.
     """
 
     message: bytes
@@ -76,11 +80,14 @@ class MessageSent(msgspec.Struct, frozen=True):
 
 
 class ListMessages(CoreRequest, frozen=True):
-    """Request for this member's received or `sent` messages after position `after`.
+    """Request for a page of the messages of the member who owns this node. The response is `MessagePage`.
 
-    The response is `MessagePage`.
-
-    `unread` selects only unread ones. If there is none, the request waits up to `wait_s` seconds.
+    Attributes:
+        after: The `position` of an earlier page, or 0 to start at the oldest message.
+        sent: List sent messages instead of received ones.
+        unread: List only unread messages. It is ignored if `sent` is set.
+        limit: The most messages to return.
+        wait_s: How long to wait for a message if there is none yet (a long poll).
     """
 
     after: int = 0
@@ -91,9 +98,16 @@ class ListMessages(CoreRequest, frozen=True):
 
 
 class ListedMessage(msgspec.Struct, frozen=True):
-    """One message with its journal position.
+    """One message between members, as it is listed to the reader.
 
-    `content` is None if this node cannot decrypt it, as when it joined later.
+    Attributes:
+        position: Its place in this node's order of arrival, for use as a cursor.
+        author: The node that sent it.
+        member: The member who sent it.
+        to: The recipients. Empty means all other members.
+        sent_ms: When it was sent, as Unix time in milliseconds.
+        content: The decrypted text, or None if this node cannot decrypt it, as when it joined later.
+        read: Whether it is marked as read.
     """
 
     position: int
@@ -141,18 +155,22 @@ class MessagePollTimeout(Timer, frozen=True):
 
 
 class ReceiptsDue(Timer, frozen=True):
-    """Timer to write the pending delivery receipts, if there are any."""
+    """Timer to tell the senders of newly received messages, in one batch, that their messages were
+    delivered.
+    """
 
 
 class Mailbox:
-    """The inbox and the sent messages of this node's member, with their delivery and read receipts.
+    """The inbox and the sent messages of the member who owns this node, with their delivery and read
+    receipts.
 
     A message is delivered when a node of the recipient stores it and can decrypt it. Delivery receipts are
-    batched. If a member has several online nodes, the first in rendezvous order writes the receipt, and the
-    others see it and skip theirs. Messages stay encrypted in memory until they are read.
+    batched. If a member has several online nodes, they wait for different times, so that one writes the
+    receipt and the others see it and skip theirs. Messages are kept encrypted, even in memory, and are
+    decrypted on demand.
 
-    Invariants: a message enters the inbox once, in its author's order. Its read state lasts as long as the
-    message is retained, even if the receipt is not.
+    Invariants: a message enters the inbox once, in the order in which its node sent it. Its read state lasts
+    as long as the message is retained, even if the receipt is not.
     """
 
     def __init__(self, context: Context, record_set: RecordSet, writes: RecordWriter) -> None:
@@ -190,7 +208,11 @@ class Mailbox:
         self._rebuild_index()
 
     def start(self, now: Instant) -> None:
-        """Update the journal, and queue the delivery receipts that a crash prevented."""
+        """Catch up after a restart: add stored messages that are not in the inbox yet, and queue missing
+        delivery receipts.
+
+        Both can be left undone by a crash.
+        """
         self._update_journal((), now)
         late = [position for position, _ in self.journal.after(0) if position > self._receipted]
         self._queue_receipts([self._inbox[position] for position in late if position in self._inbox], now)
@@ -198,8 +220,13 @@ class Mailbox:
     # Reading.
 
     def inbox(self, after: int, *, unread: bool = False) -> Iterable[ListedMessage]:
-        """Yield this member's received messages after position `after`, in order, optionally only the unread
-        ones.
+        """Yield the messages that this node's owner received, in order of arrival.
+
+        Messages whose author is no longer accepted, as after a removal from the group, are skipped.
+
+        Args:
+            after: The `position` of the last message already seen, or 0 for all.
+            unread: Yield only unread messages.
         """
         for position, entry in self._inbox.items():
             if position <= after or (unread and entry.message in self._read):
@@ -209,7 +236,10 @@ class Mailbox:
                 yield self._describe(position, entry)
 
     def sent(self, after: int) -> Iterable[ListedMessage]:
-        """Iterate over this member's sent messages after position `after`, in order."""
+        """Iterate over the messages that this node's owner sent, in the order in which this node stored them.
+
+        `after` is the `position` of the last message already seen, or 0 for all.
+        """
         return (self._describe(position, entry) for position, entry in self._sent.items() if position > after)
 
     def receipts(self) -> dict[bytes, dict[tuple[MemberId, str], int]]:
@@ -264,15 +294,20 @@ class Mailbox:
 
     @handles(MessagePollTimeout)
     def on_poll_timeout(self, timer: MessagePollTimeout, late_s: float, now: Instant) -> None:
-        """Respond to a long poll that has timed out."""
+        """Answer a request that waited in vain for new messages, normally with an empty page.
+
+        Nothing happens if it was already answered.
+        """
         request = self._long_polls.release(timer.request)
         if request is not None:
             self._respond(timer.request, self._read_page(request))
 
     @handles(MarkRead)
     def mark_read(self, request_id: int, request: MarkRead, now: Instant) -> None:
-        """Mark messages as read locally, and write read receipts for the senders and this member's other
-        nodes.
+        """Mark received messages as read, and respond with how many of them were unread.
+
+        Read receipts tell the senders and this member's other nodes. If the receipts cannot be written, the
+        messages still count as read on this node. Ids that are not in the inbox are ignored.
         """
         newly_read = self._store_read(request.messages)
         read = MarkedRead(len(newly_read))
@@ -343,22 +378,31 @@ class Mailbox:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Index new messages and receipts, and wake the long polls."""
+        """Process messages and receipts that were just stored or expired. Other replicated records are
+        ignored.
+
+        The inbox and the sent list are updated, delivery receipts are queued, and requests that wait for new
+        messages are answered.
+        """
         relevant = [change for change in changes if change.topic in (TOPIC_MESSAGES, TOPIC_RECEIPTS)]
         if relevant:
             self._update_journal(relevant, now)
 
     @handles(SessionEnded)
     def on_session_ended(self, *session: Any) -> None:
-        """Index the messages that became readable because a sync with a peer closed gaps in their authors'
-        logs.
+        """Add to the mailbox the messages that were held back until a synchronization with a peer ended.
+
+        Each node's messages are listed in the order in which it sent them, so a message waits until the
+        earlier ones have arrived or are known to be gone. Only the last argument, the current time, is used.
         """
         self._update_journal((), session[-1])
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
-        """Update the index and the journal, since more authors may be valid and this node may have an owner
-        now.
+        """Update the mailbox after the group's members changed.
+
+        Messages from authors who were unknown so far may now be accepted. If this node has just joined and so
+        learned who its owner is, the inbox and the sent list are rebuilt for that member.
         """
         self._rebuild_index()
         self._update_journal((), now)
@@ -514,7 +558,11 @@ class Mailbox:
 
     @handles(ReceiptsDue)
     def on_receipts_due(self, timer: ReceiptsDue, late_s: float, now: Instant) -> None:
-        """Write one batch of pending delivery receipts, and schedule another if any remain."""
+        """Tell senders that their messages were delivered, by writing one batch of pending receipts.
+
+        The timer is set again if more remain or this node cannot write yet. Otherwise the progress is
+        persisted, so that a restart does not repeat the receipts.
+        """
         self._timer_set = False
         if not self._record_set.is_writable(TOPIC_RECEIPTS):
             self._schedule_receipts(now)
@@ -588,7 +636,14 @@ MessageId: TypeAlias = Annotated[bytes, RANDOM_ID]
 
 
 class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
-    """The record body of an encrypted `MessageContent` with wrapped keys. Empty `to` means all members."""
+    """An encrypted message between members, in the form in which it is replicated to all nodes.
+
+    Attributes:
+        message: The message's id. A message to many nodes has several envelopes, which differ only in `keys`.
+        to: The recipients. Empty means all members.
+        keys: The key of `ciphertext`, encrypted separately for each node that may read it.
+        ciphertext: The encrypted `MessageContent`.
+    """
 
     message: MessageId
     to: tuple[Annotated[MemberId, KEY], ...]
@@ -604,7 +659,10 @@ class MessageContent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MessageReceipt(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `delivered` or `read` record: the author's member received or read these messages."""
+    """A replicated confirmation that a member has received or has read the messages with these ids.
+
+    The record that contains it says which member wrote it, and whether it means `delivered` or `read`.
+    """
 
     messages: tuple[MessageId, ...]
 
@@ -630,9 +688,15 @@ def encrypt_message(
     keys_per_envelope_max: int,
     rng: Random,
 ) -> list[tuple[RecordKey, bytes]]:
-    """Encrypt a message for `nodes`, and return the (key, body) items of its envelope records.
+    """Encrypt a message so that only `nodes` can read it, and return the (key, body) of each record to write.
 
-    Each envelope has the wrapped keys of at most `keys_per_envelope_max` nodes.
+    The content is encrypted once with a random key, which is then encrypted for each node. Each record (an
+    envelope) carries the content and at most `keys_per_envelope_max` of those encrypted keys.
+
+    Args:
+        author: The sending node.
+        message: The message's id.
+        to: The members shown as recipients. Empty means all.
     """
     content_key = rng.randbytes(CONTENT_KEY_BYTES)
     ciphertext = ContentCipher(content_key).encrypt(0, True, encode_body(content))
@@ -650,12 +714,18 @@ def encrypt_message(
 
 
 def envelope_key(message: bytes, part: int) -> RecordKey:
-    """Return the record key of envelope number `part` of a message."""
+    """Return the key of the replicated record that holds one part of the message with the id `message`.
+
+    A message to many nodes is split into parts (envelopes), numbered from 0, each readable by some of those
+    nodes.
+    """
     return RecordKey(KIND_ENVELOPE, digest(message + part.to_bytes(4))[:RANDOM_ID_BYTES])
 
 
 def has_key_for(envelope: MessageEnvelope, node: NodeId) -> bool:
-    """Return whether the envelope has a wrapped key for `node`."""
+    """Return whether this encrypted message includes a copy of its decryption key that is meant for
+    `node`.
+    """
     return any(key.node == node for key in envelope.keys)
 
 
@@ -679,7 +749,11 @@ def _wrap_context(group: GroupId, message: bytes, author: NodeId) -> bytes:
 
 
 def register_messages(record_set: RecordSet, config: MessagingConfig, quotas: QuotaConfig) -> None:
-    """Register the streams of messages and receipts, with their retention limits, in the record set."""
+    """Set up the replication of members' messages and of their receipts in the node's store of replicated
+    records.
+
+    Each kind gets its validation and its limits, beyond which the oldest records are dropped.
+    """
     envelopes = StreamRetention(config.messages_kept, config.messages_bytes)
     receipts = StreamRetention(config.receipts_kept, config.receipts_bytes)
     record_set.register(TOPIC_MESSAGES, check_message, retention=envelopes)
@@ -688,12 +762,19 @@ def register_messages(record_set: RecordSet, config: MessagingConfig, quotas: Qu
 
 
 def check_message(record: Record) -> None:
-    """Raise `ValueError` if a message's envelope is malformed. Records of other kinds pass."""
+    """Validate a replicated record that holds an encrypted message, and raise `ValueError` if it is
+    malformed.
+
+    Nothing is decrypted. Records of other kinds pass unchecked.
+    """
     if record.key.kind == KIND_ENVELOPE:
         decode_envelope(record.body)
 
 
 def check_receipt(record: Record) -> None:
-    """Raise `ValueError` if a receipt is malformed. Records of other kinds pass."""
+    """Validate a replicated record that confirms the delivery or reading of messages.
+
+    It raises `ValueError` if the record is malformed. Records of other kinds pass unchecked.
+    """
     if record.key.kind in (KIND_DELIVERED, KIND_READ):
         decode_receipt(record.body)

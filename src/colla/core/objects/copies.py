@@ -42,10 +42,10 @@ ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 
 
 class StoreCopyRequest(PeerMessage, frozen=True, tag="keep?"):
-    """Asks a node to fetch an object from `holders` and store a copy.
+    """Asks a node to fetch an object from the nodes in `holders` and store a copy of it for the group.
 
-    The `StoreCopyResponse` with the same nonce follows when the copy is durable or rejected. `service` is the
-    service that wrote the object, if any.
+    A `StoreCopyResponse` with the same `nonce` follows when the copy is durable or rejected. `service` is the
+    service that wrote the object, if any, which decides whose disk quota is charged.
     """
 
     object: ObjectId
@@ -91,9 +91,11 @@ class CopyProgressDue(Timer, frozen=True):
 
 
 class CopyPlacementDue(Timer, frozen=True):
-    """Timer to retry or time out the unanswered requests of one copy placement.
+    """Timer to resend or give up the unanswered requests that asked other nodes to store a copy of one
+    object.
 
-    `nonce` identifies the placement. The timer is stale unless `round` is its latest.
+    `nonce` identifies that replication attempt. `round` counts its timers, and all but the latest are
+    ignored.
     """
 
     nonce: int
@@ -101,13 +103,19 @@ class CopyPlacementDue(Timer, frozen=True):
 
 
 class CopyCheckDue(Timer, frozen=True):
-    """Timer to count the copies of the local objects. It is stale unless `epoch` is the latest."""
+    """Timer to count how many nodes store each of this node's objects, so that missing copies are replaced.
+
+    `epoch` counts these timers, and all but the latest are ignored.
+    """
 
     epoch: int
 
 
 class CopyCountDue(Timer, frozen=True):
-    """Timer that ends the copy count identified by `nonce`."""
+    """Timer that ends the wait for other nodes to say which objects they store.
+
+    `nonce` identifies the query.
+    """
 
     nonce: int
 
@@ -172,7 +180,11 @@ class LocalObjects:
 
     @handles(ObjectStored)
     def on_stored(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Record an object that a local user stored. It does not count against the contributed space yet."""
+        """Record an object that a local user put or downloaded.
+
+        If it is new here, it does not count against the disk space offered to the group until the group
+        relies on this copy.
+        """
         self.add(object_id, size_bytes, own=True)
 
     @handles(ObjectForgotten)
@@ -182,7 +194,7 @@ class LocalObjects:
 
     @handles(ObjectCorrupted)
     def on_corrupted(self, object_id: ObjectId, reason: str, now: Instant) -> None:
-        """Mark a corrupted object as partial."""
+        """Mark an object that failed its hash check as incomplete, so that it no longer counts as a copy."""
         self.mark_partial(object_id)
 
     @handles(PartialObjectLeft)
@@ -197,7 +209,12 @@ class LocalObjects:
             self.mark_partial(object_id)
 
     def add(self, object_id: ObjectId, size_bytes: int, *, own: bool = False) -> None:
-        """Record a complete object. With `own`, a new object does not count against the contributed space."""
+        """Record that a complete object is on this node's disk.
+
+        Args:
+            own: Whether a local user stored it for their own use. Such an object does not count against the
+                disk space offered to the group, unless it already did.
+        """
         if not own:
             self._own.pop(object_id, None)
         elif object_id not in self._sizes:
@@ -261,13 +278,16 @@ class CopyPlacer:
         now: Instant,
         service: ServiceId | None = None,
     ) -> None:
-        """Start placing copies of an object until `wanted` nodes store one.
+        """Start asking other nodes to store an object, until `wanted` nodes have a copy or no candidate is
+        left.
 
         Args:
-            candidates: The nodes to try, in order.
-            holders: The nodes whose copies already count.
+            candidates: The nodes to ask, in order of preference.
+            holders: The nodes whose copies already count toward `wanted`.
             sources: The nodes from which the object can be fetched.
-            on_done: Called with the result, immediately if no request is needed.
+            on_done: Called once with the result. That happens immediately if there is nobody to ask or too
+                many objects are being copied already.
+            service: The service that wrote the object, if any, which decides whose disk quota is charged.
         """
         nonce = self._outbox.new_id()
         placement = _CopyPlacement(
@@ -285,7 +305,7 @@ class CopyPlacer:
         self._advance(nonce, now)
 
     def progress(self, object_id: ObjectId) -> CopyPlacementProgress | None:
-        """Return the progress of the object's placement, or None if none is in progress."""
+        """Return how far copying the object to other nodes has come, or None if it is not being copied."""
         for placement in self._open.values():
             if placement.object == object_id:
                 done = tuple(asked.done_bytes for asked in placement.pending.values())
@@ -295,12 +315,14 @@ class CopyPlacer:
         return None
 
     def pending_objects(self) -> tuple[ObjectId, ...]:
-        """Return the objects whose placement is in progress, sorted."""
+        """Return the objects that other nodes are currently being asked to store, sorted."""
         return tuple(sorted(dict.fromkeys(placement.object for placement in self._open.values())))
 
     def send_keepalives(self) -> None:
-        """Query the holders in each open placement, so that they do not garbage-collect the still
-        unreferenced copy.
+        """Keep the finished copies of objects that are still being replicated from being garbage-collected.
+
+        A new object gets its name only after replication, so until then it looks unused. This sends a query
+        about it to each node that has a copy, which restarts that node's grace period.
         """
         for nonce, placement in self._open.items():
             for node in placement.holders:
@@ -308,7 +330,11 @@ class CopyPlacer:
 
     @handles(CopyProgress)
     def on_progress(self, peer: NodeId, message: CopyProgress, now: Instant) -> None:
-        """Record a node's fetch progress and extend its timeout."""
+        """Record how many bytes of a requested copy `peer` has fetched, and restart the timeout of that
+        request.
+
+        A report that matches no open request is ignored.
+        """
         placement = self._open.get(message.nonce)
         asked = placement.pending.get(peer) if placement is not None else None
         if placement is not None and asked is not None and placement.object == message.object:
@@ -317,7 +343,12 @@ class CopyPlacer:
 
     @handles(StoreCopyResponse)
     def on_response(self, peer: NodeId, response: StoreCopyResponse, now: Instant) -> None:
-        """Count a stored copy or record the rejection, and continue the placement."""
+        """Handle the answer of `peer` to a request to store a copy of an object.
+
+        A stored copy is counted. After a rejection, the reason is kept and the next candidate node is asked.
+        When no request is left open, the result is reported. An answer that matches no open request is
+        ignored.
+        """
         placement = self._open.get(response.nonce)
         if placement is None or peer not in placement.pending or placement.object != response.object:
             return
@@ -330,7 +361,11 @@ class CopyPlacer:
 
     @handles(CopyPlacementDue)
     def on_timer(self, timer: CopyPlacementDue, late_s: float, now: Instant) -> None:
-        """Resend the request to silent nodes, and replace those that have timed out."""
+        """Resend the unanswered requests to store a copy of one object, and ask other nodes in place of those
+        that timed out.
+
+        If no request and no candidate is left, the result is reported. A superseded timer is ignored.
+        """
         placement = self._open.get(timer.nonce)
         if placement is None or placement.round != timer.round or not placement.pending:
             return
@@ -353,7 +388,11 @@ class CopyPlacer:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Drop offline nodes from all open placements, and make returning nodes candidates again."""
+        """Adjust the replication of objects that is in progress to nodes that went offline or came back.
+
+        An offline node's copy or open request no longer counts, and the next candidate is asked instead. If
+        that node returns in time, it becomes the last candidate.
+        """
         is_online = self._is_present
         for nonce, placement in list(self._open.items()):
             gone = [node for node in (*placement.pending, *placement.holders) if not is_online(node)]
@@ -399,9 +438,13 @@ class CopyPlacer:
 
 
 class CopyPlacementResult(msgspec.Struct, frozen=True):
-    """The result of a copy placement. `holders` store durable copies, and `reasons` explain the failures.
+    """The result of asking nodes to store copies of an object.
 
-    The requesting node is a holder only if it was one at the start.
+    Attributes:
+        holders: The nodes that have a durable copy. The requesting node is included only if its copy counted
+            from the start.
+        wanted: How many copies were aimed for.
+        reasons: Why nodes did not store a copy, as text for users.
     """
 
     object: ObjectId
@@ -411,8 +454,13 @@ class CopyPlacementResult(msgspec.Struct, frozen=True):
 
 
 class CopyPlacementProgress(msgspec.Struct, frozen=True):
-    """The progress of a copy placement: the durable and wanted copies, and the bytes done of each
-    transfer.
+    """The progress of copying one object to other nodes.
+
+    Attributes:
+        holders: How many nodes have a durable copy so far.
+        wanted: How many copies are aimed for.
+        size_bytes: The size of the object.
+        done_bytes: How much each node that is still fetching it has received.
     """
 
     holders: int
@@ -448,13 +496,14 @@ class _PendingCopyRequest(msgspec.Struct):
 
 
 class CopyCounter:
-    """Counts the copies of objects by querying the nodes that should store them.
+    """Finds out which nodes store given objects, by asking the nodes that should store them.
 
-    `ranked` returns the online repository agents for an object in rendezvous order. A count queries each of
-    the first agents once, and ends when all have responded or after `query_timeout_s`.
+    `ranked` returns the online storage nodes in their order of preference for an object (by rendezvous
+    hashing). A count asks the first few of them once, and ends when all have responded or after
+    `query_timeout_s`.
 
-    Invariants: a count ends exactly once, only queried nodes are counted, and at most `counts_open_max`
-    counts are open.
+    Invariants: a count ends exactly once, only this node and the queried nodes are counted, and no queries
+    are sent while `counts_open_max` counts are open.
     """
 
     def __init__(
@@ -510,7 +559,11 @@ class CopyCounter:
 
     @handles(CopyCountDue)
     def on_timer(self, timer: CopyCountDue, late_s: float, now: Instant) -> None:
-        """End a count that has timed out with the responses received so far."""
+        """Stop waiting for nodes to say which objects they store, and report the copies that were found so
+        far.
+
+        Nothing happens if all nodes have already responded.
+        """
         if timer.nonce in self._open:
             self._finish(timer.nonce, now)
 
@@ -579,7 +632,13 @@ class CopyReceiver:
         self._progress_timer_set = False
 
     def on_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
-        """Handle a request to store a copy: confirm an existing one, queue a fetch, or reject the request."""
+        """Handle the request of `peer` to store a copy of an object, within the disk space offered to the
+        group.
+
+        If the object is already here, the response is immediate. Otherwise a fetch is queued, or the request
+        joins one that is under way, and the response follows when it ends. The request is rejected if the
+        space or the queue is full.
+        """
         if self._local_objects.holds(request.object):
             stored = self._local_objects.claim_for_group(request.object, self._capacity_bytes())
             self._outbox.send(
@@ -608,7 +667,11 @@ class CopyReceiver:
 
     @handles(CopyProgressDue)
     def on_timer(self, timer: CopyProgressDue, late_s: float, now: Instant) -> None:
-        """Send `CopyProgress` to every node that waits for a copy."""
+        """Report the progress of each queued or running fetch to the nodes that requested the copy, so they
+        keep waiting.
+
+        The timer is set again while any fetch remains.
+        """
         self._progress_timer_set = False
         for fetch in (*self._fetching.values(), *self._queue.values()):
             for peer, nonce in fetch.requesters:
@@ -668,20 +731,23 @@ class _PendingFetch(msgspec.Struct):
 
 
 class CopyRepair:
-    """Replaces lost copies of objects and deletes surplus ones.
+    """Replaces lost copies of stored objects and deletes surplus ones.
 
-    Every node that stores all or part of an object applies these rules after each count. The first `copies`
-    online repository agents in rendezvous order should store the object.
+    Every node that stores all or part of an object applies these rules after it has counted the copies.
+    Rendezvous hashing ranks the online storage nodes for each object. The first `copies` of them are the
+    preferred nodes, which should store it.
 
-    - Too few copies: the highest-ranked holder repairs them, or any holder if no ranked node has one. Below
-      `urgent_copies` it acts at once. Otherwise it waits for `repair_after_s` and is limited to
-      `repair_bytes_per_s`.
-    - A surplus copy: it is deleted after all preferred nodes have stored the object for `surplus_kept_s`
-      without interruption.
-    - Over the contributed space or the member's share: the copy is deleted at once if `urgent_copies`
-      higher-ranked nodes or `copies` other nodes store the object. Otherwise a copy is first placed
-      elsewhere.
-    - A partial copy: the rest is fetched if this node should store the object or there are too few copies.
+    - Too few copies: the highest-ranked node with a copy makes more, or any node with a copy if no ranked
+      node has one. Below `urgent_copies` it acts at once. Otherwise it waits for `repair_after_s` and is
+      limited to `repair_bytes_per_s`.
+    - A copy on a node that is not preferred: it is deleted after all preferred nodes have stored the object
+      for `surplus_kept_s` without interruption.
+    - A copy beyond the offered disk space or a member's quota: it is deleted at once if `urgent_copies`
+      higher-ranked nodes or `copies` other nodes store the object. Otherwise a copy is first made elsewhere.
+    - An incomplete copy: the rest is fetched if this node should store the object or there are too few
+      copies.
+
+    The files of services are exempt from both kinds of deletion.
 
     Invariants: at most `repairs_at_once` repairs are open, one per object. A copy is deleted only while
     enough other nodes report copies that the same rules make them keep.
@@ -713,7 +779,12 @@ class CopyRepair:
         self._cursor: ObjectId = ObjectId(b"")
 
     def next_batch(self, referenced: Sequence[ObjectId]) -> list[ObjectId]:
-        """Return the next batch of locally stored, referenced objects to count, in round-robin order."""
+        """Choose the local objects whose copies are counted next, rotating through them if there are too many
+        for one count.
+
+        Only objects in `referenced` (those still in use) are chosen, whether they are complete here or not.
+        Pending repair and deletion delays of all other objects are forgotten.
+        """
         local = [one for one in self._local_objects.object_ids() if one in referenced]
         local = sorted([*local, *(one for one in self._local_objects.partial_objects() if one in referenced)])
         for since in (self._under_replicated_since_s, self._surplus_since_s):
@@ -727,11 +798,15 @@ class CopyRepair:
         return chosen
 
     def reconcile(self, counted: Sequence[ObjectCopyCount], now: Instant) -> list[ObjectId]:
-        """Repair, evict or delete copies according to a count, starting with the objects that have the
+        """Act on a count of the copies of this node's objects, starting with the objects that have the
         fewest.
 
+        Objects with too few copies are copied to more nodes. Local copies that are surplus, or that exceed
+        the offered disk space or a member's quota, are deleted once enough other nodes have them. Actions
+        that are not urgent wait for a later count.
+
         Returns:
-            The partial local objects that the caller should fetch completely.
+            The incomplete local objects that the caller should fetch completely.
         """
         to_heal = []
         excess_bytes = self._excess_bytes()
@@ -860,12 +935,13 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
 
 
 class ObjectGarbageCollector:
-    """Deletes unreferenced objects. It runs on every node, including those that only uploaded or ran them.
+    """Deletes objects from this node's disk that nothing uses any more. It runs on every node.
 
-    The caller supplies the references: services, named objects, and local work such as unacknowledged uploads
-    and pending copies. A query from another node (`touch`) indicates that a reference is about to appear.
+    The caller says what is in use: services' files, named objects, and uploads and transfers in progress.
+    When another node asks about an object (`touch`), it is probably about to be used, so its deletion is
+    postponed.
 
-    Invariant: a complete or partial object is deleted only after it has been unreferenced for
+    Invariant: a complete or incomplete object is deleted only after it has been unused for
     `unreferenced_kept_s` without interruption. That leaves time to name a new object or finish a rolling
     update.
     """
@@ -877,7 +953,11 @@ class ObjectGarbageCollector:
         self._since_s: dict[ObjectId, float] = {}
 
     def touch(self, object_id: ObjectId, now: Instant) -> None:
-        """Restart the grace period of an unreferenced object."""
+        """Postpone the deletion of an unused object by a full grace period, because another node has asked
+        about it.
+
+        Nothing happens if the object is not waiting to be deleted.
+        """
         if object_id in self._since_s:
             self._since_s[object_id] = now.boot_s
 

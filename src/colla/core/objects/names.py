@@ -72,12 +72,17 @@ RecordItems: TypeAlias = list[tuple[RecordKey, bytes]]
 
 
 class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
-    """The body of a record that binds a path to an object.
+    """A replicated entry that gives a stored object (a file or directory) a name in the group's object store.
 
-    `size_bytes` and `files` describe the content before encryption, as counted by the author.
-
-    `stored_bytes` is the size as stored. `encryption` lists the recipients of a member's encrypted object,
-    and `service_key` holds the encrypted key of a service's object. Without either, it is not encrypted.
+    Attributes:
+        path: The name, such as `photos/lake.jpg`.
+        object: The id of the object.
+        stored_bytes: Its size as stored, after any encryption.
+        size_bytes: The size of its content before encryption, as counted by the author.
+        files: The number of files in that content.
+        directory: Whether the content is a directory.
+        encryption: Who can decrypt it, if a member encrypted it.
+        service_key: Its encrypted key, if a service stored it. If both are None, it is not encrypted.
     """
 
     path: Annotated[str, Meta(min_length=1, max_length=PATH_BYTES_MAX)]
@@ -95,21 +100,28 @@ class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
 
     @property
     def objects(self) -> dict[ObjectId, int]:
-        """All objects that this name references, with their sizes in bytes."""
+        """The stored objects that this name keeps from being deleted, with their sizes in bytes.
+
+        They are the named object and the objects that it depends on.
+        """
         return {self.object: self.stored_bytes, **dict(self.dependencies)}
 
 
 class EncryptedContentKey(msgspec.Struct, frozen=True, array_like=True):
-    """The content key of a service's object, encrypted with the service key identified by `key_id`."""
+    """The key that decrypts one object that a service stored, itself encrypted with a key of that service.
+
+    `key_id` says which of the service's keys was used. Only nodes that may run the service receive those.
+    """
 
     key_id: Annotated[bytes, Meta(min_length=SUBJECT_BYTES, max_length=SUBJECT_BYTES)]
     ciphertext: Annotated[bytes, Meta(min_length=ENCRYPTED_KEY_BYTES, max_length=ENCRYPTED_KEY_BYTES)]
 
 
 class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
-    """A stored grant of the key that encrypts a service's objects, wrapped for each node that may read them.
+    """A replicated entry that distributes a key with which a service's stored objects are encrypted.
 
-    `created_by_author` is true if the node that wrote the grant generated the key itself.
+    `keys` holds that key, encrypted separately for each recipient node. `created_by_author` is true if the
+    node that wrote the entry generated the key, and false if it only passes it on.
     """
 
     created_by_author: bool
@@ -117,20 +129,21 @@ class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrontierClosureBody(msgspec.Struct, frozen=True, array_like=True):
-    """A service owner's statement that a formerly allowed node's object names no longer count.
+    """A service owner's statement that the object names written by a node that may no longer run the service
+    are void.
 
-    They had stayed valid up to the sequence number `number` in that node's log, until the owner reissued
-    them.
+    When the node lost its permission, the names that it had written so far stayed valid, up to the sequence
+    number `number` among its writes. The owner has since written them again, so that exception can end.
     """
 
     number: int
 
 
 class ObjectEncryption(msgspec.Struct, frozen=True, array_like=True):
-    """The recipients of an encrypted object: `members`, or with `to_group` all current and future members.
+    """Who can decrypt an encrypted object: `members`, or with `to_group` all current and future members.
 
-    `keys` has the wrapped content key for each recipient node that the author knew. Nodes that join later get
-    theirs from the owner's nodes.
+    `keys` holds the object's key, encrypted separately for each recipient node that the author knew. Nodes
+    that join later get theirs from the owner's nodes.
     """
 
     to_group: bool
@@ -139,7 +152,10 @@ class ObjectEncryption(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NameRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
-    """The body of a record that removes a path."""
+    """A replicated entry that deletes a name from the group's object store, like a tombstone.
+
+    It has no fields, because the key of the record that contains it identifies the name.
+    """
 
 
 NameRecordBody: TypeAlias = ObjectNameBody | NameRemovalBody
@@ -150,7 +166,12 @@ _decode_closed = msgspec.msgpack.Decoder(FrontierClosureBody).decode
 
 
 class ObjectNames:
-    """The group's mapping from paths to objects, kept up to date as records and permissions change."""
+    """The directory of the group's object store: it maps names (paths such as `photos/lake.jpg`) to stored
+    objects.
+
+    The mapping is derived from replicated records, and is updated as those records and their authors'
+    permissions change.
+    """
 
     def __init__(
         self,
@@ -173,11 +194,17 @@ class ObjectNames:
     # Reading.
 
     def find(self, path: str) -> ObjectNameEntry | None:
-        """Return the entry of `path`, or None if neither it nor a conflicting version points to an object."""
+        """Look up the name `path` in the group's object store, and return its current and other versions.
+
+        The result is None if the name is unknown or was removed. A removed name is still returned if a
+        concurrent write of it is retained as a conflict.
+        """
         return self._entries.get(name_key(path))
 
     def entries(self, prefix: str = "") -> Iterator[ObjectNameEntry]:
-        """Yield the entries whose path starts with `prefix`, sorted by path."""
+        """Yield the entry of each name in the group's object store that starts with `prefix`, sorted
+        by name.
+        """
         if self._paths is None:
             self._paths = {self._entries[key].path: key for key in self._entries}
             self._paths = dict(sorted(self._paths.items()))
@@ -186,7 +213,11 @@ class ObjectNames:
                 yield self._entries[key]
 
     def referenced(self) -> dict[ObjectId, int]:
-        """Return every object that a path or a conflicting version references, with its size in bytes."""
+        """Return every stored object that a name keeps from being deleted, with its size in bytes.
+
+        That includes the objects of concurrent writes to a name that lost, and the objects that named ones
+        depend on.
+        """
         found: dict[ObjectId, int] = {}
         for entry in self._entries.values():
             for version in (entry.current, *entry.conflicts):
@@ -195,8 +226,10 @@ class ObjectNames:
         return found
 
     def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield each referenced object with the member it is charged to: the name's writer, or the service's
-        creator.
+        """Yield (object, member) for each stored object that a name uses, with the member whose disk quota it
+        counts against.
+
+        That is the member who wrote the name or, for a name in a service's namespace, the service's creator.
         """
         for key, entry in self._entries.items():
             service = self._catalog.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
@@ -207,7 +240,12 @@ class ObjectNames:
     # Reading the names of a service.
 
     def service_name_keys(self, service: ServiceId) -> Collection[RecordKey]:
-        """Return the keys of the service's names that have a valid record, including removed names."""
+        """Return the record key of each name under which the service has stored an object, including removed
+        names.
+
+        Writes by nodes that had no permission do not count. The result is used to enforce the service's limit
+        on names.
+        """
         return self._written.get(service, {})
 
     def keys_used(self, service: ServiceId) -> list[bytes]:
@@ -219,19 +257,23 @@ class ObjectNames:
         )
 
     def current_frontiers(self, service: ServiceId) -> Frontiers:
-        """Return (log name, last sequence number) for each node's log that names objects of the service.
+        """Return how far each node has come in writing the service's object names, as (log name, last
+        sequence number).
 
-        These positions are saved when the allowed nodes change, so that earlier writes stay valid.
+        A log is one node's numbered sequence of writes. These positions are saved when the set of nodes that
+        may run the service changes, so that the earlier writes of an excluded node stay valid.
         """
         records = [record for key in self.service_name_keys(service) for record in self._valid_records(key)]
         last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
         return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
 
     def open_frontiers(self, service: ServiceId) -> dict[bytes, int]:
-        """Return how far the service's object names stay valid in each log, as log name -> sequence number.
+        """Return up to which write each node's object names for the service stay valid if it may no longer
+        run the service.
 
-        These positions keep a node's earlier writes valid after it is no longer allowed to run the
-        service. Those that the owner has canceled are omitted.
+        The result maps the name of a log (one node's numbered sequence of writes) to a sequence number. A log
+        is omitted once the owner has written its names again and ended this exception. The result is empty
+        for an unknown service.
         """
         known = self._catalog.service(service)
         if known is None:
@@ -251,7 +293,11 @@ class ObjectNames:
         return self._frontiers[service]
 
     def records_to_reissue(self, service: ServiceId) -> list[Record]:
-        """Return the service's current name records whose authors are no longer allowed to run it."""
+        """Return the latest records of the service's object names that came from nodes that may no longer run
+        it.
+
+        They are valid only provisionally, so a node of the service's owner must write them again as its own.
+        """
         last = [
             record
             for key in self.service_name_keys(service)
@@ -263,7 +309,11 @@ class ObjectNames:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
-        """Update the paths whose records changed, and emit `NamesChanged` if an entry differs."""
+        """Update the mapping from names to stored objects after replicated records were written or received.
+
+        Returns:
+            A `NamesChanged` event if any name's entry changed, or else an empty list.
+        """
         changed = dict.fromkeys(change.key for change in changes if change.topic in TOPICS)
         closing = {_service_of_key(key): None for key in changed if key.kind == KIND_CLOSED}
         keys = [*(key for key in changed if key.kind == KIND_NAME), *self._invalidate_services(closing)]
@@ -271,8 +321,13 @@ class ObjectNames:
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> list[InternalEvent]:
-        """Revalidate the names of services that were created or removed, or whose owner or allowed nodes
+        """Recheck which object names of `services` were written with permission, after those services
         changed.
+
+        Only services that were created or removed, or whose owner or permitted nodes changed, are rechecked.
+
+        Returns:
+            A `NamesChanged` event if any name's entry changed, or else an empty list.
         """
         other: dict[ServiceId, None] = {}
         for service in services:
@@ -289,7 +344,12 @@ class ObjectNames:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Revalidate all names, because write permissions may have changed."""
+        """Recheck which names in the object store were written with permission, after members or their roles
+        changed.
+
+        Returns:
+            A `NamesChanged` event if any name's entry changed, or else an empty list.
+        """
         return [NamesChanged()] if self._refresh(self._all_keys()) else []
 
     # Operations. Each returns the items to write, or raises `CollaError`.
@@ -302,15 +362,22 @@ class ObjectNames:
         *,
         replace: bool = False,
     ) -> RecordItems:
-        """Return the record items that bind `binding.path` to an object.
+        """Prepare the write that makes the name `binding.path` point to a stored object. Nothing is written
+        yet.
 
         Args:
-            expected: The object that the path must point to now, or `NO_OBJECT` if it must not exist. None
-                skips the check.
-            replace: Allow overwriting another member's version.
+            author: The member who writes the name.
+            expected: Compare-and-swap: the object that the name must point to now, or `NO_OBJECT` if it must
+                be unused. None skips the check.
+            replace: Allow overwriting a name that another member wrote. A matching `expected` allows that
+                too.
+
+        Returns:
+            The (key, body) of the record for the caller to write, in a list.
+
         Raises:
-            CollaError: `bad_name`, `not_allowed`, `changed_meanwhile` if `expected` does not match, or
-                `name_taken`.
+            CollaError: `bad_name`, `not_allowed` for a guest, `changed_meanwhile` if `expected` does not
+                match, or `name_taken` if another member wrote the name.
         """
         path = self.check_write(binding.path, author, expected, replace=replace)
         return [(name_key(path), encode_body(msgspec.structs.replace(binding, path=path)))]
@@ -318,10 +385,19 @@ class ObjectNames:
     def remove(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> RecordItems:
-        """Return the record items that remove `path`. The arguments are those of `bind`.
+        """Prepare the write that removes the name `path` from the group's object store. Nothing is written
+        yet.
+
+        Args:
+            author: The member who removes the name.
+            expected: Compare-and-swap: the object that the name must point to now. None skips the check.
+            replace: Allow removing a name that another member wrote. A matching `expected` allows that too.
+
+        Returns:
+            The (key, body) of the record for the caller to write, in a list.
 
         Raises:
-            CollaError: `not_found`, or an error of `bind`.
+            CollaError: `not_found` if there is no such name, or an error of `check_write`.
         """
         path = normalize_path(path)
         if self.find(path) is None:
@@ -332,9 +408,19 @@ class ObjectNames:
     def check_write(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> str:
-        """Check that `author` may write `path` now, and return the normalized path.
+        """Check that the member `author` may write the object name `path` now, and return the name in
+        normalized form.
 
-        Raises the errors of `bind`.
+        Args:
+            expected: Compare-and-swap: the object that the name must point to now, or `NO_OBJECT` if it must
+                be unused. None skips the check.
+            replace: Allow overwriting a name that another member wrote. A matching `expected` allows that
+                too.
+
+        Raises:
+            CollaError: `bad_name` for an invalid or reserved name, `not_allowed` for a guest,
+                `changed_meanwhile` if `expected` does not match, or `name_taken` if another member wrote the
+                name.
         """
         path = normalize_path(path)
         if path.startswith(SERVICES_DIRECTORY) and service_of(path) is None:
@@ -446,8 +532,13 @@ class ObjectNames:
 
 
 class ObjectNameEntry(msgspec.Struct, frozen=True):
-    """The state of one path: its winning version, concurrent `conflicts`, and `earlier` versions, newest
-    first.
+    """All known versions of one name in the group's object store.
+
+    Attributes:
+        path: The name, such as `photos/lake.jpg`.
+        current: The version in effect. Among concurrent writes, it is the one with the latest timestamp.
+        conflicts: The concurrent writes that lost and point to something else. Their objects are retained.
+        earlier: The overwritten versions that are still known, newest first.
     """
 
     path: str
@@ -457,7 +548,15 @@ class ObjectNameEntry(msgspec.Struct, frozen=True):
 
 
 class ObjectNameVersion(msgspec.Struct, frozen=True):
-    """One version of a path, with its writer and Unix time. `binding` is None if the version is a removal."""
+    """One write to a name in the group's object store.
+
+    Attributes:
+        binding: The object that the name was set to, with its metadata, or None if the write removed the
+            name.
+        member: The member who wrote it.
+        node: The node on which it was written.
+        written_s: When it was written, as Unix time by that node's clock.
+    """
 
     binding: ObjectNameBody | None
     member: MemberId
@@ -466,28 +565,43 @@ class ObjectNameVersion(msgspec.Struct, frozen=True):
 
     @property
     def object(self) -> ObjectId:
-        """The object that the path points to, or `NO_OBJECT` if it was removed."""
+        """The id of the stored object that this version of the name points to, or `NO_OBJECT` if it removed
+        the name.
+        """
         return self.binding.object if self.binding is not None else NO_OBJECT
 
 
 def name_key(path: str) -> RecordKey:
-    """Return the record key for a path that `normalize_path` returned."""
+    """Return the key under which the replicated records of the object name `path` are stored.
+
+    It contains a hash of the name, preceded by the service's id if the name is in a service's namespace.
+    `path` must be a result of `normalize_path`.
+    """
     return RecordKey(KIND_NAME, (service_of(path) or b"") + digest(path.encode())[:SUBJECT_BYTES])
 
 
 def topic_of(key: RecordKey) -> str:
-    """Return the topic of a name's records, which differs for members' and services' names."""
+    """Return the topic (category of replicated records) that stores the object name with this record key.
+
+    Names that members write and names that services write have separate topics.
+    """
     return TOPIC_OBJECTS if len(key.subject) == SUBJECT_BYTES else TOPIC_PROGRAMS
 
 
 def service_of(path: str) -> ServiceId | None:
-    """Return the id of the service that owns a path below `.services/ID/`, or None for other paths."""
+    """Return the service in whose namespace the object name `path` lies, or None if it is an ordinary name.
+
+    A service's names start with `.services/ID/`, where ID is its id in hexadecimal.
+    """
     found = SERVICE_PATTERN.match(path)
     return ServiceId(bytes.fromhex(found[1])) if found else None
 
 
 def is_snapshot_path(path: str) -> bool:
-    """Return whether `path` is in a service's directory of volume snapshots."""
+    """Return whether the object name `path` belongs to the snapshots of a service's volume.
+
+    Such names start with `.services/ID/.history/`.
+    """
     found = SERVICE_PATTERN.match(path)
     return found is not None and path.startswith(SNAPSHOTS_DIRECTORY, found.end())
 
@@ -515,21 +629,29 @@ def normalize_path(path: str) -> str:
 
 
 def object_not_found_error(path: str) -> CollaError:
-    """Return the `not_found` error for a path that names no object."""
+    """Return the `not_found` error for a name (`path`) under which the group's object store has nothing."""
     return CollaError(
         "not_found", f"There is no object named {path!r}.", "Run `colla object ls` to list the objects."
     )
 
 
 def key_wrap_context(group: bytes, object_id: ObjectId) -> bytes:
-    """Return the context bytes that bind a wrapped content key to one object of one group."""
+    """Return the associated data to use when an object's key is encrypted for a recipient node, or decrypted.
+
+    It ties the encrypted key to this object and group, so that it cannot be reused for another.
+    """
     return b"colla object 1" + group + object_id
 
 
 def register_names(
     record_set: RecordSet, quota: RecordQuota = NO_QUOTA, service_quota: RecordQuota = NO_QUOTA
 ) -> None:
-    """Register the two topics of object names, for members and for services, in the record set."""
+    """Set up the replication of object names in the node's store of replicated records, with validation and
+    limits.
+
+    Names that members write and names that services write are separate categories (topics), limited by
+    `quota` and `service_quota` respectively.
+    """
     record_set.register(TOPIC_OBJECTS, check_name_record, quota=quota)
     service_quota = msgspec.structs.replace(service_quota, family_bytes=RANDOM_ID_BYTES)
     record_set.register(TOPIC_PROGRAMS, _check_service_record, tombstone=KIND_ENDED, quota=service_quota)
@@ -550,9 +672,14 @@ def _check_service_record(record: Record) -> None:
 
 
 def check_name_record(record: Record) -> None:
-    """Raise `ValueError` if a name record is malformed or its key does not match its path.
+    """Validate a replicated record that sets or removes a member's name in the object store, before it is
+    accepted.
 
-    Other kinds pass.
+    Records of other kinds pass unchecked.
+
+    Raises:
+        ValueError: The record is malformed, the name is invalid, or the record's key is not the hash of the
+            name.
     """
     if record.key.kind != KIND_NAME:
         return

@@ -59,9 +59,11 @@ LISTED_NAMES_MAX = 3
 
 
 class RepositoryAgent:
-    """Stores, counts and repairs object copies.
+    """Keeps enough copies of the group's objects (stored files and directories) on its nodes.
 
-    It runs on every node, even one that contributes no disk space.
+    It accepts copies from other nodes, periodically counts the copies of the objects that it has, replaces
+    missing ones, and deletes unused ones. It runs on every node, since even one that contributes no disk
+    space may hold the only copy of an upload.
     """
 
     def __init__(
@@ -91,7 +93,11 @@ class RepositoryAgent:
         self._lost: dict[ObjectId, None] = {}
 
     def lost_objects(self) -> list[ObjectId]:
-        """Return the referenced objects of which the last search found no copy."""
+        """Return the objects that a service or a name still uses, but of which no online node had a complete
+        copy.
+
+        The result reflects the latest search, and omits objects that this node has obtained since.
+        """
         return [
             one
             for one in self._lost
@@ -111,8 +117,9 @@ class RepositoryAgent:
         return CollaError("object_lost", text, f"{first} it again from the original with `{command}`.")
 
     def describe(self, object_id: ObjectId) -> str:
-        """Return a description of the object for messages: the services and paths that use it, or its short
-        id.
+        """Describe a stored object for a message to users, by up to three services or names that use it.
+
+        If nothing uses it, the description gives its short id.
         """
         return (
             ", ".join(self._references.describe_uses(object_id)[:LISTED_NAMES_MAX])
@@ -121,8 +128,10 @@ class RepositoryAgent:
 
     @handles(RoundBegan)
     def collect_garbage(self, now: Instant) -> None:
-        """Delete local objects that are neither referenced in the group nor part of a transfer in
-        progress.
+        """Delete the local objects that no service, name or transfer has needed for a whole grace period.
+
+        It is called periodically. It also releases disk quota that was reserved for copies that are neither
+        stored nor on their way.
         """
         in_progress = (*self._placer.pending_objects(), *self.receiver.pending_objects())
         self._shares.release_unused(self.receiver.pending_objects())
@@ -130,12 +139,22 @@ class RepositoryAgent:
 
     @handles(NodeResumed, PresenceChanged, CatalogChanged, ContributionChanged, NamesChanged)
     def schedule_check(self, *event_args: Any) -> None:
-        """Schedule a count soon, because objects may now have too few or too many copies."""
+        """Schedule a count of the copies of this node's objects soon, because they may now have too few or
+        too many.
+
+        It is called when nodes, services, object names or the offered disk space change, and replaces the
+        count that was scheduled before. Only the last of `event_args`, the current time, is used.
+        """
         self._schedule_check_in(self._config.check_soon_s, event_args[-1])
 
     @handles(StoreCopyRequest)
     def on_store_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
-        """Accept a request to store a copy if the owner's contribution and the member's share allow it."""
+        """Handle the request of `peer` to store a copy of an object on this node.
+
+        It is rejected if this node stores no objects for the group and does not have this one already, or if
+        it would exceed one member's disk quota here. Otherwise `CopyReceiver` checks the free space, fetches
+        the object and responds.
+        """
         self._garbage_collector.touch(request.object, now)
         carries = self._context.own.contribution.has_agent(AgentKind.REPOSITORY)
         if not (carries or self._local_objects.holds(request.object)):
@@ -150,7 +169,11 @@ class RepositoryAgent:
 
     @handles(CopyQuery)
     def on_copy_query(self, peer: NodeId, query: CopyQuery, now: Instant) -> None:
-        """Respond with those of the queried objects that this node stores."""
+        """Tell `peer` which of the queried objects this node stores completely.
+
+        The query also postpones the garbage collection of these objects, since another node evidently cares
+        about them.
+        """
         asked = query.objects[: self._config.objects_per_query_max]
         for object_id in asked:
             self._garbage_collector.touch(object_id, now)
@@ -159,20 +182,30 @@ class RepositoryAgent:
 
     @handles(CopyCheckDue)
     def on_check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:
-        """Start a count of copies, unless the timer is stale."""
+        """Start counting the copies of a batch of this node's objects, to repair their number, and schedule
+        the next count.
+
+        The timer is ignored if a later one has replaced it.
+        """
         if timer.epoch == self._epoch:
             self._start_count(now)
 
     @handles(ObjectCorrupted)
     def on_corrupted(self, object_id: ObjectId, reason: str, now: Instant) -> None:
-        """Fetch a corrupted object again if it is still referenced."""
+        """Try to repair a local object that failed its hash check, if a service or a name still uses it.
+
+        A node that stores objects for the group fetches it again from others. If no fetch can start, the node
+        only checks whether any copy is left, and warns the user if none is.
+        """
         size_bytes = self._references.objects().get(object_id)
         if size_bytes is not None:
             self._heal(object_id, size_bytes, now)
 
     @handles(FetchFailed)
     def on_fetch_failed(self, request: int, object_id: ObjectId, reason: str, now: Instant) -> None:
-        """Count the object's copies to find out whether it is lost."""
+        """Ask the storage nodes whether any has the object that could not be fetched, and warn the user if it
+        is lost.
+        """
         self._counter.begin((object_id,), self._report_lost, now)
 
     # Helpers.
@@ -245,11 +278,11 @@ class RepositoryAgent:
 
 
 class ObjectReferences:
-    """Computes which objects are referenced, and so must be replicated and never garbage-collected.
+    """Computes which stored objects are in use, and so must be replicated and never garbage-collected.
 
-    A service references its current and earlier versions, including those written by other nodes, since a
-    rollback needs them. A path references its object and those of its conflicting versions. The caller adds
-    local work such as uploads and pending copies.
+    A service uses the files of its current and earlier versions, since a rollback needs them. A name in the
+    group's object store uses the object that it points to, and those of concurrent writes to the name that
+    lost. Uploads and transfers in progress are not covered; the caller adds them.
     """
 
     def __init__(
@@ -273,8 +306,11 @@ class ObjectReferences:
         return self._of_services
 
     def describe_uses(self, object_id: ObjectId) -> list[str]:
-        """Return phrases for messages, such as "the service wiki", for the services and paths that use the
-        object.
+        """Return a phrase, such as "the service wiki", for each service or object name that currently uses
+        the object.
+
+        The phrases are for messages to users. Earlier versions do not count, so the list may be empty for an
+        object that is still retained.
         """
         services = [one for one in self._catalog.services() if one.specification.object == object_id]
         named = (entry.current.binding for entry in self._names.entries())
@@ -302,21 +338,26 @@ class ObjectReferences:
             yield service.specification
 
     def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield (object, member) for each referenced object and each member that it is stored for."""
+        """Yield (object, member) for each object in use and each member whose disk quota it counts against.
+
+        That is the creator of a service that uses it, or the member who gave it a name. Pairs may repeat.
+        """
         yield from ((one.object, one.owner) for one in self._specifications())
         yield from self._names.object_owners()
 
     def objects(self) -> dict[ObjectId, int]:
-        """Return all referenced objects, with their sizes in bytes."""
+        """Return every stored object that a service or a name in the object store uses, with its size in
+        bytes.
+        """
         return self._names.referenced() | self.service_objects()
 
 
 class DiskShares:
-    """Enforces each member's share of the disk space that this node contributes.
+    """Enforces the quota (share) that each member has of the disk space that this node offers to the group.
 
-    An object is charged to every member that references it, and may stay while one of them is within its
-    share. An unreferenced object is charged to the requester. Stored objects count with their real size, not
-    the declared one.
+    An object is charged to every member whose services or object names use it, and may stay while one of them
+    is within the quota. An object that nothing uses yet is charged to the member who requested the copy.
+    Stored objects count with their real size, not the declared one.
     """
 
     def __init__(self, context: Context, references: ObjectReferences, local_objects: LocalObjects) -> None:
@@ -337,8 +378,10 @@ class DiskShares:
         return self._local_objects.bytes_given()
 
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool:
-        """Return whether the object fits in the share of a member that references it, or of `member` if none
-        does.
+        """Return whether storing the object `wanted` on this node stays within the per-member disk quota.
+
+        It is enough that one of the members who use the object has room for it. If nobody uses it yet,
+        `member` is charged. The result is always true if this node sets no quota.
         """
         share = self._context.own.contribution.share
         if share is None:
@@ -356,10 +399,14 @@ class DiskShares:
         )
 
     def grant(self, requester: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
-        """Reserve share space for a requested copy, and return whether it fits.
+        """Reserve per-member disk quota for a copy of the object `wanted` that the node `requester` asked to
+        store here.
 
-        The copy is charged to the creator of `service` if `requester` may run that service, and otherwise to
-        the requester's member.
+        Until something uses the object, it is charged to the creator of `service` if `requester` may run that
+        service, and otherwise to the owner of `requester`.
+
+        Returns:
+            Whether the copy is within the quota, which it always is if this node sets none.
         """
         if self._context.own.contribution.share is None:
             return True
@@ -374,19 +421,28 @@ class DiskShares:
 
     @handles(ObjectFetched)
     def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Delete a fetched object that is larger than declared and exceeds the member's share."""
+        """Delete a fetched object if it is larger than its requester declared and so exceeds the per-member
+        disk quota.
+        """
         if object_id in self._granted:
             member, declared_bytes = self._granted[object_id]
             if size_bytes > declared_bytes and not self.fits(object_id, size_bytes, member):
                 self._context.outbox.put(ForgetObject(self._context.outbox.new_id(), object_id))
 
     def release_unused(self, incoming: Collection[ObjectId]) -> None:
-        """Release the reservations of objects that are neither stored nor in `incoming`."""
+        """Release the disk quota that was reserved for objects that are neither stored here nor still being
+        fetched.
+
+        `incoming` lists the objects that are being fetched or are queued for it.
+        """
         self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in incoming}
 
     def over_share(self) -> dict[ObjectId, None]:
-        """Return the local objects that should move to other nodes because they exceed their members'
-        shares.
+        """Return the local objects that should move to other nodes, because they exceed the per-member disk
+        quota.
+
+        An object is listed only if it fits in the quota of none of the members who use it. The dict serves as
+        an ordered set.
         """
         share = self._context.own.contribution.share
         if share is None:

@@ -44,7 +44,11 @@ from colla.model.service import SecretText
 
 
 class PlaceObject(CoreRequest, frozen=True):
-    """Request to replicate a local object to repository agents. The response is `ObjectPlaced`."""
+    """Request to copy an object that is on this node's disk to the group's storage nodes.
+
+    The response is `ObjectPlaced`. `service` is the service that wrote the object, if any, which decides
+    whose disk quota is charged.
+    """
 
     object: ObjectId
     size_bytes: int
@@ -53,8 +57,13 @@ class PlaceObject(CoreRequest, frozen=True):
 
 
 class ObjectPlaced(msgspec.Struct, frozen=True):
-    """The response to `PlaceObject`: `copies` of the `wanted` copies are durable, and `reasons` explain the
-    rest.
+    """The result of copying an object to the group's storage nodes, in response to `PlaceObject`.
+
+    Attributes:
+        copies: How many nodes have stored it durably.
+        wanted: How many copies were aimed for.
+        reasons: Why nodes did not store a copy, as text for users.
+        holders: The nodes that have stored it.
     """
 
     copies: int
@@ -64,10 +73,15 @@ class ObjectPlaced(msgspec.Struct, frozen=True):
 
 
 class NameObject(WriteRequest, frozen=True):
-    """Request to bind a path to an object. The response is `ObjectNamed`.
+    """Request to give a stored object a name, such as `photos/lake.jpg`, in the group's object store.
 
-    With `expected`, the path must currently point to that object (b"" means that it must not exist). With
-    `replace`, another member's version may be overwritten.
+    The response is `ObjectNamed`.
+
+    Attributes:
+        binding: The name, the object's id, and its metadata.
+        expected: Compare-and-swap: the object that the name must point to now, or b"" if the name must be
+            unused. None skips the check.
+        replace: Overwrite the name even if another member wrote it. A matching `expected` allows that too.
     """
 
     binding: ObjectNameBody
@@ -78,10 +92,11 @@ class NameObject(WriteRequest, frozen=True):
 
 
 class RemoveName(WriteRequest, frozen=True):
-    """Request to remove a path from the group's object store. The response is `ObjectNamed`.
+    """Request to remove the name `path` from the group's object store. The response is `ObjectNamed`.
 
-    With `expected`, the path must currently point to that object. With `replace`, the path may be removed
-    even if another member wrote it.
+    Attributes:
+        expected: Compare-and-swap: the object that the name must point to now. None skips the check.
+        replace: Remove the name even if another member wrote it. A matching `expected` allows that too.
     """
 
     path: str
@@ -90,7 +105,11 @@ class RemoveName(WriteRequest, frozen=True):
 
 
 class ObjectNamed(msgspec.Struct, frozen=True):
-    """The response when a change to `path` is durable on `copies` nodes, including this one."""
+    """The response after the object name `path` was written or removed.
+
+    `copies` is the number of nodes, including this one, that have stored that change durably. It does not
+    count copies of the object's content.
+    """
 
     path: str
     copies: int
@@ -109,13 +128,18 @@ class CopyCountResult(msgspec.Struct, frozen=True):
 
 
 class PlaceObjectDue(Timer, frozen=True):
-    """Timer that ends a placement request's wait for other nodes to come online."""
+    """Timer that ends the wait of a request to replicate an object for any other node to come online.
+
+    `request` is the id of that request, which then proceeds with the nodes that are available.
+    """
 
     request: int
 
 
 class ObjectRequests:
-    """Handles API requests to place and count object copies and to write object names."""
+    """Handles API requests about the group's stored objects: replicating them, counting copies, and naming
+    them.
+    """
 
     def __init__(
         self,
@@ -140,18 +164,23 @@ class ObjectRequests:
         self._deferred: dict[int, PlaceObject] = {}
 
     def progress(self, object_id: ObjectId) -> CopyPlacementProgress | None:
-        """Return the progress of the object's placement, or None if none is in progress."""
+        """Return how far copying the object to other nodes has come, or None if it is not being copied."""
         return self._placer.progress(object_id)
 
     @handles(PlaceObjectDue)
     def on_place_due(self, timer: PlaceObjectDue, late_s: float, now: Instant) -> None:
-        """Run a deferred placement although no other node came online in time."""
+        """Carry out a request to replicate an object that has waited in vain for another node to come online.
+
+        Nothing happens if the request has already been started.
+        """
         if timer.request in self._deferred:
             self._place(timer.request, self._deferred.pop(timer.request), now)
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Run the deferred placements once another node is online."""
+        """Start the requests to replicate objects that were waiting for a peer, if another node is now
+        online.
+        """
         if self._deferred and not self._sees_no_peers():
             for request_id, request in self._deferred.items():
                 self._place(request_id, request, now)
@@ -161,8 +190,10 @@ class ObjectRequests:
 
     @handles(PlaceObject)
     def place(self, request_id: int, request: PlaceObject, now: Instant) -> None:
-        """Replicate an object. If no peer is known to be online yet, as after a start, wait briefly
-        for one.
+        """Copy a local object to the group's storage nodes, and respond with the number of durable copies.
+
+        If the group has other nodes but none is known to be online yet, as just after a start, the request
+        first waits briefly for one.
         """
         if not self._sees_no_peers() or len(self._deferred) >= self._context.config.requests_pending_max:
             self._place(request_id, request, now)
@@ -172,7 +203,10 @@ class ObjectRequests:
 
     @handles(NameObject)
     def name_object(self, request_id: int, request: NameObject, now: Instant) -> None:
-        """Write the record that binds a path to an object, and respond when it is durable.
+        """Give a stored object a name in the group's object store, and respond when that change is durable.
+
+        If the name is in a service's namespace, the object's key is stored with it, encrypted for the nodes
+        that may run the service.
 
         Raises:
             CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_encrypted` if
@@ -198,9 +232,13 @@ class ObjectRequests:
 
     @handles(RemoveName)
     def remove_name(self, request_id: int, request: RemoveName, now: Instant) -> None:
-        """Write the record that removes a path, and respond when it is durable.
+        """Remove a name from the group's object store, and respond when that change is durable.
 
-        Raises as `ObjectNames.remove` does.
+        The object itself is garbage-collected later if nothing else uses it.
+
+        Raises:
+            CollaError: An error of `ObjectNames.remove` or, for a name in a service's namespace, of
+                `ServiceObjects.check_write`.
         """
         items = self._names.remove(
             request.path, self._context.require_member(), request.expected, replace=request.replace

@@ -55,11 +55,19 @@ from colla.model.service import WRAPPED_KEY_BYTES, Service, WrappedKey
 
 
 class ServiceObjectsDue(Timer, frozen=True):
-    """Timer to write pending key grants, reissued records and tombstones for services' objects."""
+    """Timer for the upkeep of the data that services store in the group's object store.
+
+    When it fires, the node shares missing encryption keys, rewrites entries whose authors may no longer run
+    the service, and deletes the entries of removed services.
+    """
 
 
 class ServiceObjects:
-    """Manages the encryption keys, quotas and cleanup of the objects that services store."""
+    """Manages the encryption keys, quotas and cleanup of the data that services store in the group's object
+    store.
+
+    Each service has its own namespace, whose objects only the nodes that may run the service can decrypt.
+    """
 
     def __init__(
         self, context: Context, record_set: RecordSet, names: ObjectNames, writes: RecordWriter
@@ -77,10 +85,12 @@ class ServiceObjects:
     # Writing and reading.
 
     def check_write(self, service: ServiceId, path: str) -> None:
-        """Check that this node may write `path` in the service's namespace.
+        """Check that this node may store or remove the object name `path` in the namespace of `service`.
 
         Raises:
-            CollaError: `not_found`, `not_allowed` or `quota_reached`.
+            CollaError: `not_found` if the service does not exist, `not_allowed` if this node may not run it,
+                or `quota_reached` if a new name would exceed the limit of the service or of the member who
+                created it.
         """
         context = self._context
         known = context.catalog.service(service)
@@ -121,11 +131,20 @@ class ServiceObjects:
     def encrypt_content_key(
         self, service: ServiceId, binding: ObjectNameBody, content_key: bytes
     ) -> tuple[RecordItems, ObjectNameBody]:
-        """Encrypt an object's content key with a service key, creating that key if needed. Call `check_write`
-        first.
+        """Encrypt the key of a service's object, so that only the nodes that may run the service can read the
+        object.
+
+        The key is encrypted with a key of the service. A new service key is generated if this node has
+        created none, or if its earlier ones are known to a node that may no longer run the service. Call
+        `check_write` first.
+
+        Args:
+            binding: The entry that will give the object its name.
+            content_key: The key with which the object's content was encrypted.
 
         Returns:
-            The record items to write before the name, and `binding` with the encrypted content key.
+            The (key, body) of the record that distributes a new service key, if there is one, and `binding`
+            with the encrypted content key. The record must be written first.
         """
         known = self._context.catalog.service(service)
         assert known is not None
@@ -143,11 +162,12 @@ class ServiceObjects:
         return items, replace(binding, encryption=None, service_key=encrypted_key)
 
     def decrypt_content_key(self, binding: ObjectNameBody) -> bytes:
-        """Return the key that decrypts a service's object.
+        """Return the key that decrypts an object that a service stored. `binding` is the entry that names the
+        object.
 
         Raises:
-            CollaError: `not_recipient` if this node may not or cannot decrypt it, or `not_ready` until the
-                service key arrives.
+            CollaError: `not_recipient` if this node may not run the service or the stored key is invalid, or
+                `not_ready` if no other node has shared the service's own key with this one yet.
         """
         service = service_of(binding.path)
         known = self._context.catalog.service(service) if service is not None else None
@@ -173,8 +193,11 @@ class ServiceObjects:
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
-        """Reissue records at once, because a disallowed node's next write would replace its last
-        valid one.
+        """Preserve the stored data of changed services after a node has lost the permission to run them.
+
+        If this node belongs to a service's owner, it writes the object names that such a node wrote again as
+        its own. That happens at once, because the other node's next, invalid write would displace its last
+        valid one. The remaining upkeep, such as sharing encryption keys, is scheduled for later.
         """
         for service in services:
             if self._names.service_name_keys(service):
@@ -183,7 +206,12 @@ class ServiceObjects:
 
     @handles(MembershipChanged, RoundBegan, RecordSetWritable)
     def schedule_maintenance(self, now: Instant) -> None:
-        """Schedule maintenance after a random delay, so that usually only one node shares each key."""
+        """Set the timer for the upkeep of services' stored objects, such as sharing encryption keys with new
+        nodes.
+
+        The delay is random, so that usually only one node does each task. Nothing happens if the timer is
+        already set or no service has stored anything.
+        """
         if not self._timer_set and self._record_set.summary((TOPIC_PROGRAMS,)):
             self._timer_set = True
             pause_s = self._config.programs_pause_s * len(self._context.presence.present())
@@ -191,7 +219,13 @@ class ServiceObjects:
 
     @handles(ServiceObjectsDue)
     def on_timer(self, timer: ServiceObjectsDue, late_s: float, now: Instant) -> None:
-        """Write tombstones for removed services. For the others, reissue records and share missing keys."""
+        """Do the upkeep of the objects that services have stored.
+
+        For a removed service, this node deletes the object names that it wrote. For the others, it shares
+        their encryption keys with permitted nodes that lack them. On a node of the service's owner, it also
+        rewrites the names whose authors may no longer run the service, so that they stay valid. Failed writes
+        are retried later.
+        """
         self._timer_set = False
         for service in map(ServiceId, self._record_set.families_without_tombstone(TOPIC_PROGRAMS)):
             if self._context.catalog.is_removed(service):

@@ -367,8 +367,7 @@ class Presence:
     ) -> list[PresenceChanged]:
         """Store this node's new network addresses and gossip them to the group.
 
-        `reachable` is published with them, and says whether nodes outside the local network can dial this
-        one.
+        `reachable` is published with them, and says whether peers can connect without NAT traversal.
         """
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
