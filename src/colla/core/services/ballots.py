@@ -55,19 +55,27 @@ class BallotFloors:
                 self._pledged[service] = self._obeyed[service] = ballot
 
     def promised(self, service: ServiceId) -> Ballot:
-        """Return the highest ballot that is on disk or being written. No lower ballot may be accepted."""
+        """Return the highest fencing token (ballot) that this node has accepted for the service's scheduler.
+
+        This includes a ballot that is still being written to disk. Lower ballots must be rejected. The result
+        is `NO_BALLOT` if there is none.
+        """
         return self._pledged.get(service, NO_BALLOT)
 
     def durable_ballot(self, service: ServiceId) -> Ballot:
-        """Return the highest ballot for the service that is on disk."""
+        """Return the highest fencing token (ballot) of the service's scheduler that is safely on disk.
+
+        Unlike `promised`, this excludes a ballot that is still being written. The result is `NO_BALLOT` if
+        there is none.
+        """
         return self._obeyed.get(service, NO_BALLOT)
 
     def raise_to(self, service: ServiceId, ballot: Ballot) -> DiskWrite | None:
-        """Make `ballot` the lowest ballot that this node accepts for the service (its floor).
+        """Make `ballot` the lowest fencing token that this node accepts from a scheduler of the service.
 
         Returns:
-            The write to persist, after which the caller must call `mark_persisted`. None if the floor is
-            already at least that high.
+            The disk write that the caller must perform, and then confirm with `mark_persisted`. None if an
+            equal or higher ballot was already accepted.
         """
         if ballot <= self.promised(service):
             return None
@@ -75,32 +83,38 @@ class BallotFloors:
         return StoreLocalEntry(self._entry_name(service), _encoder.encode(ballot))
 
     def mark_persisted(self, service: ServiceId, ballot: Ballot) -> None:
-        """Record that the write from `raise_to` is durable.
+        """Record that the fencing token `ballot`, which `raise_to` accepted, is now on disk and may be acted
+        on.
 
-        Does nothing if the service was forgotten since.
+        This does nothing if the service's stored token was dropped in the meantime.
         """
         if service in self._pledged:
             self._obeyed[service] = max(ballot, self.durable_ballot(service))
 
     def discard_from(self, service: ServiceId, beyond: Ballot) -> None:
-        """Discard the service's floor if it is at or above `beyond`.
+        """Forget the highest fencing token accepted for the service, if it is at or above `beyond`.
 
-        This is used when the signer of that activation, or the claimer of that ballot, has lost
-        authorization. The next floor overwrites the stored entry.
+        This lets the node accept lower tokens again. It is needed when the high token has become invalid,
+        because the node that used it, or the member who activated the service, has lost authorization. Only
+        memory changes; the next accepted token overwrites the one on disk.
         """
         if self.promised(service) >= beyond:
             del self._pledged[service]
             self._obeyed.pop(service, None)
 
     def forget(self, service: ServiceId) -> DiskWrite | None:
-        """Drop the stored highest ballot of a removed service, and return the write to persist, or None."""
+        """Forget the highest fencing token accepted for a service, because the service was removed.
+
+        Returns the disk write that deletes the stored token, which the caller must perform, or None if there
+        was no token.
+        """
         self._obeyed.pop(service, None)
         if self._pledged.pop(service, None) is None:
             return None
         return DropLocalEntry(self._entry_name(service))
 
     def services(self) -> list[ServiceId]:
-        """Return the sorted services for which this node remembers a highest ballot."""
+        """Return the sorted ids of the services for which this node remembers a scheduler's fencing token."""
         return sorted(self._pledged)
 
     def _entry_name(self, service: ServiceId) -> str:
@@ -108,18 +122,23 @@ class BallotFloors:
 
 
 def is_void(context: Context, service: ServiceId, ballot: Ballot) -> bool:
-    """Return whether a ballot can be discarded, because its term is implausibly high and its node is not
-    authorized to be the service's master.
+    """Return whether a scheduler's fencing token (`ballot`) should be discarded as an attack.
 
-    An ordinary ballot of an unauthorized node stays a floor, because other nodes can outbid it.
+    That is so if its term is too high for any honest node to exceed, and its node is not authorized to
+    schedule the service. An ordinary token of an unauthorized node is kept, because the next election exceeds
+    it.
     """
     return ballot.is_excessive and not context.may_master(service, ballot.node)
 
 
 def report_excessive_ballot(context: Context, service: ServiceId, ballot: Ballot) -> None:
-    """If only a new activation can outrank the ballot, notify some nodes that may reactivate the service.
+    """Ask for a service to be reactivated if `ballot`, a scheduler's fencing token, is too high to exceed.
 
-    The ballot's own node must have claimed it directly to this node.
+    Such a token blocks all elections until a reactivation starts the terms over. The report goes to this node
+    if it may reactivate the service, and otherwise to a few online nodes that may. Nothing is sent for an
+    ordinary token, an inactive service, or a token that is outdated or from an unauthorized node.
+
+    The caller must have received the token directly from the node that it names.
     """
     known = context.catalog.service(service) if ballot.is_excessive else None
     if known is None or not known.active or known.epoch != ballot.epoch or is_void(context, service, ballot):
@@ -136,10 +155,11 @@ def _may_activate(context: Context, service: Service, node: NodeId) -> bool:
 
 
 class ServiceReactivator:
-    """Automatically reactivates a service whose ballot terms a Byzantine node has exhausted.
+    """Unblocks a service's scheduler elections after a malicious node used a term too high to exceed.
 
-    It runs on every node. It accepts reports only from nodes that could have claimed such a term themselves,
-    and the resulting event names both the claimer and the reporter.
+    It does so by activating the service again, which starts the terms over. It runs on every node, and
+    accepts reports only from nodes that may schedule the service. The resulting event names both the accused
+    node and the reporter.
     """
 
     def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
@@ -150,9 +170,11 @@ class ServiceReactivator:
 
     @handles(ExcessiveBallot)
     def on_excessive_ballot(self, peer: NodeId, message: ExcessiveBallot, now: Instant) -> None:
-        """Reactivate the service if the report is credible.
+        """Reactivate a service after a report that a node has blocked its elections with a huge term.
 
-        The reporter repeats it until the epoch changes.
+        Reactivation starts the terms over, and a group event reports the outcome. The report is ignored if it
+        is outdated or not credible, if this node's member may not change the service, or if this node tried
+        within `reactivate_interval_s`. The reporter repeats it until it takes effect.
         """
         context, ballot = self._context, message.ballot
         service = self._catalog.service(message.service)

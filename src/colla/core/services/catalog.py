@@ -82,11 +82,14 @@ TRASHED_MS_MAX = 2**47
 
 
 class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
-    """The stored form of a service's current or previous specification (a `spec` or `before` record). `nonce`
-    and the creator's key hash to the service id, which proves who created it.
+    """The stored form of a service's current or previous specification (a `spec` or `before` record).
 
-    `claimed` is the stamp at which the service first claimed its name, or None for this record's own stamp.
-    The specification's `runs_on` is empty here, because `runs_on` records define it.
+    Attributes:
+        nonce: Random bytes that, with the creator's key, hash to the service id. This proves who created the
+            service.
+        claimed: When the service first took its name, or None if it did so with this record. If two services
+            have the same name, the earlier one gets it.
+        specification: The specification, without its allowed nodes, which have their own record.
     """
 
     nonce: bytes
@@ -123,7 +126,12 @@ Frontiers = tuple[
 
 
 class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `runs_on` record: the nodes that may run the service. Only the owner may write it."""
+    """The stored form of which nodes may run a service (the body of a `runs_on` record).
+
+    Only the service's owner may write it. `frontiers` holds, for each node's sequence of records, how far its
+    entries about the service's stored objects were valid at the time. This keeps those entries valid if the
+    node is no longer allowed.
+    """
 
     runs_on: AllowedNodes
     frontiers: Annotated[Frontiers, Meta(max_length=FRONTIERS_MAX)] = ()
@@ -134,7 +142,11 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TransferBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of an `adopted` record: the new owner, and the allowed nodes until that owner changes them."""
+    """The stored form of a service's transfer to another member (the body of an `adopted` record).
+
+    `owner` is the new owner. `allowed_nodes` says which nodes may run the service until that owner changes
+    it.
+    """
 
     owner: _Member
     allowed_nodes: AllowedNodesBody
@@ -147,12 +159,13 @@ class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SecretBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `secret` record.
+    """The stored form of one encrypted secret of a service (the body of a `secret` record).
 
-    `ciphertext` is the value, encrypted with its own content key, and is empty if the secret was removed.
-    `keys` holds that content key, wrapped for each reader. `revision` grows with each change, which also
-    raises the service's version. `membership_heads` are the latest membership operations that the author
-    knew.
+    Attributes:
+        revision: A number that grows with each change of the secret, which also raises the service's version.
+        keys: The key that decrypts the value, encrypted separately for each node that may read it.
+        ciphertext: The encrypted value, or nothing if the secret was removed.
+        membership_heads: The ids of the latest changes to the group's membership that the author knew.
     """
 
     revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
@@ -185,7 +198,10 @@ def service_id(owner: MemberId, nonce: bytes) -> ServiceId:
 
 
 def secret_key(service: ServiceId, name: str) -> RecordKey:
-    """Return the record key of a service's secret."""
+    """Return the key under which a service's secret is stored in the catalog.
+
+    It is not a cryptographic key.
+    """
     return RecordKey(KIND_SECRET, service + name.encode())
 
 
@@ -280,8 +296,9 @@ def check_secret(record: Record) -> None:
 
 
 def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) -> bool:
-    """Return whether `member` may change a service: as an administrator, or as one of `owners` and no
-    guest.
+    """Return whether `member` may change a service that is controlled by `owners` (its owner and delegates).
+
+    Administrators always may. Guests and unknown members never may, even if they are among `owners`.
     """
     info = membership.member(member)
     if info is None or not info.has_permission(Permission.OFFER):
@@ -314,7 +331,10 @@ RecordItems = list[tuple[RecordKey, bytes]]
 
 
 def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> None:
-    """Register the catalog topic, with its validation and quota, in the record set."""
+    """Make the replicated record store accept the records that describe services.
+
+    The store then validates each such record, and applies `quota` to limit how much authors may write.
+    """
     record_set.register(TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota)
 
 
@@ -392,8 +412,9 @@ class ServiceCatalog:
         return service in self._gone
 
     def previous_specification(self, service: ServiceId) -> SignedSpecification | None:
-        """Return the service's specification and version from before its last update, or None if there is
-        none.
+        """Return the specification that the service had before its last update, for a rollback.
+
+        The result is None if none was saved. Raises `KeyError` if the service does not exist.
         """
         existing = self._entries[service].service
         editors = (existing.specification.owner, existing.owner, *existing.delegates)
@@ -407,8 +428,10 @@ class ServiceCatalog:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[InternalEvent]:
-        """Rebuild the affected services, and emit `CatalogChanged` if any was added, changed, renamed or
-        removed.
+        """Rebuild the services whose replicated records have changed.
+
+        Returns a `CatalogChanged` event if any service was added, changed, renamed or removed, and otherwise
+        an empty list.
         """
         touched = {
             # A secret's key has the secret's name after the service id.
@@ -422,7 +445,10 @@ class ServiceCatalog:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Check the authorization of all records again, and emit `CatalogChanged` if any service changed."""
+        """Rebuild all services, because a change of members or roles affects whose records count.
+
+        Returns a `CatalogChanged` event if any service changed, and otherwise an empty list.
+        """
         return self._changed(self._all())
 
     def _changed(self, subjects: Sequence[ServiceId]) -> list[InternalEvent]:
@@ -493,12 +519,13 @@ class ServiceCatalog:
         return [*allowed_items, *remembered, (RecordKey(KIND_SPEC, service), body)]
 
     def set_allowed_nodes(self, service: ServiceId, runs_on: AllowedNodes, author: MemberId) -> RecordItems:
-        """Return the records that restrict the service to the nodes in `runs_on`.
+        """Return the records that set which nodes may run the service. Only its owner may do this.
 
-        An active service is reactivated, which invalidates all earlier mastership claims.
+        An active service is also activated again, which forces a new election of its scheduler, because the
+        current one may no longer be allowed.
 
         Raises:
-            CollaError: `not_found` or `not_owner`.
+            CollaError: `not_found`, `guest` or `not_owner`.
         """
         entry = self._require_changeable_entry(service, author)
         if author != entry.service.owner:
@@ -513,11 +540,13 @@ class ServiceCatalog:
         return items + (self.activate(service, author) if entry.service.active else [])
 
     def activate(self, service: ServiceId, author: MemberId) -> RecordItems:
-        """Return the records that activate the service in a new epoch, which also forces a new master
-        election.
+        """Return the records that the caller must write to start the service in the whole group.
+
+        They also take it out of the trash and raise its epoch, which invalidates all earlier fencing tokens.
+        Activating a running service therefore forces a new election of its scheduler.
 
         Raises:
-            CollaError: `not_found` or `not_owner`.
+            CollaError: `not_found`, `guest` or `not_owner`.
         """
         epoch = min(self._require_changeable_entry(service, author).service.epoch + 1, EPOCH_MAX)
         return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]

@@ -56,8 +56,11 @@ class LocationServer:
         self._subscribers: dict[tuple[ServiceId, NodeId], float] = {}
 
     def on_locate(self, peer: NodeId, message: LocateQuery, now: Instant) -> None:
-        """Send a user agent the service's locations, and subscribe it to changes if this node is the
-        master.
+        """Answer another node's query about where a service's replicas run.
+
+        If this node is the service's master (its elected scheduler) and has finished listing the replicas,
+        the answer is authoritative, and the peer is subscribed to changes if it asked for that. Otherwise the
+        answer names the master that this node knows, along with any locations that were copied from it.
         """
         mastership = self._masterships.get(message.service)
         if mastership is None or mastership.phase is not MastershipPhase.ACTING:
@@ -70,14 +73,21 @@ class LocationServer:
         self._context.outbox.send(peer, located, unbarriered=True)
 
     def on_location_failed(self, message: LocationFailed, now: Instant) -> None:
-        """Request a fresh report from the executor of a replica that a user agent could not reach."""
+        """Check on a replica that another node could not reach, by asking the replica's node for a report.
+
+        The complaint alone changes nothing. It is ignored unless this node schedules the service and knows
+        that replica.
+        """
         mastership = self._masterships.mine.get(message.service)
         for node, reported in mastership.replicas.items() if mastership is not None else ():
             if reported.replica.id == message.replica:
                 self._supervisor.probe(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Push the new locations to the subscribers of each service whose locations changed."""
+        """Push changed replica locations to the nodes that subscribed to them.
+
+        This covers the services that this node schedules. It does nothing if `push_changes` is turned off.
+        """
         if not self._config.access.push_changes:
             return
         for service, mastership in self._masterships.mine.items():
@@ -91,14 +101,19 @@ class LocationServer:
                     self._context.outbox.send(node, located, unbarriered=True)
 
     def expire(self, now: Instant) -> None:
-        """Drop subscriptions that have expired or whose service this node no longer masters."""
+        """Drop the subscriptions to replica locations that have expired.
+
+        Subscriptions to services that this node no longer schedules are dropped too.
+        """
         for key, until_s in list(self._subscribers.items()):
             if until_s < now.boot_s or key[0] not in self._masterships.mine:
                 del self._subscribers[key]
 
     def on_explain(self, peer: NodeId, message: ExplainQuery, now: Instant) -> None:
-        """Send a user agent the reasons for the service's placement, or name the master if it is another
-        node.
+        """Answer another node's query about why a service's replicas run where they do, for `colla why`.
+
+        If this node is not the service's master (its elected scheduler), the answer only names the master
+        that it knows, so that the peer can ask there.
         """
         mastership = self._masterships.mine.get(message.service)
         if mastership is None:
@@ -175,15 +190,20 @@ class LocationServer:
 
 
 class LocateService(CoreRequest, frozen=True):
-    """A request to look up a service's replicas. Response: `ServiceLocated`, at the latest on timeout."""
+    """An API request to find out on which nodes a service's replicas run.
+
+    The response is `ServiceLocated`. It comes when the node that schedules the service answers, or on
+    timeout.
+    """
 
     service: ServiceId
 
 
 class ServiceLocated(msgspec.Struct, frozen=True):
-    """The response to `LocateService`. Read the locations with `UserAgent.locations`.
+    """The response to `LocateService`, which says that the lookup of a service's replicas has ended.
 
-    `fresh` is true if the master responded in time.
+    It does not contain the locations; read them with `UserAgent.locations`. `fresh` is true if the node that
+    schedules the service answered in time, and false if only cached locations, if any, are available.
     """
 
     service: ServiceId
@@ -201,21 +221,37 @@ class ExplainService(CoreRequest, frozen=True):
 
 
 class RefreshDue(Timer, frozen=True):
-    """A timer for refreshing a service's locations. It is stale unless `epoch` is the latest."""
+    """A timer for asking again where a service's replicas run, to keep the local cache fresh.
+
+    `epoch` numbers the refreshes of the service. The timer is ignored if a newer refresh has happened since.
+    """
 
     service: ServiceId
     epoch: int
 
 
 class RequestDue(Timer, frozen=True):
-    """A timer for retrying or ending a lookup that dispatchers have not responded to."""
+    """A timer for repeating an unanswered query about a service's replicas, or giving up at its deadline.
+
+    `request` is the id of the waiting API request. The timer is ignored unless `attempt` is its latest
+    attempt.
+    """
 
     request: int
     attempt: int
 
 
 class CachedLocations(msgspec.Struct):
-    """The user agent's cache entry for one service's locations."""
+    """What this node has cached about where one service's replicas run. Times are boot clock seconds.
+
+    Attributes:
+        interest_until_s: When the entry is dropped unless the service is used again.
+        epoch: The number of the latest refresh, by which outdated timers are recognized.
+        master: The node believed to schedule the service, or b"".
+        locations: The last known replicas.
+        refreshed_s: When the master last answered.
+        failure_refresh_s: When an unreachable replica last caused a refresh, for rate limiting.
+    """
 
     interest_until_s: float
     epoch: int = 0
@@ -244,13 +280,14 @@ class PendingLookup(msgspec.Struct):
 
 
 class UserAgent:
-    """The user agent, which resolves services to replica locations and requests placement explanations.
+    """The client side of service discovery, which finds and caches the nodes on which a service runs.
 
-    Locations are soft state. For each service in use on this node, the user agent subscribes to the master's
-    updates. It repeats the query every `refresh_interval_s`, and also asks other dispatchers when the master
-    stops responding, so that it finds a new master. Locations on offline nodes are dropped at once. Between a
-    master's failure and its successor's first response, the last known locations stay in use, because
-    availability comes first.
+    For each service in use on this node, it subscribes to updates from the service's master (its elected
+    scheduler). It repeats the query every `refresh_interval_s`, and also asks other schedulers when the
+    master stops responding, so that it finds the new master. Locations on offline nodes are dropped at once.
+    While there is no master, the last known locations stay in use, because availability comes first.
+
+    It also fetches the master's explanation of a placement, for `colla why`.
     """
 
     def __init__(self, context: Context) -> None:
@@ -264,7 +301,11 @@ class UserAgent:
     # Queries for the API and the gateway.
 
     def locations(self, service: ServiceId) -> tuple[ReplicaLocation, ...]:
-        """Return the cached locations of the service's replicas on online nodes, which may be none."""
+        """Return the cached locations of the service's replicas on online nodes, for routing requests.
+
+        No query is sent, so the result is empty unless `watch` was called earlier. If the scheduler has
+        reported no usable replica, replicas that still run on nodes with full disks are returned instead.
+        """
         known = self._known.get(service)
         if known is None:
             return ()
@@ -279,7 +320,7 @@ class UserAgent:
         return tuple(item for item in matching if self._context.may_run(item.node, service))
 
     def master_of(self, service: ServiceId) -> NodeId:
-        """Return the service's cached master, or b"" if none is known."""
+        """Return the node that is cached as the service's scheduler (its master), or b"" if none is known."""
         known = self._known.get(service)
         return known.master if known is not None else NO_NODE
 
@@ -293,11 +334,15 @@ class UserAgent:
         return self.master_of(service)
 
     def is_watching(self, service: ServiceId) -> bool:
-        """Return whether this user agent is already keeping the service's locations fresh."""
+        """Return whether this node caches and periodically refreshes where the service's replicas run."""
         return service in self._known
 
     def watch(self, service: ServiceId, now: Instant) -> None:
-        """Keep the service's locations fresh for the next `interest_s` seconds."""
+        """Keep the cached locations of the service's replicas fresh for the next `interest_s` seconds.
+
+        The first call sends a query, and later calls only extend the period. If too many services are
+        watched, the least recently used one is dropped.
+        """
         known = self._known.get(service)
         until = now.boot_s + self._config.interest_s
         if known is not None:
@@ -310,7 +355,11 @@ class UserAgent:
         self._refresh(service, now)
 
     def report_failure(self, service: ServiceId, replica: ReplicaId, now: Instant) -> None:
-        """Report an unreachable replica to the master, and refresh the service's locations."""
+        """Tell the service's scheduler, if it is known, that a replica could not be reached.
+
+        The cached locations are also refreshed, unless that happened within the last `failed_refresh_s`
+        seconds. Nothing happens if the service is not being watched.
+        """
         known = self._known.get(service)
         if known is None:
             return
@@ -333,7 +382,10 @@ class UserAgent:
 
     @handles(RefreshDue)
     def on_refresh_due(self, timer: RefreshDue, late_s: float, now: Instant) -> None:
-        """Refresh the service's locations, or drop them if nobody has used them recently."""
+        """Ask again where the service's replicas run, or drop its cache entry if it was not used recently.
+
+        A timer that a newer refresh has superseded is ignored.
+        """
         known = self._known.get(timer.service)
         if known is not None and known.epoch == timer.epoch:
             if known.interest_until_s < now.boot_s:
@@ -364,7 +416,10 @@ class UserAgent:
 
     @handles(LocateService)
     def on_locate_request(self, request_id: int, request: LocateService, now: Instant) -> None:
-        """Start looking up the service's locations for an API request.
+        """Start finding out where a service's replicas run, and keep the result fresh afterward.
+
+        The API request is answered later with `ServiceLocated`, when the service's scheduler responds or on
+        timeout.
 
         Raises:
             CollaError: `not_a_member` or `not_found`.
@@ -377,7 +432,9 @@ class UserAgent:
 
     @handles(ExplainService)
     def on_explain_request(self, request_id: int, request: ExplainService, now: Instant) -> None:
-        """Start asking the service's master for a placement explanation for an API request.
+        """Start asking the node that schedules a service why its replicas run where they do.
+
+        The API request is answered later with `PlacementExplanation`, or refused with `no_master` on timeout.
 
         Raises:
             CollaError: `not_a_member` or `not_found`.

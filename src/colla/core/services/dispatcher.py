@@ -72,24 +72,29 @@ REVIEW_SOONEST_S = 0.01
 
 
 class ReviewDue(Timer, frozen=True):
-    """A timer for checking whether any service lacks a master. It is stale unless `epoch` is the latest."""
+    """A timer for checking whether any service lacks a master (an elected scheduler) and needs an election.
+
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    """
 
     epoch: int
 
 
 class MastershipDue(Timer, frozen=True):
-    """A timer for a master's periodic messages to the executors and secondaries of its services.
+    """A timer for the periodic messages that a service's master (its elected scheduler) sends.
 
-    It is stale unless `epoch` is the latest.
+    They go to the nodes that run the replicas, and to the standby schedulers. `epoch` grows when the
+    scheduler starts over, as after a sleep, and timers with an older value are ignored.
     """
 
     epoch: int
 
 
 class GossipDue(Timer, frozen=True):
-    """A timer for comparing known masters with a random dispatcher.
+    """A timer for comparing, with a random other scheduler, which node schedules which service.
 
-    It is stale unless `epoch` is the latest.
+    `epoch` grows when the scheduler starts over, as after a sleep, and timers with an older value are
+    ignored.
     """
 
     epoch: int
@@ -144,42 +149,60 @@ class Dispatcher:
     # Queries for the API and the simulator.
 
     def mastered_services(self) -> tuple[ServiceId, ...]:
-        """Return the services that this node masters, sorted."""
+        """Return the sorted ids of the services for which this node is the elected scheduler (the master)."""
         return tuple(sorted(self._masterships.mine))
 
     def ballot_of(self, service: ServiceId) -> Ballot | None:
-        """Return the ballot with which this node masters the service, or None if it is not the master."""
+        """Return the fencing token (ballot) with which this node was elected to schedule the service.
+
+        The result is None if this node does not schedule the service.
+        """
         mastership = self._masterships.mine.get(service)
         return mastership.ballot if mastership is not None else None
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
-        """Return the node that this dispatcher believes to be the service's master, or b"" if it
-        knows none.
+        """Return the node believed to be the service's elected scheduler (its master), or b"" if none is
+        known.
         """
         return self._masterships.master(service, now)
 
     def locations(self, service: ServiceId, now: Instant) -> tuple[ReplicaLocation, ...] | None:
-        """Return the locations of the service's replicas, or None if this node is not its master."""
+        """Return the replicas to which requests for the service should be routed.
+
+        The result is None if this node is not the service's master (its elected scheduler).
+        """
         mastership = self._masterships.mine.get(service)
         return None if mastership is None else self._supervisor.locations(mastership, now)
 
     # Changes in the node's state.
 
     def start(self, now: Instant) -> None:
-        """Start the dispatcher if this node contributes one."""
+        """Start taking part in the scheduling of services, if the node's owner has enabled that function.
+
+        The node first listens for `start_wait_s` seconds, to learn about existing schedulers, before it runs
+        for election.
+        """
         self._enabled = self._context.own.announced.has_agent(AgentKind.DISPATCHER)
         if self._enabled:
             self._begin(now)
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
-        """Give up all masterships, because other nodes may have taken over while this node slept."""
+        """Stop scheduling all services after this node has slept for `gap_s` seconds.
+
+        Other nodes may have taken over in the meantime, so this node also forgets who schedules what, and
+        listens for a while before it runs for election again. Replicas keep running.
+        """
         if self._enabled:
             self._forget_all("this node was suspended", now)
 
     @handles(ContributionChanged)
     def on_contribution_changed(self, now: Instant) -> None:
-        """Start or stop the dispatcher when it is added to or removed from the node's contribution."""
+        """Start or stop scheduling services when the node's owner turns that function on or off.
+
+        Before it stops, it asks standby schedulers to take over its services. Other changes to what the owner
+        contributes are ignored.
+        """
         should_run = self._context.own.announced.has_agent(AgentKind.DISPATCHER)
         if should_run == self._enabled:
             return
@@ -196,7 +219,12 @@ class Dispatcher:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """React to nodes that came online, went offline or changed their announcements."""
+        """Update elections and replica placement after nodes came online, went offline or changed their
+        settings.
+
+        Replicas on lost nodes are replaced, and services that lost their scheduler get an election. If
+        `ElectionConfig.on_events` is false, this work waits for the next periodic interval.
+        """
         if not self._enabled:
             return
         is_eligible = self._context.may_run
@@ -221,14 +249,22 @@ class Dispatcher:
 
     @handles(RecordsMerged)
     def on_records_merged(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Remember the services that anti-entropy delivered. They may be old and already have masters."""
+        """Note which services this node has just learned about by catching up with a peer's records.
+
+        Such services may have been active for a long time. When they are tracked, this node therefore checks
+        for an existing scheduler first, instead of treating them as newly started.
+        """
         for change in changes if self._enabled else ():
             if change.topic == TOPIC_CATALOG:
                 self._synced_services[ServiceId(change.key.subject)] = None
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
-        """Start or stop tracking the changed services, then reconcile replicas and review elections."""
+        """Update scheduling after `services` were created, changed, activated, deactivated or removed.
+
+        This node tracks those that are active and that it may schedule. It then starts or stops replicas of
+        the services that it schedules, and checks whether any other service needs an election.
+        """
         if not self._enabled:
             return
         for service in services:
@@ -252,28 +288,41 @@ class Dispatcher:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
-        """Check again which restricted services this node may master, because its owner may have changed."""
+        """Check again whether this node may schedule the services that are restricted to certain nodes.
+
+        A restriction can name members, so the answer can change with the group's membership.
+        """
         for service in self._context.catalog.services() if self._enabled else ():
             if not service.specification.runs_on.allows_any:
                 self._track_service(service.id, now)
 
     @handles(VolumeStatusReceived)
     def on_volume_status(self, now: Instant) -> None:
-        """Reconcile replicas, now that the best node for a service with a volume is known."""
+        """Reconcile the services that this node schedules, after nodes have reported the status of a volume.
+
+        The placement of a service with a volume waits for these reports, which show where its newest data
+        are.
+        """
         if self._enabled:
             self._supervisor.evaluate_all(now)
             self._flush(now)
 
     @handles(StopRequested)
     def on_stop_requested(self, now: Instant) -> None:
-        """Hand over all mastered services before the node stops."""
+        """Ask standby schedulers to take over the services that this node schedules, because it is shutting
+        down.
+        """
         self._protocol.resign(now)
 
     # Messages.
 
     @handles(*get_args(UserAgentQuery))
     def on_query(self, peer: NodeId, message: UserAgentQuery, now: Instant) -> None:
-        """Handle a location or explanation query from a user agent, or a key request from an executor."""
+        """Route a peer's query to the part of the scheduler that handles it.
+
+        The peer asks where a service's replicas run or why, reports an unreachable replica, or needs the keys
+        of a service's secrets. The query is ignored if this node runs no scheduler.
+        """
         if not self._enabled:
             return
         match message:
@@ -291,7 +340,12 @@ class Dispatcher:
 
     @handles(*get_args(FromExecutor))
     def on_executor_message(self, peer: NodeId, message: FromExecutor, now: Instant) -> None:
-        """Handle an executor's response or replica report."""
+        """Handle a node's report about the replicas that it runs, or its answer to a start or stop request.
+
+        This updates the known replicas and starts or stops others as needed. If the message shows that the
+        node obeys a more recently elected scheduler, this node may step down. The message is ignored if this
+        node runs no scheduler.
+        """
         if not self._enabled:
             return
         match message:
@@ -332,7 +386,12 @@ class Dispatcher:
 
     @handles(*get_args(FromDispatcher))
     def on_dispatcher_message(self, peer: NodeId, message: FromDispatcher, now: Instant) -> None:
-        """Handle a mastership message or query from another dispatcher."""
+        """Handle another scheduler's message about which node is, or should become, a service's master.
+
+        The master is the one scheduler that is elected to place a service's replicas. The elections of the
+        affected services are checked afterward. The message is ignored if this node runs no scheduler, or if
+        the sender may not schedule the service.
+        """
         if not self._enabled or not self._is_eligible(peer, message):
             return
         for service in self._route_dispatcher_message(peer, message, now):
@@ -445,7 +504,11 @@ class Dispatcher:
     def on_timer(
         self, timer: ReviewDue | MastershipDue | GossipDue | ReconcileDue, late_s: float, now: Instant
     ) -> None:
-        """Handle a dispatcher timer that fired `late_s` seconds late. A long stall ends all masterships."""
+        """Run the scheduler's timed work: election checks, reconciliation, periodic messages or gossip.
+
+        If the timer fired at least `master_timeout_s` seconds late (`late_s`), this node first stops
+        scheduling all services, because other nodes may have replaced it during the stall.
+        """
         if not self._enabled:
             return
         if late_s >= self._config.master_timeout_s:

@@ -59,31 +59,43 @@ MARGIN_S = 0.02
 
 
 class ElectionRule(Protocol):
-    """A policy that decides which dispatcher tries to become master, and when."""
+    """A policy that decides which node tries to become a service's master (its scheduler), and when.
+
+    It only reduces collisions between candidates. Safety comes from fencing tokens.
+    """
 
     def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
-        """Return the boot clock time, in seconds, at which this dispatcher should try to become master."""
+        """Return the boot clock time, in seconds, at which this node should try to become the service's
+        scheduler.
+
+        `vacancy` says why and since when the service has had none. Preferred candidates get earlier times.
+        """
 
     def wait_s(self) -> float | None:
-        """Return the random seconds that a candidate waits before it claims a service, or None if it does
-        not.
+        """Draw the random delay, in seconds, with which a candidate competes to become a service's scheduler.
+
+        The candidate with the shortest delay wins. The result is None if this rule does not use random
+        delays.
         """
 
     def secondaries(
         self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
     ) -> tuple[NodeId, ...]:
-        """Return the dispatchers that should mirror this master's state and succeed it, given the `current`
-        ones.
+        """Choose the standby schedulers for a service that this node schedules, given the `current` ones.
+
+        They receive copies of this node's state and are first in line to succeed it.
         """
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
-        """Return the dispatcher to which this master should hand the service over, or None to keep it."""
+        """Return the node to which this node should hand over the scheduling of the service, or None to keep
+        it.
+        """
 
 
 def select_election_rule(context: Context) -> Callable[[], ElectionRule]:
-    """Return a function that returns the group's election rule.
+    """Return a function that gives the group's policy for electing schedulers: hashing or random contention.
 
-    The rule is looked up on each call, because a node that has not joined yet does not know it.
+    The policy is looked up on each call, because a node that has not joined a group yet does not know it.
     """
     rules: dict[ElectionKind, ElectionRule] = {
         ElectionKind.HASHING: HashingElection(context),
@@ -208,7 +220,11 @@ class ContentionElection:
         self._config = context.config.election
 
     def initial_master(self, service: ServiceId) -> NodeId:
-        """Return the online dispatcher that the hash of the service's activation record selects."""
+        """Return the node that should be the first scheduler of a service that was just activated.
+
+        It is picked among the online schedulers by hashing the record that activated the service, so all
+        nodes agree without exchanging messages. If none is online, the result is this node.
+        """
         record = self._context.records.winner(TOPIC_CATALOG, RecordKey(KIND_WANTED, service))
         draw = service + (record.digest if record is not None else b"")
         dispatchers = self._context.dispatchers_for(service)
@@ -249,7 +265,11 @@ class ContentionElection:
 
 
 class MasterCandidacies:
-    """Runs this dispatcher's attempts to become master, at most one per service."""
+    """Runs this node's attempts to be elected as the master (the scheduler) of services that have none.
+
+    An attempt first asks other nodes whether the old master is still alive, and then writes a new, higher
+    fencing token to disk. There is at most one attempt per service.
+    """
 
     def __init__(
         self,
@@ -274,10 +294,12 @@ class MasterCandidacies:
         """
 
     def review(self, mastership: Mastership, now: Instant) -> float:
-        """Advance the election for a service that this node does not master.
+        """Check whether a service lacks a scheduler, and start, continue or abandon this node's candidacy.
+
+        It is called only for services that this node does not schedule.
 
         Returns:
-            The boot clock time, in seconds, of the next review, or infinity if none is needed.
+            The boot clock time, in seconds, at which to call this again, or infinity if no timer is needed.
         """
         if mastership.phase is MastershipPhase.CLAIMING:
             return inf
@@ -335,8 +357,10 @@ class MasterCandidacies:
         return inf
 
     def take_over(self, mastership: Mastership, now: Instant) -> None:
-        """Start claiming a service that its master is handing over, skipping the check that the master is
-        dead.
+        """Start becoming the scheduler of a service whose current scheduler has asked this node to take over.
+
+        The usual check that the old scheduler is dead is skipped. Nothing happens if this node is already a
+        candidate.
         """
         if mastership.phase is MastershipPhase.FOLLOWING:
             self._start_survey(
@@ -351,11 +375,14 @@ class MasterCandidacies:
             mastership.become_observer()
 
     def claim_above(self, mastership: Mastership, above: Ballot) -> bool:
-        """Persist a ballot higher than `above` and all earlier ones, to claim the service once it is durable.
+        """Write a new fencing token to disk, higher than `above` and all known ones, to schedule the service.
+
+        Once the token is durable, this node announces itself as the scheduler, unless it has seen a higher
+        token by then.
 
         Returns:
-            False only if a Byzantine node has exhausted the terms. The service then has no master until it is
-            reactivated.
+            False if a malicious node has used a term too high to exceed. No election can then succeed until
+            the service is reactivated.
         """
         service, me = mastership.service, self._context.me
         self._floors.discard_from(service, mastership.next_epoch_ballot)
@@ -381,7 +408,9 @@ class MasterCandidacies:
             mastership.become_observer()
 
     def forget(self, service: ServiceId) -> None:
-        """Delete the ballot floor of a removed service, whose id is never reused."""
+        """Delete the stored fencing token that this node last used to schedule a service that is now
+        removed.
+        """
         forgotten = self._floors.forget(service)
         if forgotten is not None:
             self._context.outbox.persist(forgotten)
@@ -389,7 +418,12 @@ class MasterCandidacies:
     # Witnesses.
 
     def on_inventory_response(self, peer: NodeId, answer: ReplicaInventory) -> list[Mastership]:
-        """Record an executor's report of its replicas and their master, and return the affected elections."""
+        """Record a node's answer to the pre-election poll about which replicas it runs and who schedules
+        them.
+
+        Returns the state of each service whose poll had asked that node. An answer from a node that is still
+        starting up is ignored.
+        """
         touched = []
         for entry in answer.entries:
             mastership = self._masterships.get(entry.service)
@@ -400,9 +434,10 @@ class MasterCandidacies:
         return touched
 
     def on_witness_response(self, peer: NodeId, answer: MasterResponse) -> bool:
-        """Record when another dispatcher last had contact with a service's master.
+        """Record another scheduler's answer about when it last heard from a service's elected master.
 
-        Returns whether an election in progress had asked that dispatcher.
+        A recent contact will stop this node's candidacy. Returns False, and records nothing, unless an
+        election in progress had asked that peer.
         """
         mastership = self._masterships.get(answer.service)
         survey = mastership.survey if mastership is not None else None
@@ -412,7 +447,9 @@ class MasterCandidacies:
         return True
 
     def on_nodes_offline(self, nodes: Sequence[NodeId]) -> None:
-        """Stop waiting for survey responses from nodes that went offline."""
+        """Stop waiting for `nodes`, which went offline, to answer the polls that this node sent as a
+        candidate.
+        """
         for mastership in self._masterships.all() if nodes else ():
             if mastership.survey is not None:
                 mastership.survey.given_up.update(dict.fromkeys(nodes))
@@ -495,7 +532,11 @@ class MasterCandidacies:
                 self._send_delay(mastership.service, wait_s, node, now)
 
     def on_contention(self, peer: NodeId, message: ContentionBid, now: Instant) -> None:
-        """Handle another candidate's contention delay, and withdraw if that candidate has priority."""
+        """Handle the random delay that a rival drew in the election of a service's scheduler.
+
+        This node withdraws for a while if the rival's delay is shorter, or if it has not drawn one itself. If
+        its own is shorter, it tells the rival. The message is ignored if this node has already won.
+        """
         mastership = self._masterships.get(message.service)
         if (
             mastership is not None

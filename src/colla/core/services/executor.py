@@ -91,25 +91,29 @@ Order = StopOrder | SupervisionRequest
 
 
 class HeldOfferDue(Timer, frozen=True):
-    """A timer that fires when an offer has waited too long for the local catalog to learn its version."""
+    """A timer for refusing a scheduler's request to run a version of a service that is still unknown here.
+
+    Such a request is held briefly, because the catalog update may arrive just after it. `offer` is the id of
+    the request.
+    """
 
     service: ServiceId
     offer: int
 
 
 class OrphansDue(Timer, frozen=True):
-    """A timer for finding local replicas that no master supervises.
+    """A timer for reporting the local replicas that no scheduler has asked about for a long time.
 
-    It is stale unless `epoch` is the latest.
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
     """
 
     epoch: int
 
 
 class KeysDue(Timer, frozen=True):
-    """A timer to repeat or give up a replica's key request.
+    """A timer for repeating, or giving up, the request for the keys that decrypt a replica's secrets.
 
-    It is stale unless `attempt` is the current one.
+    It is ignored unless `attempt` is the number of the latest request.
     """
 
     replica: ReplicaId
@@ -117,14 +121,22 @@ class KeysDue(Timer, frozen=True):
 
 
 class SupervisionList(msgspec.Struct):
-    """The latest list of supervised services received from one master, with its digest."""
+    """The services that one scheduler last said it manages on this node, and a hash of that list.
+
+    The list is cached because the scheduler sends only the hash (`digest`) while nothing changes.
+    """
 
     digest: bytes
     entries: tuple[SupervisionEntry, ...]
 
 
 class LastMasterClaim(msgspec.Struct, frozen=True):
-    """The ballot and boot clock time of a master's last valid order, and its node's start number then."""
+    """A record of the last valid instruction that this node received from a service's scheduler.
+
+    It is used to judge whether that scheduler is still alive. `ballot` is its fencing token, `at_s` is the
+    boot clock time of the instruction, and `start` is its node's start count then, which reveals a later
+    restart.
+    """
 
     ballot: Ballot
     at_s: float
@@ -162,14 +174,19 @@ class OrderHandler:
     # Queries.
 
     def on_inventory_query(self, peer: NodeId, query: InventoryQuery, now: Instant) -> None:
-        """Send a dispatcher the local replicas and ballots of the services that it asked about."""
+        """Answer a scheduler's query about which replicas of certain services this node runs.
+
+        The answer also gives the node's capacity and, for each service, which scheduler it obeys. Services
+        that the peer may not schedule are left out.
+        """
         self._send_inventory(peer, query.services, now)
 
     def report_orphans(self, now: Instant) -> None:
-        """Report to all dispatchers the local replicas that no master has claimed for `orphan_after_s`.
+        """Tell all schedulers about the local replicas that none has asked about for `orphan_after_s`
+        seconds.
 
-        The current or next master might otherwise never learn of them, for example if the offering master
-        lost an election or this node restarted.
+        A service's scheduler might otherwise never learn of such a replica, for example if the node that
+        started it lost an election, or if this node restarted.
         """
         stale_s = self._config.supervision.orphan_after_s
         orphans = tuple(
@@ -181,10 +198,12 @@ class OrderHandler:
             self._send_inventory(node, orphans, now)
 
     def check_excessive_floors(self) -> None:
-        """Recover from stored master ballots whose term is so high that no honest node can outbid it.
+        """Recover from stored fencing tokens of schedulers whose term is too high for an honest node to
+        exceed.
 
-        Each is reported to nodes that can reactivate the service, or discarded if its node is not
-        authorized.
+        Such a token would make this node reject every other scheduler of the service. It is discarded if its
+        node is not authorized. Otherwise it is reported to nodes that can reactivate the service, which
+        starts the terms over.
         """
         for service in self.floors.services():
             ballot = self.floors.promised(service)
@@ -193,10 +212,11 @@ class OrderHandler:
                 self.floors.discard_from(service, ballot)
 
     def master_silence_s(self, service: ServiceId, asker: NodeId, now: Instant) -> float:
-        """Return the seconds since the last contact with the service's master.
+        """Return the seconds since this node last heard from the service's master (its elected scheduler).
 
-        The result is negative if there was no contact, the master is `asker` itself, or the master has
-        restarted since.
+        This answers the node `asker`, which may be about to run for election. The result is negative if there
+        was no contact, or if the master is `asker` itself, has restarted since, or has never shown that it
+        receives this node's messages.
         """
         claimed = self._claimed.get(service)
         if claimed is None or claimed.ballot.node == asker:
@@ -215,7 +235,12 @@ class OrderHandler:
     # Orders.
 
     def offer(self, peer: NodeId, offer: Offer, now: Instant) -> None:
-        """Handle a master's offer: reserve a replica and accept, or refuse with a reason."""
+        """Handle a scheduler's request that this node run a replica of a service.
+
+        The request is refused if the scheduler's fencing token is invalid, or if the node cannot or may not
+        run the service. It is held briefly if the local catalog lacks that version. Otherwise a replica is
+        queued to start, unless it already exists, and the acceptance is sent once it is on disk.
+        """
         code = self._order_refusal_code(peer, offer.service, offer.ballot, now)
         if code == EARLY:
             self._hold_offer(peer, offer, now)
@@ -263,7 +288,11 @@ class OrderHandler:
             self._send_offer_response(peer, offer, local.id, AdmissionRefusal("", ""), now)
 
     def order(self, peer: NodeId, order: Order, now: Instant) -> None:
-        """Handle a stop order or a supervision message, once its ballots are durable."""
+        """Handle a scheduler's instruction to stop a replica, or its periodic request for a status report.
+
+        An instruction with an invalid or outdated fencing token is refused. One with a new token is carried
+        out only after that token has been written to disk.
+        """
         match order:
             case StopOrder():
                 self._on_stop_order(peer, order, now)
@@ -273,14 +302,20 @@ class OrderHandler:
                 assert_never(order)
 
     def on_held_offer_due(self, timer: HeldOfferDue, now: Instant) -> None:
-        """Refuse a held offer, because the local catalog did not learn its version in time."""
+        """Refuse a request to run a replica, because the requested version did not reach the catalog in time.
+
+        Nothing happens if the request has been handled or replaced in the meantime.
+        """
         if timer.service in self._held_offers and self._held_offers[timer.service][1].offer == timer.offer:
             peer, offer = self._held_offers.pop(timer.service)
             text = "this node has not received that version of the service yet"
             self._refuse(peer, offer, AdmissionRefusal("unknown_service", text, SHORT_RETRY_S), now)
 
     def on_catalog_changed(self, services: list[ServiceId], now: Instant) -> None:
-        """Retry the held offers for these services, and drop the state of those that were removed."""
+        """Retry the requests to run a replica that were waiting for a catalog update about these services.
+
+        For services that were removed, this also deletes the stored fencing token and the restart backoff.
+        """
         for service in services:
             if service in self._held_offers:
                 self.offer(*self._held_offers.pop(service), now)
@@ -294,7 +329,10 @@ class OrderHandler:
     # Reports.
 
     def report(self, changes: ReplicaChanges, now: Instant) -> None:
-        """Send each affected online master a report of its changed and failed replicas."""
+        """Tell the schedulers of the services in `changes` that local replicas have changed or failed.
+
+        Each scheduler gets the state of all its replicas on this node. Offline schedulers are skipped.
+        """
         failed: dict[NodeId, list[ReportEntry]] = {}
         for replica in changes.failed:
             ballot = self.floors.durable_ballot(replica.service)
@@ -306,16 +344,24 @@ class OrderHandler:
                 self._send_report(master, entries, (), now, unchanged=False, unknown=False)
 
     def partners(self) -> list[NodeId]:
-        """Return the other nodes that master the local replicas."""
+        """Return the other nodes that schedule this node's replicas, with which it must exchange
+        heartbeats.
+        """
         masters = [self.floors.durable_ballot(local.service).node for local in self._lifecycle.table.all()]
         return [node for node in dict.fromkeys(masters) if node not in (NO_BALLOT.node, self._context.me)]
 
     def forget_node(self, node: NodeId) -> None:
-        """Drop the supervision list of a node that went offline."""
+        """Drop the cached list of the services that a scheduler manages here, because its node went
+        offline.
+        """
         self._supervised.pop(node, None)
 
     def clear(self) -> None:
-        """Drop the soft state received from masters, as after a sleep. The durable ballots remain."""
+        """Forget what schedulers have recently sent, because it may be outdated after this node has slept.
+
+        This drops their lists of services, the times of last contact, and held requests to run a replica. The
+        fencing tokens on disk remain, and replicas keep running.
+        """
         self._supervised.clear()
         self._claimed.clear()
         self._held_offers.clear()
@@ -595,7 +641,12 @@ class SecretKeyFetcher:
         self._durable_ballot = durable_ballot
 
     def request_missing_keys(self, now: Instant) -> None:
-        """Request keys for the local replicas that lack them, and let those that have all keys proceed."""
+        """Ask the schedulers for the keys of any secrets that local replicas need and this node cannot
+        decrypt.
+
+        Requests that are already in progress are not repeated. Replicas that were waiting and now have all
+        their keys are queued to start.
+        """
         for local in self._lifecycle.table.all():
             if local.is_stopping or local.stage is ReplicaStage.RESERVING:
                 continue
@@ -608,7 +659,11 @@ class SecretKeyFetcher:
                 self._send_query(local, missing, now)
 
     def on_keys_response(self, peer: NodeId, answer: KeysResponse, now: Instant) -> None:
-        """Store the keys that a holder sent, or give up if the master reports that no holder is online."""
+        """Store the decryption keys of a service's secrets that another node has sent.
+
+        An empty response from the service's scheduler means that no node with the keys is online. A replica
+        that is waiting to start then fails, provided that it has asked at least twice.
+        """
         if answer.sealed:
             self._secrets.accept_keys(answer.service, answer.sealed)
             return
@@ -623,15 +678,20 @@ class SecretKeyFetcher:
             self._fail_waiting_replica(local, now)
 
     def on_key_holders_online(self, nodes: Sequence[NodeId]) -> None:
-        """Clear the backoff of services whose secrets these nodes can read, so that they can be retried at
-        once.
+        """Clear the restart backoff of each service whose secrets one of `nodes` can decrypt.
+
+        These nodes have just come online, so a replica that failed for lack of keys can be retried at once.
         """
         for service in self._context.catalog.services():
             if any(key.node in nodes for secret in service.secrets for key in secret.keys):
                 self._lifecycle.backoff.forget(service.id)
 
     def on_timer(self, timer: KeysDue, now: Instant) -> None:
-        """Repeat a replica's key request, or fail the replica if it has waited too long."""
+        """Repeat the request for the keys of a replica's secrets if some are still missing.
+
+        A replica that has waited `wait_s` seconds to start fails instead. The timer is ignored if it is
+        outdated or the replica is stopping.
+        """
         local = self._lifecycle.table.by_id(timer.replica)
         if (
             local is None
@@ -687,9 +747,10 @@ PARTNERS_PURPOSE = "running"
 
 
 class Executor:
-    """The executor agent, which runs replicas on this node as masters order and as the node's owner allows.
+    """The part of a node that runs replicas, as the services' schedulers request and the node's owner allows.
 
-    `secrets` gives access to the service secrets that this node can decrypt.
+    `holdings` tells which service files are on disk, `secrets` decrypts service secrets, and `volumes`
+    returns the subsystem that replicates volumes.
     """
 
     def __init__(
@@ -745,8 +806,10 @@ class Executor:
         ]
 
     def capacity_for_update(self, service: ServiceId) -> ExecutorCapacity:
-        """Return the capacity available to a new version of the service, ignoring its own and stopping
-        replicas.
+        """Return this node's resources and reservations as they would be for a new version of the service.
+
+        The service's current replica, which the new one would replace, and all stopping replicas are not
+        counted as reserving anything.
         """
         return self._lifecycle.capacity(lambda local: not local.is_stopping and local.service != service)
 
@@ -758,7 +821,13 @@ class Executor:
     # The interface for volumes (`colla.core.volumes.controller.LocalPrograms`).
 
     def program_phase(self, service: ServiceId) -> ProgramPhase:
-        """Return the phase of the local replica of a service with a volume."""
+        """Return whether the local replica of a service with a volume is preparing, waiting, running or
+        stopping.
+
+        The volume subsystem uses this to decide whether this node should become or remain the volume's
+        primary. The result is `NONE` if there is no such replica, and `UNKNOWN` if one may have survived a
+        restart of the node.
+        """
         return self._lifecycle.program_phase(service)
 
     def lacks_keys(self, service: ServiceId) -> bool:
@@ -766,21 +835,31 @@ class Executor:
         return bool(self._secrets.missing_secrets(service))
 
     def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None:
-        """Fetch the service's files from the primary in advance, because a standby may have to run it at any
-        time.
+        """Download the service's program files in advance, so that a failover to this node is fast.
+
+        This is called while this node is a standby for the service's volume. `primary` is the first node to
+        ask. Nothing happens if the files are already here, or if this node would not accept a replica.
         """
         self._lifecycle.prefetch(PrefetchHint(service.id, service.specification.version, (primary,)), now)
 
     def stop_program(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Stop the service's local replica without draining, if the service has a volume."""
+        """Stop the local replica of a service with a volume at once, for example when the primary lease is
+        lost.
+
+        `why` is the reason for users. Nothing happens if there is no replica, it has no volume, or it is
+        already stopping.
+        """
         local = self._lifecycle.table.get(service)
         if local is not None and local.specification.volume is not None and not local.is_stopping:
             self._lifecycle.stop(local, 0.0, why, now)
             self._flush(now)
 
     def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Set the reason why the local replica still waits for the primary lease, or launch it if `why` is
-        empty.
+        """Launch a replica that waits for this node to become its volume's primary, or say why it still
+        waits.
+
+        An empty `why` launches it, unless the node's owner no longer allows it. Any other text is reported as
+        the replica's status. Nothing happens if no replica is waiting.
         """
         local = self._lifecycle.table.get(service)
         if (
@@ -799,13 +878,20 @@ class Executor:
     # Event handlers.
 
     def start(self, now: Instant) -> None:
-        """List the replicas that survived the last run, and start the periodic check for orphans."""
+        """Begin to find out which replicas are still running from before this node's daemon started.
+
+        This also starts the periodic check for replicas that no scheduler manages.
+        """
         self._lifecycle.survey()
         self._schedule_orphan_check(self._context.config.supervision.orphans_interval_s, now)
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
-        """Drop stale master state after a sleep, and check which replicas still run."""
+        """Recover after this node has slept for `gap_s` seconds.
+
+        It forgets what schedulers had recently sent, which may be outdated, and checks which replicas still
+        run.
+        """
         self._orders.clear()
         self._lifecycle.survey()
         self._flush(now)
@@ -814,7 +900,10 @@ class Executor:
     def on_dispatcher_message(
         self, peer: NodeId, message: InventoryQuery | Offer | StopOrder | SupervisionRequest, now: Instant
     ) -> None:
-        """Handle a master's order or a dispatcher's query. A node with a full disk ignores both."""
+        """Handle a scheduler's request to start a replica, to stop one, or to report which replicas run here.
+
+        A node with a full disk ignores all of these and does not respond.
+        """
         if self._context.own.disk_full:
             return
         match message:
@@ -830,27 +919,43 @@ class Executor:
 
     @handles(StrandedQuery)
     def on_stranded_query(self, peer: NodeId, query: StrandedQuery, now: Instant) -> None:
-        """Tell a user agent whether a ready replica still runs here without a master."""
+        """Tell a peer the id of this node's ready replica of a service, or that there is none.
+
+        Peers ask this of nodes with full disks, whose replicas may still serve although schedulers ignore
+        them.
+        """
         local = self._lifecycle.table.get(query.service)
         replica = local.id if local is not None and local.stage is ReplicaStage.READY else None
         self._context.outbox.send(peer, StrandedResponse(query.service, replica), unbarriered=True)
 
     @handles(PrefetchHint)
     def on_prefetch(self, peer: NodeId, message: PrefetchHint, now: Instant) -> None:
-        """Fetch the files of a service that its master may soon place on this node."""
+        """Download the files of a service in advance, because its scheduler may soon place a replica here.
+
+        The advice is ignored if the peer may not schedule the service, the files are already here, or this
+        node would not accept the replica.
+        """
         if self._context.may_master(message.service, peer):
             self._lifecycle.prefetch(message, now)
         self._flush(now)
 
     @handles(KeysResponse)
     def on_keys_response(self, peer: NodeId, message: KeysResponse, now: Instant) -> None:
-        """Handle keys from a key holder, or the master's report that no holder is online."""
+        """Store received decryption keys of a service's secrets, and start a replica that waited for them.
+
+        An empty response from the service's scheduler means that no node with the keys is online, which can
+        make the waiting replica fail.
+        """
         self._key_fetcher.on_keys_response(peer, message, now)
         self._flush(now)
 
     @handles(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> None:
-        """Pass an executor timer to the component that set it."""
+        """Route a fired timer to the code that starts, stops or checks on local replicas, then report
+        changes.
+
+        Raises `TypeError` for a timer that belongs to another subsystem.
+        """
         match timer:
             case HeldOfferDue():
                 self._orders.on_held_offer_due(timer, now)
@@ -875,13 +980,19 @@ class Executor:
 
     @handles(ReplicaReady)
     def on_replica_ready(self, replica: ReplicaId, now: Instant) -> None:
-        """Mark the replica as ready, and report that to its master."""
+        """Mark a local replica as ready for requests, and tell the service's scheduler.
+
+        The event is ignored if the replica is unknown, stopping or already ready.
+        """
         self._lifecycle.on_ready(replica, now)
         self._flush(now)
 
     @handles(ReplicaUnhealthy)
     def on_replica_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        """Mark the replica as unhealthy, and report that to its master."""
+        """Mark a local replica as unhealthy for the reason `why`, and tell the service's scheduler.
+
+        The replica keeps running. The event is ignored if the replica is unknown or stopping.
+        """
         self._lifecycle.on_unhealthy(replica, why, now)
         self._flush(now)
 
@@ -900,7 +1011,11 @@ class Executor:
 
     @handles(ReplicaExited)
     def on_replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        """Record that the replica exited on its own, and report that to its master."""
+        """Remove a local replica whose program has exited, and tell the service's scheduler.
+
+        Unless the replica was being stopped anyway, this counts as a failure with the reason `why`, and
+        delays the next start of that version on this node.
+        """
         self._lifecycle.on_exited(replica, why, now)
         self._flush(now)
 

@@ -45,7 +45,12 @@ CONFLICT_CLAIM_INTERVAL_S = 1.0
 
 
 class MasterProtocol:
-    """Exchanges claims, secondary state, handovers and gossip with other dispatchers."""
+    """The protocol by which schedulers agree on which of them is the master of each service.
+
+    The master is the one scheduler that places a service's replicas. This class announces election wins,
+    resolves conflicts between two masters, copies a master's state to its standbys, hands services over, and
+    repairs lost announcements through gossip.
+    """
 
     def __init__(
         self,
@@ -65,15 +70,21 @@ class MasterProtocol:
     # Services that this node masters.
 
     def announce_claim(self, mastership: Mastership, now: Instant) -> None:
-        """Choose secondaries, and announce this node's new ballot to all dispatchers allowed for the
-        service.
+        """Tell all online schedulers of a service that this node is now its master (the elected scheduler).
+
+        This is called once the node's new fencing token is on disk. It also chooses the standbys that will
+        receive copies of this node's state.
         """
         self._choose_secondaries(mastership, now)
         for node in self._context.dispatchers_for(mastership.service):
             self._send_claim(node, mastership, now)
 
     def on_presence_changed(self, appeared: Sequence[NodeId], now: Instant) -> None:
-        """Choose secondaries again, and send this node's masterships to dispatchers that just came online."""
+        """Choose the standby schedulers for this node's services again, after nodes came online or went
+        offline.
+
+        Schedulers in `appeared`, which just came online, are also told which services this node schedules.
+        """
         for mastership in self._masterships.mine.values():
             self._choose_secondaries(mastership, now)
         dispatchers = self._context.dispatchers()
@@ -82,7 +93,9 @@ class MasterProtocol:
                 self._send_own_masterships(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Send the master's state to the secondaries of each service whose state has changed."""
+        """Send the changed state of each service that this node schedules to that service's standby
+        schedulers.
+        """
         for mastership in self._masterships.mine.values():
             replicas = tuple(mastership.replicas[node].replica for node in sorted(mastership.replicas))
             if mastership.published_replicas != replicas:
@@ -94,8 +107,10 @@ class MasterProtocol:
                     self._send_state(node, mastership, now)
 
     def on_interval(self, now: Instant) -> None:
-        """Send each secondary the services that this node still masters, and start any handovers that are
-        due.
+        """Send each standby scheduler the periodic list of the services for which it is this node's standby.
+
+        If the election rule prefers another node for one of this node's services, that node is also asked to
+        take over, at most once per `handover_interval_s`.
         """
         shared: dict[NodeId, list[MastershipEntry]] = {node: [] for node in self._sent_digests}
         for mastership in self._masterships.mine.values():
@@ -111,27 +126,44 @@ class MasterProtocol:
                 self._hand_over(successor, mastership, self._context.catalog.fingerprint(), now)
 
     def resign(self, now: Instant) -> None:
-        """Hand each mastered service over to its first secondary, so that no failure detection is needed."""
+        """Ask the first standby of each service that this node schedules to take over, before this node
+        stops.
+
+        The standby then need not wait for a timeout. Services without a standby are skipped. This node
+        remains the scheduler until the standby announces itself.
+        """
         for mastership in self._masterships.mine.values():
             if mastership.secondaries:
                 self._hand_over(mastership.secondaries[0], mastership, b"", now)
 
     def gossip(self, now: Instant) -> None:
-        """Send a digest of the known masters to a random dispatcher for comparison."""
+        """Send a random other scheduler a hash of this node's view of which node schedules which service.
+
+        If the views differ, the two exchange their entries, which repairs lost announcements.
+        """
         others = [node for node in self._context.dispatchers() if node != self._context.me]
         if others:
             peer = self._context.rng.choice(others)
             self._send(peer, MasterSummary(digest_of(self._entries(peer))))
 
     def clear(self) -> None:
-        """Forget which mastership lists were sent to and received from peers."""
+        """Forget the lists of services that were last exchanged between this node and other schedulers.
+
+        This is done after a sleep or a stall. The next exchange then carries full lists instead of only
+        hashes.
+        """
         self._sent_digests.clear()
         self._received_lists.clear()
 
     # Conflicts between two masters.
 
     def on_claim(self, peer: NodeId, message: MasterClaim, now: Instant) -> None:
-        """Handle another dispatcher's claim to master a service."""
+        """Handle another node's announcement that it is a service's master (its elected scheduler).
+
+        If this node is master too, the conflict is resolved: the one with more ready replicas normally stays.
+        Otherwise the peer is recorded as master, unless its announcement is outdated, unauthorized or not
+        provably fresh. The response carries the highest fencing token that this node knows.
+        """
         is_valid = self._context.has_liveness_proof(peer, now) and message.ballot.node == peer
         mine = self._masterships.mine.get(message.service)
         authorized = self._context.may_master(message.service, peer)
@@ -150,8 +182,11 @@ class MasterProtocol:
         self._send(peer, answer)
 
     def on_claim_response(self, peer: NodeId, message: ClaimResponse, now: Instant) -> None:
-        """Handle the response to this node's claim: repeat an uncounted claim, or outbid an abandoned
-        ballot.
+        """Handle a peer's response to this node's announcement that it is a service's master (its scheduler).
+
+        The announcement is repeated if the peer did not count it. If the peer knows a higher fencing token,
+        this node takes a still higher one, or contacts that token's node if it may still be master. The
+        response is ignored if this node is no longer master.
         """
         mine = self._masterships.mine.get(message.service)
         if mine is None:
@@ -166,10 +201,12 @@ class MasterProtocol:
             self._candidacies.claim_above(mine, message.ballot)
 
     def on_higher_ballots(self, entries: Sequence[tuple[ServiceId, Ballot]], now: Instant) -> None:
-        """Handle ballots reported by a peer that may outrank this node's mastership.
+        """React to reports of fencing tokens (ballots) higher than those with which this node schedules
+        services.
 
-        This node outbids such a ballot if its owner no longer masters the service, and otherwise sends its
-        own claim to that owner.
+        If the node that used such a ballot no longer schedules the service, this node takes a still higher
+        ballot. Otherwise it announces itself to that node, so that the two resolve the conflict. Both
+        reactions are rate limited. Ballots that are not higher, or are implausibly high, are ignored.
         """
         for service, ballot in entries:
             mine = self._masterships.mine.get(service)
@@ -177,9 +214,14 @@ class MasterProtocol:
                 self._candidacies.claim_above(mine, ballot)
 
     def on_executor_ballot(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """Step down if an executor follows a higher ballot, and return whether this node stepped down.
+        """Stop scheduling a service if a node that runs replicas obeys a higher fencing token than this
+        node's.
 
-        This node does not step down if that ballot's node has denied being master or is not authorized.
+        This node stays if the token is implausibly high, or if the token's node is not authorized or has
+        denied being the scheduler. In the last two cases it tries to take a still higher token.
+
+        Returns:
+            Whether this node stepped down.
         """
         mine = self._masterships.mine.get(service)
         if mine is None or ballot.is_excessive or not mine.ballot < ballot < mine.next_epoch_ballot:
@@ -239,7 +281,11 @@ class MasterProtocol:
     # Messages from other masters and dispatchers.
 
     def on_master_query(self, peer: NodeId, message: MasterQuery, now: Instant) -> None:
-        """Tell a dispatcher how long ago this node last had contact with the service's master."""
+        """Tell a peer how long ago this node last heard from the service's master (its elected scheduler).
+
+        The peer asks before it runs for election. The answer is negative if no live master is known. If this
+        node is the master, it answers 0 and also sends its current state.
+        """
         mastership = self._masterships.get(message.service)
         contact_age_s = -1.0
         if mastership is not None and mastership.is_mine:
@@ -252,10 +298,13 @@ class MasterProtocol:
         self._send(peer, MasterResponse(message.service, ballot, contact_age_s))
 
     def on_mastership_list(self, peer: NodeId, message: MastershipList, now: Instant) -> list[ServiceId]:
-        """Handle a master's periodic list of the services for which this node is a secondary.
+        """Handle a scheduler's periodic list of the services for which this node is its standby.
+
+        The list confirms that the peer still schedules them. This node responds if it needs the full list or
+        newer state, or if it knows of a more recent election.
 
         Returns:
-            The services that the master has released, which may need an election.
+            The services that the peer has dropped from its list, which may need an election.
         """
         before_digest, before = self._received_lists.get(peer, (b"", ()))
         entries = message.entries
@@ -282,7 +331,12 @@ class MasterProtocol:
         return [entry.service for entry in released]
 
     def on_mastership_response(self, peer: NodeId, message: MastershipResponse, now: Instant) -> None:
-        """Handle a secondary's report that it lacks state or knows higher ballots."""
+        """Handle a standby scheduler's response to this node's periodic list of the services that it
+        schedules.
+
+        This resends the list, or the state of individual services, if the standby asks for them. If the
+        standby knows a higher fencing token, this node exceeds it or contacts its holder.
+        """
         mine = self._masterships.mine
         if message.unknown:
             self._sent_digests.pop(peer, None)
@@ -296,7 +350,11 @@ class MasterProtocol:
         )
 
     def on_master_state(self, peer: NodeId, message: MasterState, now: Instant) -> None:
-        """Store the state that a master sent to this node as its secondary."""
+        """Store the copy of its state that a service's elected scheduler sent to this node as its standby.
+
+        The message is ignored if its fencing token is not the sender's, or if this node schedules the service
+        itself. If the message is not provably fresh, the state is requested again instead.
+        """
         if message.ballot.node != peer or message.service in self._masterships.mine:
             return
         if self._context.has_liveness_proof(peer, now):
@@ -305,7 +363,10 @@ class MasterProtocol:
             self._request_state(peer, [message.service], now)
 
     def on_summary(self, peer: NodeId, message: MasterSummary, now: Instant) -> None:
-        """Compare a gossip digest with the local one, and send the known masters if they differ."""
+        """Compare a peer's hash of which node schedules which service with this node's view.
+
+        If they differ, this node sends its entries and asks for the peer's in return.
+        """
         entries = self._entries(peer)
         if message.digest == digest_of(entries):
             return
@@ -316,8 +377,13 @@ class MasterProtocol:
         self._send(peer, MasterDelta(chosen, False, True))
 
     def on_delta(self, peer: NodeId, message: MasterDelta, now: Instant) -> list[ServiceId]:
-        """Merge another dispatcher's gossip about who masters which service, and reply with what it lacks.
-        Returns the services whose known master changed, so that their elections must be reviewed.
+        """Merge a peer's gossip about which node schedules which service.
+
+        What the peer says about itself is recorded directly, and secondhand entries are verified with the
+        node that they name. If the peer asks for a reply, it gets the entries that it lacks.
+
+        Returns:
+            The services whose known scheduler was updated, so that the caller can check their elections.
         """
         if message.mine and not self._context.has_liveness_proof(peer, now):
             self._send(peer, MasterSummary(b""))
@@ -396,7 +462,13 @@ class MasterProtocol:
     # Handover.
 
     def on_handover(self, peer: NodeId, message: HandoverRequest, now: Instant) -> Mastership | None:
-        """Validate a master's handover request, and return the mastership to claim, or None to ignore it."""
+        """Check a request from a service's scheduler that this node take over its role.
+
+        Returns:
+            The service's state, with which the caller should start taking over. None if the request is stale
+            or not authentic, this node already schedules the service, or the two nodes' catalogs are required
+            to match and do not.
+        """
         mastership = self._masterships.get(message.service)
         if (
             mastership is not None
@@ -412,7 +484,11 @@ class MasterProtocol:
     def send_handoff_hint(
         self, service: ServiceId, successor: NodeId, nodes: tuple[NodeId, ...], now: Instant
     ) -> None:
-        """Tell the service's new master on which `nodes` this node started replicas while it was master."""
+        """Tell a service's new scheduler, `successor`, on which `nodes` this node had started replicas.
+
+        The successor queries them, so that it overlooks no replica. Nothing is sent if `nodes` is empty, or
+        if the successor is unknown or is this node.
+        """
         if nodes and successor not in (NO_NODE, self._context.me):
             self._send(successor, HandoffHint(service, nodes))
 

@@ -60,11 +60,14 @@ SERVING = (ReplicaPhase.READY, ReplicaPhase.DRAINING)
 
 
 class MastershipPhase(enum.StrEnum):
-    """This dispatcher's progress toward being the master of one service.
+    """How far this node is from being one service's master (its elected scheduler).
 
-    It is `FOLLOWING` another master, `ASKING` whether that one is alive, `CONTENDING` with other
-    candidates, `CLAIMING` while its ballot is written, taking `INVENTORY` of the replicas, or `ACTING` as
-    master.
+    - `FOLLOWING`: it is not a candidate.
+    - `ASKING`: it asks other nodes whether the old master is still alive.
+    - `CONTENDING`: it waits for a random delay that decides among the candidates.
+    - `CLAIMING`: it writes its new fencing token to disk.
+    - `INVENTORY`: it is master, but still waits to learn which replicas run.
+    - `ACTING`: it is master, and starts and stops replicas.
     """
 
     FOLLOWING = "following"
@@ -76,7 +79,12 @@ class MastershipPhase(enum.StrEnum):
 
 
 class Mastership(msgspec.Struct):
-    """This dispatcher's state for one active service, whichever node is its master.
+    """What this node's scheduler knows about one active service, whichever node is elected as its master.
+
+    The master is the one scheduler that places the service's replicas. The fields cover the known master and
+    its fencing token (`ballot`), and this node's own candidacy. While this node is master, they also cover
+    the replicas, the unanswered and refused requests to start one (`offers`, `refusals`), and what was sent
+    to the standby schedulers (`secondaries`). Times are in seconds of the boot clock.
 
     A reset replaces the whole object, so that the callback of a pending disk write can detect that it is
     stale.
@@ -139,24 +147,27 @@ class Mastership(msgspec.Struct):
 
     @property
     def next_epoch_ballot(self) -> Ballot:
-        """The lowest master ballot of the service's next activation.
+        """The lowest fencing token (ballot) that a scheduler could use after the service is next activated.
 
-        This and higher ballots are invalid until this node's catalog shows that activation.
+        Each activation (a start of the service in the whole group) begins a new range of tokens. This token
+        and higher ones are invalid until this node's catalog shows that activation.
         """
         return first_ballot(self.ballot.epoch + 1)
 
     @property
     def is_mine(self) -> bool:
-        """Whether this node is the service's master."""
+        """Whether this node is the service's elected scheduler (its master)."""
         return self.phase in (MastershipPhase.INVENTORY, MastershipPhase.ACTING)
 
     @property
     def master_state(self) -> MasterState | None:
-        """The latest state that another master sent for the service, or None."""
+        """The list of replicas and standbys that the service's elected scheduler last sent here, or None."""
         return self.known_master.master_state if self.known_master is not None else None
 
     def become_observer(self) -> None:
-        """Abandon any attempt by this node to become master."""
+        """Abandon this node's candidacy to become the service's scheduler, and go back to following
+        others.
+        """
         self.phase, self.survey, self.contending = MastershipPhase.FOLLOWING, None, None
 
     def ready_count(self) -> int:
@@ -164,7 +175,9 @@ class Mastership(msgspec.Struct):
         return sum(1 for one in self.replicas.values() if one.replica.phase in SERVING)
 
     def occupied_nodes(self) -> tuple[NodeId, ...]:
-        """Return the nodes that have a replica or a pending offer, sorted."""
+        """Return the sorted nodes that run a replica of the service, or were asked to and have not answered
+        yet.
+        """
         return tuple(sorted({**self.replicas, **self.offers}))
 
     def location(self, node: NodeId) -> ReplicaLocation:
@@ -173,7 +186,10 @@ class Mastership(msgspec.Struct):
 
 
 class VacancyKind(enum.StrEnum):
-    """The reason why a dispatcher believes that an active service has no master."""
+    """The reason why this node believes that an active service has no master (no elected scheduler).
+
+    It determines how long this node waits before it runs for election.
+    """
 
     ACTIVATED = "activated"
     """The service was just activated, so this activation has never had a master."""
@@ -188,10 +204,13 @@ class VacancyKind(enum.StrEnum):
 
 
 class MasterVacancy(msgspec.Struct, frozen=True):
-    """Describes an active service's lack of a master.
+    """The finding that an active service has no master (no elected scheduler), which leads to an election.
 
-    `since_s` (boot clock) is the last contact with the master, or when the vacancy was detected. `master` is
-    the previous master, or b"" if there is none. `secondary` is true if this node is one of its secondaries.
+    Attributes:
+        kind: Why there seems to be no master.
+        since_s: The boot clock time of the last contact with the master, or at which its absence was noticed.
+        master: The previous master, or b"" if none is known.
+        secondary: Whether this node was one of that master's standbys, which are first in line to succeed it.
     """
 
     kind: VacancyKind
@@ -201,10 +220,16 @@ class MasterVacancy(msgspec.Struct, frozen=True):
 
 
 class KnownMaster(msgspec.Struct):
-    """What this node knows about another dispatcher as a service's master.
+    """What this node knows about another node that is a service's master (its elected scheduler).
 
-    `claimed_s` is the boot clock time of its last valid claim, and `start` is its node's start number at that
-    time.
+    Times are in seconds of the boot clock.
+
+    Attributes:
+        ballot: The master's fencing token, which names its node.
+        claimed_s: When it last said itself that it is master, or -inf if only other nodes have said so.
+        start: How many times its node had started by then, which reveals a later restart.
+        released_s: When it was found to have given up the service, or None.
+        gone_s: When it was first found to be offline, restarted or no longer master, or None.
     """
 
     ballot: Ballot
@@ -224,11 +249,18 @@ class KnownMaster(msgspec.Struct):
 
 
 class MasterSurvey(msgspec.Struct):
-    """A candidate's query to all online executors and some dispatchers (the witnesses) before it claims.
+    """The poll that a node takes before it makes itself a service's master (scheduler), like Raft's pre-vote.
 
-    The responses show both whether the old master is alive and which replicas run, so the new master has its
-    inventory by the time its ballot is durable. Only one response per queried node counts, and ballots of
-    another `epoch` are ignored.
+    The responses show whether the old master is still alive, and which replicas run.
+
+    Attributes:
+        vacancy: Why the service seems to have no master.
+        epoch: The number of the service's current activation. Fencing tokens from other activations are
+            ignored.
+        began_s: The boot clock time at which the poll began.
+        executors: The queried nodes that can run replicas. Their responses are in `entries`.
+        dispatchers: The queried schedulers. Their responses are in `witnesses`.
+        given_up: The nodes whose responses are no longer awaited.
     """
 
     vacancy: MasterVacancy
@@ -241,21 +273,28 @@ class MasterSurvey(msgspec.Struct):
     given_up: dict[NodeId, None] = {}
 
     def unanswered(self) -> list[NodeId]:
-        """Return the queried nodes whose responses are still expected, never including the master presumed
-        lost.
+        """Return the nodes whose responses to this pre-election poll are still awaited.
+
+        This excludes the previous scheduler, which is presumed lost, and nodes that timed out or went
+        offline.
         """
         waiting = [node for node in self.executors if node not in self.entries]
         waiting += [node for node in self.dispatchers if node not in self.witnesses]
         return [node for node in dict.fromkeys(waiting) if not self._is_given_up(node)]
 
     def is_complete(self) -> bool:
-        """Return whether all executors that are still expected to respond have responded."""
+        """Return whether every polled node that can run replicas has reported them or is no longer awaited.
+
+        A newly elected scheduler waits for this, or for a timeout, before it starts any replica.
+        """
         return all(node in self.entries or self._is_given_up(node) for node in self.executors)
 
     def stop_waiting(self, *, executors: bool) -> None:
-        """Stop waiting for nodes that have not responded. A late response still counts.
+        """Stop waiting for the nodes that have not answered this pre-election poll. A late answer still
+        counts.
 
-        If `executors` is false, keep waiting for executors, because only they know what they run.
+        If `executors` is false, the nodes that can run replicas are still awaited, because only they know
+        what they run.
         """
         for node in self.unanswered():
             if executors or node not in self.executors:
@@ -267,14 +306,19 @@ class MasterSurvey(msgspec.Struct):
         return [answer for answer in answers if answer[1].epoch == self.epoch and not answer[1].is_excessive]
 
     def highest_ballot(self) -> Ballot:
-        """Return the highest valid ballot in any response."""
+        """Return the highest scheduler's fencing token that the polled nodes reported, or `NO_BALLOT`.
+
+        The candidate must exceed it. Tokens from another activation of the service, and implausibly high
+        ones, are ignored.
+        """
         return max((ballot for _, ballot in self._answers()), default=NO_BALLOT)
 
     def master_contacts(self) -> list[tuple[float, Ballot]]:
-        """Return (seconds since contact, master's ballot) for each witness that has had contact with a
-        master.
+        """Return what the polled nodes said about their last contact with the service's master (its
+        scheduler).
 
-        A master that has itself denied being master is excluded, because executors still receive its
+        Each item holds the seconds since the contact and that master's fencing token. A recent contact stops
+        the election. A node that has itself denied being master is excluded, because others still receive its
         heartbeats after it steps down.
         """
         return [item for item in self._answers() if item[0] >= 0 and not self._is_denied(item[1].node)]
@@ -289,10 +333,11 @@ class MasterSurvey(msgspec.Struct):
 
 
 class ContentionState(msgspec.Struct):
-    """This dispatcher's state in a contention round.
+    """This node's state while candidates for a service's scheduler compete by drawing random delays.
 
-    `wait_s` is its random delay, which ends at `until_s` (boot clock). `answered` holds the rivals that were
-    sent this delay, and whether each had a liveness proof at the time.
+    The shortest delay wins. `wait_s` is this node's delay, which ends at `until_s` (boot clock). `answered`
+    holds the rivals that were told this delay in reply, and whether two-way contact with each had been
+    verified by then; if not, the delay is sent again.
     """
 
     wait_s: float
@@ -301,10 +346,15 @@ class ContentionState(msgspec.Struct):
 
 
 class ReportedReplica(msgspec.Struct):
-    """One replica as its executor last reported it. Times are in seconds of the boot clock.
+    """A scheduler's record of one replica, as its node last reported it. Times are boot clock seconds.
 
-    `ballot` is the ballot that the executor followed then. `stop_ordered_s` is when the replica was told to
-    stop, and `resend_s` when to repeat that order. `spare` is true if it was started for a suspect replica.
+    Attributes:
+        ballot: The fencing token of the scheduler that the node obeyed at the time.
+        phase_since_s: When the replica entered its current phase.
+        stop_ordered_s: When it was told to stop, or None.
+        resend_s: When to repeat the instruction to stop.
+        why: The reason for stopping it.
+        spare: Whether it was started as an extra, because another replica's node had gone silent.
     """
 
     replica: Replica
@@ -348,9 +398,10 @@ class OfferRefusal(msgspec.Struct, frozen=True):
 
 
 class MastershipTable:
-    """Tracks the master of every active service, and detects when a service has none.
+    """Tracks which node is the master (the elected scheduler) of each active service.
 
-    `mine` holds the services that this node masters, in the order in which it became their master.
+    It also detects when a service has no master. `mine` holds the services of which this node is master, in
+    the order in which it was elected.
     """
 
     def __init__(self, context: Context) -> None:
@@ -363,21 +414,29 @@ class MastershipTable:
         """The cached result of `partners`, which is called after every step."""
 
     def get(self, service: ServiceId) -> Mastership | None:
-        """Return the service's mastership state, or None if the service is not active."""
+        """Return the election and scheduling state of the service, or None if it is not tracked.
+
+        Only active services that this node may schedule are tracked.
+        """
         return self._all.get(service)
 
     def all(self) -> list[Mastership]:
-        """Return the mastership state of all active services, sorted by service id."""
+        """Return the election and scheduling state of every tracked service, sorted by service id."""
         return [self._all[service] for service in sorted(self._all)]
 
     def begin(
         self, service: ServiceId, epoch: int, now: Instant, *, activated: bool, listen_s: float = 0.0
     ) -> None:
-        """Start tracking a service that is active in the activation `epoch`.
+        """Start tracking which node is the master (the elected scheduler) of an active service.
+
+        State from another epoch is discarded first. Nothing else happens if the service is already tracked,
+        or if `services_max` services are. A master's recent announcement that arrived before this call is
+        applied now.
 
         Args:
-            activated: Whether the activation has just happened, so that there cannot be a master yet.
-            listen_s: How long, in seconds, to wait before the lack of a master counts.
+            epoch: A number that grows each time that the service is activated.
+            activated: Whether the service has only just been activated, so that there cannot be a master yet.
+            listen_s: How many seconds to wait before the lack of a master counts.
         """
         before = self._all.get(service)
         if before is not None and before.ballot.epoch != epoch:
@@ -390,20 +449,27 @@ class MastershipTable:
             self.record_claim(service, ballot, now)
 
     def end(self, service: ServiceId) -> None:
-        """Stop tracking a service that is inactive or removed."""
+        """Drop all election and scheduling state of a service, for example because it was deactivated.
+
+        If this node was scheduling the service, it silently stops doing so.
+        """
         self._all.pop(service, None)
         self.mine.pop(service, None)
         self._partners = None
 
     def become_master(self, mastership: Mastership) -> None:
-        """Record that this node is now the service's master, starting with the inventory phase."""
+        """Record that this node has won the election and is now the service's master (its scheduler).
+
+        It begins in the inventory phase, in which it finds out which replicas run before it starts any.
+        """
         mastership.phase, mastership.contending = MastershipPhase.INVENTORY, None
         self.mine[mastership.service] = mastership
 
     def step_down(self, mastership: Mastership, why: str, now: Instant) -> None:
-        """Record that this node no longer masters the service, and publish the reason.
+        """Stop being the service's master (its elected scheduler), and publish an event with the reason
+        `why`.
 
-        Its replicas keep running.
+        This node forgets what it knew about the replicas, but they keep running.
         """
         service, known = mastership.service, mastership.known_master
         if known is not None and known.ballot.node == self._context.me:
@@ -414,9 +480,10 @@ class MastershipTable:
         self._context.outbox.notify("stepped_down", text, service=service, node=self._context.me)
 
     def forget_masters(self, why: str, now: Instant, listen_s: float) -> None:
-        """Step down from all services and forget all known masters, as after a sleep.
+        """Stop scheduling all services and forget which other nodes schedule which, as after a sleep.
 
-        The ballots are kept.
+        The highest fencing token of each service is kept. `why` is the reason for the published events, and
+        `listen_s` is how many seconds to wait before the lack of a scheduler counts.
         """
         for service in sorted(self.mine):
             self.step_down(self.mine[service], why, now)
@@ -427,9 +494,13 @@ class MastershipTable:
     # Recording what peers report.
 
     def record_unconfirmed(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """Record a master that a third party reported, and return whether the report was new.
+        """Record a secondhand report that the node named in the fencing token `ballot` schedules the service.
 
-        The reported master is trusted for a limited time, and any direct claim takes precedence.
+        The report delays elections for a limited time, unless that node confirms it.
+
+        Returns:
+            Whether it was recorded. It is not if the service is untracked, or if the token is already known,
+            outdated, implausibly high or from an unauthorized node.
         """
         mastership = self._all.get(service)
         if (
@@ -447,10 +518,14 @@ class MastershipTable:
         return True
 
     def record_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """Record a claim that came directly from the ballot's node, which has a liveness proof.
+        """Record a node's own announcement that it schedules the service with the fencing token `ballot`.
+
+        The caller must have verified that the announcement is fresh and comes from the node in the ballot. If
+        this node does not know yet that the service was activated, the announcement is kept until it does.
 
         Returns:
-            True if the claim is authorized and no higher ballot is known.
+            False if the node is not authorized, a higher ballot is known, or the ballot is from a later
+            activation than the tracked one. Otherwise True, also for an untracked service.
         """
         mastership = self._all.get(service)
         if mastership is None or ballot >= mastership.next_epoch_ballot:
@@ -470,7 +545,11 @@ class MastershipTable:
         return True
 
     def record_master_state(self, message: MasterState, now: Instant) -> None:
-        """Record a master's claim, and store the state that it sent to this node as a secondary."""
+        """Store the copy of its state that a service's elected scheduler sent to this node as its standby.
+
+        The message also counts as the sender's announcement that it schedules the service. The state is not
+        stored if that announcement is outdated or unauthorized.
+        """
         known_before = self.record_claim(message.service, message.ballot, now)
         mastership = self._all.get(message.service)
         if known_before and mastership is not None and mastership.known_master is not None:
@@ -478,10 +557,12 @@ class MastershipTable:
             self._partners = None
 
     def record_release(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """Record that a master has dropped a service for which this node is a secondary.
+        """Record that the scheduler with the fencing token `ballot` has given up the service.
+
+        An election can then start without waiting for a timeout.
 
         Returns:
-            False if this node is not a secondary under that ballot, so that nothing was recorded.
+            False, with nothing recorded, unless this node is a standby of that scheduler under that token.
         """
         mastership = self._all.get(service)
         known = mastership.known_master if mastership is not None else None
@@ -505,7 +586,10 @@ class MastershipTable:
     # Derived state.
 
     def master(self, service: ServiceId, now: Instant) -> NodeId:
-        """Return the node believed to master the service, which may be this node, or b"" if there is none."""
+        """Return the node believed to be the service's elected scheduler, which may be this node.
+
+        The result is b"" if none is known, or if the known one seems to be lost.
+        """
         mastership = self._all.get(service)
         if mastership is None:
             return NO_NODE
@@ -515,12 +599,20 @@ class MastershipTable:
         return known.ballot.node if known is not None and self.vacancy(mastership, now) is None else NO_NODE
 
     def is_secondary(self, mastership: Mastership) -> bool:
-        """Return whether the service's master has chosen this node as a secondary."""
+        """Return whether the service's scheduler has chosen this node as a standby (a secondary).
+
+        A standby receives a copy of the scheduler's state and is first in line to succeed it.
+        """
         master_state = mastership.master_state
         return master_state is not None and self._context.me in master_state.secondaries
 
     def vacancy(self, mastership: Mastership, now: Instant) -> MasterVacancy | None:
-        """Return why the service seems to have no master, or None if another node masters it."""
+        """Return why the service seems to have no master (elected scheduler), or None if another node is
+        master.
+
+        The caller uses this to decide whether to start an election. The first call that finds the master gone
+        also records that time.
+        """
         known = mastership.known_master
         if known is None or known.ballot.node == self._context.me:
             fresh = mastership.activated and known is None
@@ -542,8 +634,11 @@ class MastershipTable:
         return None
 
     def next_check_s(self, mastership: Mastership, now: Instant) -> float:
-        """Return the earliest boot clock time at which the master could count as lost if no message
+        """Return when to check again whether the service's scheduler is lost, assuming that no message
         arrives.
+
+        The result is a boot clock time in seconds. It is infinity if no timeout applies, because no scheduler
+        is known, or because this node is not its standby and relies on the failure detector.
         """
         known = mastership.known_master
         if known is None:
@@ -560,9 +655,10 @@ class MastershipTable:
         return now.boot_s + max(0.0, self._config.master_timeout_s - self._silence_s(known, now))
 
     def take_unconfirmed_master(self, mastership: Mastership, now: Instant) -> NodeId:
-        """Return, only once, a master that third parties reported and that should now confirm.
+        """Return the node that should now be asked whether it really schedules the service, or b"".
 
-        Otherwise return b"".
+        This applies to a scheduler that has been known only from other nodes' reports for
+        `unconfirmed_master_s` seconds. The call marks it as asked, so it is returned only once.
         """
         known = mastership.known_master
         if (
@@ -575,9 +671,10 @@ class MastershipTable:
         return known.ballot.node if known.claimed_s == -inf else NO_NODE
 
     def master_silence_s(self, mastership: Mastership, asker: NodeId, now: Instant) -> float:
-        """Return the seconds since the last contact with the service's master.
+        """Return the seconds since this node last heard from the service's master (its elected scheduler).
 
-        The result is negative if there was no contact, the master is lost, or the master is `asker` itself.
+        This answers the node `asker`, which considers running for election. The result is negative if there
+        was no contact, the master is lost, or the master is `asker` itself.
         """
         known = mastership.known_master
         if known is None or known.ballot.node == asker or self._loss_kind(known, now) is not None:
@@ -586,7 +683,11 @@ class MastershipTable:
         return -1.0 if silence_s == inf else silence_s
 
     def partners(self) -> dict[NodeId, None]:
-        """Return the masters and other secondaries of all services for which this node is a secondary."""
+        """Return the nodes with which this node must exchange heartbeats because it is a standby scheduler.
+
+        For each service of which it is a standby, these are the active scheduler and the other standbys. The
+        dictionary serves as an ordered set.
+        """
         if self._partners is None:
             self._partners = {}
             for known in (one.master_state for one in self._all.values() if self.is_secondary(one)):

@@ -28,10 +28,11 @@ SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
 
 class MasterClaim(PeerMessage, frozen=True, tag="claim"):
-    """A dispatcher's claim that it masters the service with `ballot` and has `running` ready replicas.
+    """A node's announcement that it has been elected as a service's master (its scheduler).
 
-    It is sent to all online dispatchers after an election, and to a competing master. Response:
-    `ClaimResponse`.
+    It is sent to all online schedulers after an election, and to a competing master. `ballot` is the sender's
+    fencing token. `running` counts its ready replicas; of two competing masters, the one with more wins.
+    Response: `ClaimResponse`.
     """
 
     service: ServiceId
@@ -40,11 +41,13 @@ class MasterClaim(PeerMessage, frozen=True, tag="claim"):
 
 
 class ClaimResponse(PeerMessage, frozen=True, tag="claim!"):
-    """The response to `MasterClaim`.
+    """The response to `MasterClaim`, in which a node announced that it is a service's master (scheduler).
 
-    `ballot` is the highest ballot that the sender knows, and `mastering` is true if the sender masters the
-    service itself. `counted` is false if the claim lacked a fresh liveness proof, in which case the master
-    repeats it.
+    Attributes:
+        ballot: The highest fencing token of a master that the responder knows for the service.
+        mastering: Whether the responder is itself the service's master.
+        counted: False if the announcement was ignored, normally because its sender had not recently proved
+            that it receives the responder's messages. The sender then repeats it.
     """
 
     service: ServiceId
@@ -54,15 +57,21 @@ class ClaimResponse(PeerMessage, frozen=True, tag="claim!"):
 
 
 class MasterQuery(PeerMessage, frozen=True, tag="mas?"):
-    """A candidate's query to a witness: when did it last have contact with the service's master?"""
+    """A query to another scheduler: when did it last hear from the service's master (its elected scheduler)?
+
+    A node asks this before it runs for election, so that it does not displace a live master. It also sends
+    this to a rumored master to verify the rumor. Response: `MasterResponse`.
+    """
 
     service: ServiceId
 
 
 class MasterResponse(PeerMessage, frozen=True, tag="mas!"):
-    """The response to `MasterQuery`: the sender last had contact with `ballot`'s master `contact_age_s` ago.
+    """A scheduler's answer to `MasterQuery`, which says when it last heard from a service's elected master.
 
-    A negative age means that there was no contact, or that the master does not receive the sender's messages.
+    `ballot` is the highest fencing token that the sender knows, and names that master. `contact_age_s` is the
+    seconds since the contact. It is 0 if the sender is the master, and negative if the sender knows no live
+    master.
     """
 
     service: ServiceId
@@ -71,9 +80,10 @@ class MasterResponse(PeerMessage, frozen=True, tag="mas!"):
 
 
 class MastershipEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A service and its master's ballot.
+    """One item in a list of which node is the master (the elected scheduler) of which service.
 
-    `revision` is the `MasterState` revision that secondaries should have.
+    `ballot` is the master's fencing token, which names its node. `revision` is the current version of the
+    master's state, by which a standby scheduler can tell that its copy is outdated.
     """
 
     service: ServiceId
@@ -82,9 +92,11 @@ class MastershipEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class MastershipList(PeerMessage, frozen=True, tag="rule"):
-    """A master's periodic list of all services for which the receiver is its secondary.
+    """A scheduler's periodic message to a standby, listing the services for which that node is its standby.
 
-    `entries` is empty if it is unchanged since the last message with the same `digest`.
+    It confirms that the sender still schedules them; a service that disappears from the list needs an
+    election. `digest` is a hash of the list. To save traffic, `entries` is empty if the list has not changed
+    since it was last sent.
     """
 
     digest: bytes
@@ -92,10 +104,16 @@ class MastershipList(PeerMessage, frozen=True, tag="rule"):
 
 
 class MastershipResponse(PeerMessage, frozen=True, tag="rule!"):
-    """A secondary's response to `MastershipList`, normally sent only if something is wrong.
+    """A standby scheduler's response to the active scheduler's periodic list of services (`MastershipList`).
 
-    `unknown` means that it does not know the digest. `wants` lists the services whose state it needs, and
-    `refused` the higher ballots that it knows.
+    It is normally sent only if something is wrong.
+
+    Attributes:
+        unknown: Whether the standby needs the full list again, for example because it got only an unknown
+            hash.
+        wants: The services for which its copy of the scheduler's state is missing or outdated.
+        refused: The services for which it knows a more recent election, each with that election's fencing
+            token.
     """
 
     unknown: bool
@@ -104,10 +122,13 @@ class MastershipResponse(PeerMessage, frozen=True, tag="rule!"):
 
 
 class MasterState(PeerMessage, frozen=True, tag="know"):
-    """The state that a master sends to its secondaries on every change: the secondaries and the replicas.
+    """The state that a service's master (its elected scheduler) copies to its standbys on every change.
 
-    Secondaries are the dispatchers that are first in line to succeed the master. `revision` grows with
-    each change.
+    Attributes:
+        ballot: The master's fencing token.
+        revision: A version number that grows with each change.
+        secondaries: The standby schedulers, which are first in line to succeed the master.
+        replicas: The service's replicas, as the master knows them.
     """
 
     service: ServiceId
@@ -118,9 +139,11 @@ class MasterState(PeerMessage, frozen=True, tag="know"):
 
 
 class HandoverRequest(PeerMessage, frozen=True, tag="hand"):
-    """A master's request that the receiver take over the service.
+    """A request from a service's master (its elected scheduler) that the receiver take over that role.
 
-    If `fingerprint` is not empty, the receiver accepts only if its catalog has the same fingerprint.
+    It is sent when the master shuts down or a preferred node is available. `ballot` is the sender's fencing
+    token. `fingerprint` is a hash of its service catalog; unless it is empty, the receiver accepts only if
+    its own catalog has the same hash.
     """
 
     service: ServiceId
@@ -129,9 +152,11 @@ class HandoverRequest(PeerMessage, frozen=True, tag="hand"):
 
 
 class HandoffHint(PeerMessage, frozen=True, tag="left"):
-    """A former master's list of the nodes on which it started replicas, for the new master to query.
+    """A message in which a service's former scheduler tells the new one on which `nodes` it started replicas.
 
-    A receiver that is not the master forwards the hint once, to the master that it knows.
+    The new scheduler queries those nodes, so that it overlooks no replica. A receiver that does not schedule
+    the service passes the message on to the node that does. It sets `forwarded`, which prevents a second
+    forwarding.
     """
 
     service: ServiceId
@@ -140,9 +165,10 @@ class HandoffHint(PeerMessage, frozen=True, tag="left"):
 
 
 class ContentionBid(PeerMessage, frozen=True, tag="cont"):
-    """A candidate's announcement that it will claim the service after `wait_s` seconds.
+    """A candidate's announcement that it will make itself a service's scheduler after `wait_s` seconds.
 
-    The candidate with the smallest (`wait_s`, node id) wins.
+    Each candidate in an election draws a random delay. The one with the smallest (`wait_s`, node id) wins,
+    and the others withdraw.
     """
 
     service: ServiceId
@@ -150,18 +176,22 @@ class ContentionBid(PeerMessage, frozen=True, tag="cont"):
 
 
 class MasterSummary(PeerMessage, frozen=True, tag="who?"):
-    """A gossip digest of all masters that the sender knows.
+    """A gossip message with a hash of the sender's view of which node schedules which service.
 
-    A receiver that differs responds with `MasterDelta`.
+    A receiver whose view has a different hash responds with its entries, in `MasterDelta`.
     """
 
     digest: bytes
 
 
 class MasterDelta(PeerMessage, frozen=True, tag="who!"):
-    """The ballots that the sender knows or, if `mine` is true, those with which it masters services itself.
+    """A gossip message that lists which node is the master (the elected scheduler) of which service.
 
-    `reply` asks the receiver to respond with the ballots that the sender lacks.
+    Attributes:
+        entries: The services, each with its master's fencing token.
+        mine: Whether the sender is itself the master of all these services. Otherwise the entries are
+            secondhand, and the receiver verifies them with the named masters.
+        reply: Whether the receiver should respond with the entries that the sender lacks or has outdated.
     """
 
     entries: tuple[MastershipEntry, ...]
@@ -170,9 +200,10 @@ class MasterDelta(PeerMessage, frozen=True, tag="who!"):
 
 
 class ExcessiveBallot(PeerMessage, frozen=True, tag="term"):
-    """A report that the ballot's node claimed a term that no node can outbid.
+    """A report that a misbehaving node has blocked the elections of a service's scheduler.
 
-    It is sent to nodes that may reactivate the service.
+    That node used a fencing token (`ballot`) with a term so high that no honest node can exceed it. The
+    report goes to nodes that may reactivate the service, which starts the terms over.
     """
 
     service: ServiceId
@@ -199,20 +230,24 @@ class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InventoryQuery(PeerMessage, frozen=True, tag="inv?"):
-    """A dispatcher's query for an executor's replicas of these services.
+    """A scheduler's query to a node: which replicas of these services does it run, and how much capacity is
+    free?
 
-    It commits neither side to anything.
+    It reserves and changes nothing. Response: `ReplicaInventory`.
     """
 
     services: tuple[ServiceId, ...]
 
 
 class InventoryEntry(msgspec.Struct, frozen=True, array_like=True):
-    """An executor's state for one service: its replica, the ballot that it follows, and whether it has the
-    files.
+    """What a node that can run replicas reports about one service when a scheduler asks.
 
-    `contact_age_s` is the time since the last contact with that ballot's master. It is negative if there was
-    no contact, or if the master does not receive the executor's messages.
+    Attributes:
+        ballot: The fencing token of the service's master (its elected scheduler) that the node obeys.
+        contact_age_s: The seconds since the node last heard from that master. It is negative if there was no
+            contact, or if the master has restarted or never received the node's messages.
+        has_object: Whether the service's files are on the node's disk.
+        replica: The node's replica of the service, or None.
     """
 
     service: ServiceId
@@ -223,10 +258,11 @@ class InventoryEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplicaInventory(PeerMessage, frozen=True, tag="inv!"):
-    """The response to `InventoryQuery`, which an executor sends even if it runs nothing.
+    """A node's report to a scheduler of its replicas of certain services and its free capacity.
 
-    `ready` is false until the executor has listed its replicas after a start. Executors also send this
-    message unprompted to all dispatchers for replicas that no master supervises.
+    It answers `InventoryQuery`, even if the node runs nothing. A node also sends it unprompted to all
+    schedulers about replicas that none of them has asked about for a long time. `ready` is false while the
+    node is still finding out, after a start, what it runs; `entries` is then ignored.
     """
 
     entries: tuple[InventoryEntry, ...]
@@ -235,13 +271,18 @@ class ReplicaInventory(PeerMessage, frozen=True, tag="inv!"):
 
 
 class Offer(PeerMessage, frozen=True, tag="offer"):
-    """A master's request that an executor run a replica of this version of the service.
+    """A request from a service's master (its elected scheduler) that the receiver run a replica.
 
-    `live_replicas` counts the replicas that run elsewhere; the executor starts the services with the fewest
-    first. `holders` are nodes that have the service's object. The offer carries no specification, because the
-    executor reads it from its own catalog.
+    The receiver may refuse. The request carries no specification, because the receiver reads it from its own
+    catalog. Response: `OfferResponse`.
 
-    `ballot` is the master's fencing token, and `offer` is an id that the response repeats.
+    Attributes:
+        ballot: The master's fencing token.
+        version: The version of the service to run.
+        offer: An id that the response repeats.
+        live_replicas: How many replicas run elsewhere. The receiver starts the services with the fewest
+            first.
+        holders: Nodes from which the service's files can be fetched.
     """
 
     service: ServiceId
@@ -253,10 +294,16 @@ class Offer(PeerMessage, frozen=True, tag="offer"):
 
 
 class OfferResponse(PeerMessage, frozen=True, tag="offer!"):
-    """The response to `Offer`: either the reserved `replica`, or a refusal.
+    """A node's acceptance or refusal of a scheduler's request to run a replica (`Offer`).
 
-    A refusal has a stable `code`, a `reason` for users, and `retry_s`, the seconds to wait before the next
-    offer. With the code `lower_ballot`, `ballot` is the ballot that the executor follows.
+    Attributes:
+        offer: The id of the request.
+        replica: The id of the replica that will run, or b"" for a refusal.
+        ballot: The highest fencing token of a scheduler that the node has accepted for the service.
+        code: A stable code for the refusal, or "" if the node accepted.
+        reason: The refusal as text for users.
+        retry_s: The seconds to wait before asking this node again.
+        capacity: The node's contributed and reserved resources.
     """
 
     service: ServiceId
@@ -274,7 +321,11 @@ class OfferResponse(PeerMessage, frozen=True, tag="offer!"):
 
 
 class StopOrder(PeerMessage, frozen=True, tag="stop"):
-    """A master's order to stop a replica after `drain_s` seconds, during which it gets no new requests."""
+    """An instruction from a service's scheduler that the receiver stop a replica after `drain_s` seconds.
+
+    During that time the replica gets no new requests. `ballot` is the scheduler's fencing token, and `why` is
+    the reason as text for users. Response: `StopResponse`.
+    """
 
     service: ServiceId
     replica: ReplicaId
@@ -284,9 +335,10 @@ class StopOrder(PeerMessage, frozen=True, tag="stop"):
 
 
 class StopResponse(PeerMessage, frozen=True, tag="stop!"):
-    """The response to `StopOrder`.
+    """A node's response to a scheduler's instruction to stop a replica (`StopOrder`).
 
-    `code` is empty on success, and `ballot` is the one that the executor follows.
+    `code` is empty if the node has begun to stop the replica, and otherwise says why it refused. `ballot` is
+    the highest fencing token of a scheduler that the node has accepted for the service.
     """
 
     service: ServiceId
@@ -296,18 +348,26 @@ class StopResponse(PeerMessage, frozen=True, tag="stop!"):
 
 
 class SupervisionEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A service that the sender masters and that, as far as it knows, has a replica on the receiver."""
+    """A service and the fencing token (`ballot`) of its scheduler.
+
+    A scheduler sends a node one entry for each of its services that has a replica there. The node uses the
+    same type to report that it obeys a different token.
+    """
 
     service: ServiceId
     ballot: Ballot
 
 
 class SupervisionRequest(PeerMessage, frozen=True, tag="sup"):
-    """A master's list of the services that it supervises on an executor. Response: `ReplicaReport`.
+    """A scheduler's heartbeat to a node that runs its replicas, which also asks for their status.
 
-    It is sent periodically and on changes. `entries` is empty if it is unchanged since the last message with
-    the same `digest`. `reports` is the digest of the replicas as the master knows them; if it matches, the
-    response needs no entries.
+    It is sent periodically and on changes. Response: `ReplicaReport`.
+
+    Attributes:
+        digest: A hash of the full list of entries.
+        entries: The sender's services that have a replica on the node, or nothing if the list is unchanged.
+        reports: A hash of those replicas' states as the sender knows them. If it is correct, the response
+            omits the states.
     """
 
     digest: bytes
@@ -316,19 +376,26 @@ class SupervisionRequest(PeerMessage, frozen=True, tag="sup"):
 
 
 class ReportEntry(msgspec.Struct, frozen=True, array_like=True):
-    """The current state of a replica, and the ballot that its executor follows for the service."""
+    """One replica's state in a node's status report to a scheduler.
+
+    `ballot` is the fencing token of the scheduler that the node obeys for the replica's service.
+    """
 
     replica: Replica
     ballot: Ballot
 
 
 class ReplicaReport(PeerMessage, frozen=True, tag="rep"):
-    """An executor's report to a master, sent on every change and in response to `SupervisionRequest`.
+    """A node's status report to a scheduler, sent on every change and in response to `SupervisionRequest`.
 
-    Unless `unchanged` is true, `entries` holds all local replicas of the master's services. `refused` lists
-    the services for which the executor follows a higher ballot. `unknown` asks the master to resend its full
-    list. `covers` is the digest of the list that the executor had; a service in that list but not in
-    `entries` has no replica there.
+    Attributes:
+        entries: All of the node's replicas of that scheduler's services, unless `unchanged` is true.
+        unchanged: Whether `entries` was left out, because the scheduler already knows the states.
+        refused: The services for which the node rejects this scheduler, with the fencing token that it obeys.
+        unknown: Whether the scheduler must resend its full list of services.
+        covers: A hash of the last such list that the node received. A service in that list but not in
+            `entries` has no replica on the node.
+        capacity: The node's contributed and reserved resources.
     """
 
     entries: tuple[ReportEntry, ...]
@@ -340,9 +407,10 @@ class ReplicaReport(PeerMessage, frozen=True, tag="rep"):
 
 
 class PrefetchHint(PeerMessage, frozen=True, tag="seed"):
-    """A master's hint that the service may be placed on the receiver next, which should fetch its object now.
+    """A scheduler's advice that the receiver download a service's files, because it may have to run it next.
 
-    The receiver does so only if its owner's contribution allows it.
+    This speeds up failover. `holders` are nodes that have the files. The receiver downloads them only if it
+    would accept a replica of the service.
     """
 
     service: ServiceId
@@ -351,13 +419,17 @@ class PrefetchHint(PeerMessage, frozen=True, tag="seed"):
 
 
 def digest_of(entries: Iterable[MastershipEntry] | Iterable[SupervisionEntry]) -> bytes:
-    """Return a short digest of the entries that does not depend on their order."""
+    """Return a short hash of a list of services and their schedulers' fencing tokens, in any order.
+
+    Nodes exchange this hash instead of the list to check that they agree.
+    """
     return digest(msgspec.msgpack.encode(sorted(entries)))[:DIGEST_BYTES]
 
 
 def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
-    """Return a short digest of the replicas, their phases and their ballots that does not depend on their
-    order.
+    """Return a short hash of a list of replica states, in any order.
+
+    A scheduler and a node compare this hash, so that unchanged states need not be sent.
     """
     ordered = sorted(entries, key=lambda entry: (entry.replica.service, entry.replica.id))
     return digest(msgspec.msgpack.encode(ordered))[:DIGEST_BYTES]
@@ -367,25 +439,31 @@ def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
 
 
 class StrandedQuery(PeerMessage, frozen=True, tag="stranded?"):
-    """A query to a node with a full disk, which follows no master: does it still run a replica of the
-    service?
+    """A query that asks a node with a full disk whether it still runs a replica of the service.
+
+    Such a node is excluded from scheduling, but its replicas may still serve. Clients ask it directly when
+    they know no other replica.
     """
 
     service: ServiceId
 
 
 class StrandedResponse(PeerMessage, frozen=True, tag="stranded!"):
-    """The response to `StrandedQuery`: the ready replica on the sender, or None."""
+    """The answer of a node with a full disk to the question of whether it still runs a service.
+
+    `replica` is the id of its ready replica, or None. Clients ask such nodes directly (`StrandedQuery`),
+    because schedulers ignore them.
+    """
 
     service: ServiceId
     replica: Annotated[ReplicaId, Meta(max_length=RANDOM_ID_BYTES)] | None
 
 
 class LocateQuery(PeerMessage, frozen=True, tag="loc?"):
-    """A user agent's query for the locations of a service's replicas.
+    """A query to a scheduler for the nodes on which a service's replicas run. Response: `LocateResponse`.
 
-    With `subscribe`, the master also pushes changes for `AccessConfig.location_ttl_s`. Another query renews
-    the subscription.
+    With `subscribe`, the service's elected scheduler also pushes changes for `AccessConfig.location_ttl_s`
+    seconds. Another query renews the subscription.
     """
 
     service: ServiceId
@@ -393,10 +471,13 @@ class LocateQuery(PeerMessage, frozen=True, tag="loc?"):
 
 
 class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
-    """A dispatcher's response to `LocateQuery`, or a master's pushed update.
+    """A scheduler's list of where a service's replicas run, sent in response to `LocateQuery` or on a change.
 
-    `master` is b"" if the sender knows none. Only the master and its secondaries know `locations`.
-    `authoritative` is true only from the acting master; otherwise the user agent queries `master` next.
+    Attributes:
+        master: The node that is elected to schedule the service, or b"" if the sender knows none.
+        locations: The replicas. Only the master and its standbys know them.
+        authoritative: Whether the sender is the master and has a complete view. Otherwise the receiver asks
+            `master` next.
     """
 
     service: ServiceId
@@ -406,16 +487,20 @@ class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
 
 
 class LocationFailed(PeerMessage, frozen=True, tag="loc-"):
-    """A user agent's hint that a replica was unreachable. The master verifies it before acting."""
+    """A node's report to a service's scheduler that it could not reach one of the replicas.
+
+    The scheduler does not act on the report alone, but asks the replica's node for its status.
+    """
 
     service: ServiceId
     replica: ReplicaId
 
 
 class ExplainQuery(PeerMessage, frozen=True, tag="why?"):
-    """A user agent's query for the reasons behind a service's placement and for any missing replicas.
+    """A query to a service's scheduler about why replicas run where they do, or are missing (`colla why`).
 
-    If `without` is set, the master also predicts what would happen if that node failed now.
+    `nonce` is an id that the response, `PlacementExplanation`, repeats. If `without` is set, the scheduler
+    also predicts what would happen if that node failed now.
     """
 
     service: ServiceId
@@ -437,10 +522,10 @@ class FailureForecast(msgspec.Struct, frozen=True):
 
 
 class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
-    """The master's explanation of why one node does or does not run a replica.
+    """The scheduler's explanation of why one node does or does not run a replica, as shown by `colla why`.
 
-    `verdict` is one of the words in docs/reference/status-values.md, such as `chosen` or `refused`. A higher
-    `score` means a better candidate.
+    `verdict` is the outcome in one word, such as `runs`, `chosen`, `candidate`, `refused` or `unfit`, and
+    `reason` gives the details. A higher `score` means a better candidate.
     """
 
     node: NodeId
@@ -450,12 +535,19 @@ class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
-    """The master's explanation of where a service's replicas run and why, for `colla why`. If the sender is
-    not the master, only `master` is filled in.
+    """A scheduler's explanation of where a service's replicas run and why, for `colla why`.
 
-    `term` is the master's election term, and `wanted` and `running` count replicas. `lines` has one
-    verdict per node, `history` the recent events as text, and `forecast` the predicted effect of a node
-    failure if the query asked for it.
+    Attributes:
+        nonce: The id of the `ExplainQuery` that this answers.
+        master: The node that is elected to schedule the service. If that is not the sender, the fields below
+            are empty.
+        term: The master's election term.
+        wanted: The desired number of replicas.
+        running: The number of replicas that receive requests.
+        lines: For each node, why it does or does not run a replica.
+        history: Recent events as text.
+        forecast: The predicted effect of a node's failure, if the query asked for it.
+        replicas: The replicas that have not been told to stop.
     """
 
     service: ServiceId
@@ -478,7 +570,11 @@ class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
 
 
 class KeysQuery(PeerMessage, frozen=True, tag="key?"):
-    """An executor's request to its master for the keys of these secrets. `attempt` counts from 1."""
+    """A node's request for the decryption keys of a service's secrets, which it needs to run a replica.
+
+    It goes to the service's scheduler, which tells nodes that hold the keys to send them. `secrets` holds the
+    ids of the secrets. `attempt` counts from 1, so that each retry can use other key holders.
+    """
 
     service: ServiceId
     secrets: SecretIds
@@ -486,8 +582,10 @@ class KeysQuery(PeerMessage, frozen=True, tag="key?"):
 
 
 class KeyDeliveryOrder(PeerMessage, frozen=True, tag="key>"):
-    """A master's order to a possible key holder to send the keys of these secrets to the executor on
-    `node`.
+    """An instruction from a service's scheduler to send the decryption keys of some secrets to `node`.
+
+    It goes to a node that may hold the keys, after `node` was chosen to run a replica. `secrets` holds the
+    ids of the secrets.
     """
 
     service: ServiceId
@@ -496,9 +594,10 @@ class KeyDeliveryOrder(PeerMessage, frozen=True, tag="key>"):
 
 
 class KeysResponse(PeerMessage, frozen=True, tag="key!"):
-    """The keys that a holder sends to an executor, encrypted for it with `secrets.seal_keys`.
+    """The decryption keys of a service's secrets, sent to a node that needs them to run a replica.
 
-    An empty response from the master means that no key holder is online.
+    `sealed` holds the keys, encrypted for the receiver with `secrets.seal_keys`. The service's scheduler
+    sends an empty value to say that no node with the keys is online.
     """
 
     service: ServiceId

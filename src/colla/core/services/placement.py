@@ -46,14 +46,20 @@ LONG_PRESENCE_S = 3600.0
 
 
 class ObservedReplica(msgspec.Struct, frozen=True):
-    """One replica as its master sees it.
+    """One replica as the service's scheduler sees it, as input for deciding what to start and stop.
 
-    `acknowledged` is true if its executor follows the master's current ballot, and `serving` if it handles
-    requests as far as the master knows. `rank` is its node's position in the placement order; the highest
-    rank is stopped first.
-
-    It is `suspect` if its node is silent, `outdated` if it runs an old version, and `draining` if its node
-    is being drained.
+    Attributes:
+        ready: Whether it has finished starting and is healthy.
+        serving: Whether it handles requests, as far as the scheduler knows.
+        acknowledged: Whether its node has accepted this scheduler's current fencing token.
+        suspect: Whether its node has been silent for a while, but is not yet considered offline.
+        stop_ordered: Whether it has been told to stop.
+        outdated: Whether it runs another version than the current one.
+        draining: Whether its node is being drained.
+        unhealthy: Whether it has been unhealthy, or stuck in starting, for too long.
+        rank: Its node's position among the candidates, best first. Surplus replicas with the highest rank
+            stop first.
+        launched: Whether its program has been started, as opposed to still being prepared.
     """
 
     node: NodeId
@@ -75,14 +81,18 @@ class ObservedReplica(msgspec.Struct, frozen=True):
 
 
 class ReconcileInput(msgspec.Struct, frozen=True):
-    """The desired and observed state of one service, from which its master decides what to start and stop.
+    """The desired and observed state of one service, from which its scheduler decides what to start and stop.
 
-    `has_free_executor` is true if an executor could take another replica now. `expects_free_executor` is true
-    if one that just failed or did not respond may do so soon. `short_for_long` is true if replicas have been
-    missing for so long that no more executors are expected.
-
-    `offers` counts the unanswered requests to start a replica. `may_spare` allows an extra replica for one
-    on a silent node, and `trim_now` allows stopping surplus replicas.
+    Attributes:
+        wanted: The desired number of replicas.
+        replicas: The existing replicas.
+        offers: The number of unanswered requests to start a replica.
+        has_free_executor: Whether some node could take another replica now.
+        may_spare: Whether an extra replica may be started for one on a silent node.
+        trim_now: Whether surplus replicas may be stopped now.
+        expects_free_executor: Whether a node that is busy, just failed or did not respond may take one soon.
+        short_for_long: Whether replicas have been missing for so long that no more nodes are expected.
+        has_volume: Whether the service has a volume, and therefore runs only one replica.
     """
 
     wanted: int
@@ -99,10 +109,13 @@ class ReconcileInput(msgspec.Struct, frozen=True):
 class ReconcilePlan(msgspec.Struct, frozen=True):
     """The actions that bring a service to its desired number of replicas.
 
-    `starts` counts the replicas to start because others are missing or outgoing, and `spares` those to start
-    for suspect replicas. `stops` and `trims` are the nodes whose outgoing and surplus replicas stop now.
-    `surplus` counts healthy replicas above the desired number, even if they may not be stopped yet, and
-    `missing` counts the shortfall.
+    Attributes:
+        starts: How many replicas to start because others are missing or must be replaced.
+        spares: How many extra replicas to start as a precaution, because a replica's node is silent.
+        stops: The nodes whose replicas stop now because they are outdated, unhealthy or being drained.
+        trims: The nodes whose healthy replicas stop now because there are too many.
+        surplus: How many healthy replicas exceed the desired number, even if they may not be stopped yet.
+        missing: How many serving replicas are lacking.
     """
 
     starts: int = 0
@@ -114,9 +127,11 @@ class ReconcilePlan(msgspec.Struct, frozen=True):
 
 
 def plan_replicas(situation: ReconcileInput) -> ReconcilePlan:
-    """Return how many replicas of a service to start and which ones to stop now.
+    """Decide how many replicas of a service to start and which ones to stop now, without side effects.
 
-    The module docstring describes the rules.
+    Missing replicas are started at once, and outdated ones are replaced one at a time. If possible, a
+    replacement starts before the old replica stops. A replica on a silent node may get one extra replica as a
+    precaution. A service with a volume runs only one replica.
     """
     if situation.has_volume:
         return _plan_stateful_replica(situation)
@@ -248,10 +263,15 @@ def _outgoing_stops(
 
 
 class PlacementCandidate(msgspec.Struct, frozen=True):
-    """An online executor that is considered for a replica. `capacity` is None until it has reported one.
+    """An online node that is being considered for a replica of a service.
 
-    `has_object` says whether it already has the service's files, and `present_s` is how many seconds it
-    has been online.
+    Attributes:
+        member: The node's owner.
+        contribution: The resources that the owner provides, and the rules for using them.
+        environments: The kinds of runtime, such as containers, that work on the node.
+        capacity: Its reserved and total resources, or None until it has reported them.
+        has_object: Whether it already has the service's files.
+        present_s: How many seconds it has been online.
     """
 
     node: NodeId
@@ -264,10 +284,13 @@ class PlacementCandidate(msgspec.Struct, frozen=True):
 
 
 class PlacementVerdict(msgspec.Struct, frozen=True):
-    """The result of evaluating one executor for a replica.
+    """The scheduler's assessment of how suitable one node is for a replica of a service.
 
-    `reason` is an explanation for users. `spread` counts the service's replicas on nodes of the same member
-    and at the same site.
+    Attributes:
+        fit: Whether the node meets all hard constraints.
+        score: How good a choice it is; higher is better.
+        reason: An explanation for users.
+        spread: How many replicas of the service are already on nodes of the same owner, and at the same site.
     """
 
     node: NodeId
@@ -320,11 +343,14 @@ def rank_candidates(
     owner_name: str,
     placed: Sequence[PlacementCandidate],
 ) -> list[PlacementVerdict]:
-    """Return a verdict for each candidate executor, best first.
+    """Assess each candidate node for a new replica of a service, and return the assessments, best first.
+
+    Nodes that violate a hard constraint come last. The others are ordered so that replicas spread over owners
+    and sites, and then by a score for having the files, low load and long uptime.
 
     Args:
-        owner_name: The name of the service's owner.
-        placed: The executors that already have a replica of the service.
+        owner_name: The name of the service's owner, which is checked against each node's deny list.
+        placed: The nodes that already have a replica of the service.
     """
     verdicts = []
     for candidate in candidates:
@@ -378,16 +404,20 @@ def choose_executor(
 
 
 def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
-    """Return the eligible executors whose owner and site have the fewest replicas of the service.
+    """Return the assessments of the eligible nodes that would spread a service's replicas most widely.
 
-    `verdicts` must be sorted best first.
+    These are the nodes whose owner, and then whose site, has the fewest replicas of the service. `verdicts`
+    holds one assessment per node, and must be sorted best first.
     """
     fit = [verdict for verdict in verdicts if verdict.fit]
     return [verdict for verdict in fit if verdict.spread == fit[0].spread]
 
 
 def capacity_fraction(capacity: ExecutorCapacity | None, specification: SignedSpecification) -> float:
-    """Return the fraction (0 to 1) of a fit executor's scarcest free resource that one replica would use."""
+    """Return the fraction of a node's free memory or free replica slots that one more replica would use.
+
+    The larger of the two is returned. It is at most 1 if the replica fits, and 0 if `capacity` is unknown.
+    """
     if capacity is None:
         return 0.0
     return max(

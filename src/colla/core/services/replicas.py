@@ -107,13 +107,19 @@ class StopRetryDue(Timer, frozen=True):
 
 
 class StartSlotDue(Timer, frozen=True):
-    """A timer that frees the start slot of a replica that is slow to become ready."""
+    """A timer that lets the next queued replica start although `replica` is not ready yet.
+
+    Only a few replicas may start at a time, and a slow one must not hold up the others forever.
+    """
 
     replica: ReplicaId
 
 
 class SurveyDue(Timer, frozen=True):
-    """A timer for asking the environments what they run. It is stale unless `epoch` is the latest."""
+    """A timer for asking the runtimes, such as the container engine, which replicas are really running.
+
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    """
 
     epoch: int
 
@@ -126,7 +132,12 @@ class StoredReplica(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplicaStage(enum.StrEnum):
-    """The life cycle stage of a local replica. The module docstring lists the transitions."""
+    """The stage of a replica on this node, from its acceptance to its stop.
+
+    Before the launch, its id is written to disk (`RESERVING`), and it may wait for the keys of its secrets,
+    for its turn (`QUEUED`), for its files (`FETCHING`), and for this node to become its volume's primary. It
+    is `STARTING` until it is ready, and `LEAVING` while it drains before it is stopped.
+    """
 
     RESERVING = "reserving"
     AWAITING_KEYS = "entrusting"
@@ -166,7 +177,11 @@ RUNNING_STAGES = (ReplicaStage.STARTING, ReplicaStage.READY, ReplicaStage.UNHEAL
 
 
 class ProgramPhase(enum.Enum):
-    """The phase of a local replica with a volume, as far as primary election is concerned."""
+    """The state of a service's program on this node, in the detail that the service's volume needs.
+
+    It decides whether this node should try to become, or should remain, the volume's primary (its only
+    writer).
+    """
 
     NONE = "no replica exists"
     UNKNOWN = "a replica from an earlier start may be running"
@@ -177,7 +192,11 @@ class ProgramPhase(enum.Enum):
 
 
 class LocalVolumes(Protocol):
-    """The queries and notifications that the executor needs from the volume subsystem."""
+    """The interface to the volume subsystem for the code that runs replicas.
+
+    `placement_refusal` returns why a service should not run here, or "". `stored_volumes` lists the services
+    whose data this node stores. `on_program_changed` reports that a local replica has changed state.
+    """
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
     def stored_volumes(self) -> list[ServiceId]: ...
@@ -185,11 +204,19 @@ class LocalVolumes(Protocol):
 
 
 class LocalReplica(msgspec.Struct):
-    """The executor's state for one replica on this node. Times are in seconds of the boot clock.
+    """The in-memory state of one replica on this node. Times are in seconds of the boot clock.
 
-    `order` is its creation sequence number. `pending` is true while an effect for it is in flight. It
-    occupies a start slot until `slot_until_s`. `stop_due` is true once it has drained. It has lacked keys of
-    secrets since `keys_requested_s`, and has requested them `key_requests` times.
+    Attributes:
+        order: Its creation sequence number.
+        live_replicas: How many replicas ran elsewhere when it was accepted. Those with fewer start first.
+        holders: Nodes from which its files can be fetched.
+        pending: Whether a disk write, download, launch or stop is in progress for it.
+        slot_until_s: Until when it counts against the limit on concurrent starts.
+        detail: Its status as text for users.
+        why: The reason why it is being stopped.
+        stop_due: Whether it has drained and should stop as soon as possible.
+        keys_requested_s: Since when it has lacked keys of its secrets, or None.
+        key_requests: How many times it has requested those keys.
     """
 
     id: ReplicaId
@@ -226,7 +253,11 @@ _decoder = msgspec.msgpack.Decoder(StoredReplica)
 
 
 class ReplicaTable:
-    """All replicas on this node, and the stored entries from an earlier start that are not reconciled yet."""
+    """The table of the replicas on this node, at most one per service.
+
+    `remembered` holds the replicas that were recorded on disk before the daemon started, until it is known
+    whether they still run.
+    """
 
     def __init__(self, durable: DurableState, detail_chars_max: int) -> None:
         """Load the stored replica entries. Raises `ValueError` if one is corrupt."""
@@ -263,8 +294,10 @@ class ReplicaTable:
         return self._by_service.get(service)
 
     def unconfirmed_environment(self, service: ServiceId) -> str:
-        """Return the kind of environment that may still run the service's replica from an earlier start, or
-        "".
+        """Return the kind of runtime, such as "container", that may still run an old replica of the service.
+
+        This concerns a replica that was recorded before the daemon restarted, and that its runtime has not
+        yet reported as running or gone. The result is "" if there is none.
         """
         stored_replicas = self.remembered.values()
         return next(
@@ -300,7 +333,11 @@ class ReplicaTable:
         return min(queued, key=lambda local: (local.live_replicas, local.order), default=None)
 
     def to_report(self, local: LocalReplica, node: NodeId, *, draining: bool) -> Replica:
-        """Return the replica's state in the form that is reported to masters."""
+        """Return a local replica's state in the form that is reported to the service's scheduler.
+
+        `node` is this node's id. If `draining` is true, because this node is being drained, a ready replica
+        is reported as draining.
+        """
         phase = PHASES[local.stage]
         if draining and phase is ReplicaPhase.READY:
             phase = ReplicaPhase.DRAINING
@@ -322,8 +359,10 @@ def drop_replica_write(replica: ReplicaId) -> DiskWrite:
 
 
 class ReplicaChanges(msgspec.Struct):
-    """The services whose local replica changed, and the replicas that failed, since the last
-    `take_changes`.
+    """The changes to local replicas that have not been reported to their schedulers yet.
+
+    `services` is the ordered set of the services whose replica changed, and `failed` holds the final state of
+    the replicas that failed.
     """
 
     services: dict[ServiceId, None] = {}
@@ -331,7 +370,11 @@ class ReplicaChanges(msgspec.Struct):
 
 
 class ObjectAvailability(Protocol):
-    """The queries that the executor needs about the objects on this node's disk."""
+    """The interface for asking about the objects (immutable bundles of files) on this node's disk.
+
+    `holds` says whether an object is here, `bytes_given` how much of the contributed disk space is in use,
+    and `fits` whether an object fits into a member's share of that space.
+    """
 
     def holds(self, wanted: ObjectId) -> bool: ...
     def bytes_given(self) -> int: ...
@@ -339,11 +382,14 @@ class ObjectAvailability(Protocol):
 
 
 class ReplicaLifecycle:
-    """Fetches, launches, stops and reconciles this node's replicas, and enforces the owner's limits.
+    """Takes this node's replicas through download, launch and stop, within the limits of the node's owner.
 
-    `holdings` describes the objects on disk, `owner` returns the owner's current policy, and `secrets` gives
-    access to decrypted secrets. `finished` is called after the outcome of each effect, so that the executor
-    can report `take_changes` to the masters.
+    Args:
+        holdings: Tells which service files are on disk.
+        owner: Returns what the node's owner currently allows.
+        secrets: Decrypts the secrets of services.
+        finished: Is called after each asynchronous operation, so that changes can be reported to schedulers.
+        volumes: Returns the subsystem that replicates volumes.
     """
 
     def __init__(
@@ -495,7 +541,11 @@ class ReplicaLifecycle:
         self._context.outbox.persist(*also, stored, then=self.wrap_callback(durable))
 
     def stop(self, local: LocalReplica, drain_s: float, why: str, now: Instant) -> None:
-        """Stop a replica after `drain_s` seconds, during which it should get no new requests."""
+        """Stop a replica after letting it finish its requests for `drain_s` seconds. `why` is shown to users.
+
+        A replica with a volume stops without that delay, and one that was never launched is simply removed.
+        Nothing happens if the replica is already stopping.
+        """
         if local.is_stopping:
             return
         local.why = why
@@ -511,8 +561,10 @@ class ReplicaLifecycle:
             self._stop_now(local)
 
     def prefetch(self, message: PrefetchHint, now: Instant) -> None:
-        """Fetch the object of a service that may soon be placed here, if this node would accept its
-        replica.
+        """Download the files of a service that may soon be placed on this node, so that it can start quickly.
+
+        Nothing happens if the service is inactive, the files are here or on their way, too many such
+        downloads are in progress, or this node would not accept the replica.
         """
         service = self._context.catalog.service(message.service)
         if service is None or not service.active or len(self._prefetches) >= PREFETCHES_MAX:
@@ -533,18 +585,25 @@ class ReplicaLifecycle:
             self._context.outbox.put(FetchObject(request, wanted, holders))
 
     def holds(self, wanted: ObjectId) -> bool:
-        """Return whether the object is on this node's disk."""
+        """Return whether the object `wanted` (an immutable bundle of a service's files) is on this node's
+        disk.
+        """
         return self._holdings.holds(wanted)
 
     def to_report(self, local: LocalReplica) -> Replica:
-        """Return the replica's current state in the form that is reported to masters."""
+        """Return a local replica's current state in the form that is reported to the service's scheduler."""
         draining = self._owner().contribution.draining
         return self.table.to_report(local, self._context.me, draining=draining)
 
     # Programs with a volume.
 
     def program_phase(self, service: ServiceId) -> ProgramPhase:
-        """Return the phase of the service's local replica, or `NONE` if it has no volume."""
+        """Return whether the local replica of a service with a volume is preparing, waiting, running or
+        stopping.
+
+        The result is `NONE` if there is no replica or it has no volume. It is `UNKNOWN` if a replica from
+        before the daemon restarted may still be running.
+        """
         local = self.table.get(service)
         if local is None:
             stored_replicas = self.table.remembered.values()
@@ -566,8 +625,10 @@ class ReplicaLifecycle:
         return ProgramPhase.STOPPING if local.is_stopping else ProgramPhase.RUNNING
 
     def update_primary_wait(self, local: LocalReplica, why: str) -> None:
-        """Set the reason why the replica still waits for the primary lease, or launch it if `why` is
-        empty.
+        """Launch a replica that waits for this node to become its volume's primary, or say why it still
+        waits.
+
+        An empty `why` launches it. Any other text is reported as the replica's status.
         """
         local.detail = why
         self._mark_changed(local.service)
@@ -575,10 +636,11 @@ class ReplicaLifecycle:
             self._launch(local)
 
     def upgrade_stateful(self, now: Instant) -> None:
-        """Stop each outdated replica with a volume as soon as its new version's files and secrets are
-        available.
+        """Stop each outdated replica of a service with a volume as soon as its new version could start here.
 
-        Two versions cannot share a volume, so the old version serves until then, and no longer.
+        Two versions cannot share a volume, so the old one keeps serving until the new secrets and files are
+        available. This call also starts downloading those files. If they do not fit on the disk, the old
+        replica stops anyway, so that the service can move.
         """
         for local in self.table.all():
             service = self._context.catalog.service(local.service)
@@ -602,8 +664,12 @@ class ReplicaLifecycle:
     # Enforcing.
 
     def enforce(self, now: Instant) -> None:
-        """Stop the replicas whose service is inactive, removed or not allowed here, or that exceed the
-        owner's limits.
+        """Stop the local replicas that may no longer run, without waiting for an instruction from a
+        scheduler.
+
+        That applies if the service is inactive, removed or not allowed here, or if the replica violates the
+        rules or limits of the node's owner. Queued replicas may then start. Nothing happens until the node
+        has found out, after a start, which replicas are running.
         """
         if not self.surveyed:
             return
@@ -631,20 +697,28 @@ class ReplicaLifecycle:
         self._fill_slots(now)
 
     def mark_all_changed(self) -> None:
-        """Mark all replicas for reporting, as when this node starts or stops draining."""
+        """Mark all local replicas as changed, so that their state is reported to their schedulers again.
+
+        This is needed when the owner's settings change, for example when the node starts or stops draining.
+        """
         for local in self.table.all():
             self._mark_changed(local.service)
 
     def take_changes(self) -> ReplicaChanges:
-        """Return and reset the changes that were collected since the last call."""
+        """Return which local replicas have changed or failed since the last call, and reset that collection.
+
+        The caller reports them to the services' schedulers.
+        """
         changes, self._changes = self._changes, ReplicaChanges()
         return changes
 
     # Effect outcomes and replica events.
 
     def wrap_callback(self, callback: Callable[[EffectOutcome, Instant], object]) -> OutcomeCallback:
-        """Return an outcome callback that ignores progress events, calls `callback`, and then reports
-        changes.
+        """Wrap the completion callback of an asynchronous operation, such as a download or a launch.
+
+        The wrapper ignores download progress events. For the final outcome, it calls `callback`, and then has
+        any changes to replicas reported to their schedulers.
         """
 
         def ended(outcome: EffectOutcome, now: Instant) -> None:
@@ -671,13 +745,20 @@ class ReplicaLifecycle:
         return self._context.outbox.new_id(self.wrap_callback(ended))
 
     def on_keys_received(self, local: LocalReplica, now: Instant) -> None:
-        """Queue a waiting replica to start, now that all keys of its secrets are available."""
+        """Queue a replica to start, now that this node can decrypt all its secrets.
+
+        Nothing happens unless the replica was waiting for their keys.
+        """
         if local.stage is ReplicaStage.AWAITING_KEYS:
             local.stage, local.detail = ReplicaStage.QUEUED, ""
             self._fill_slots(now)
 
     def on_keys_unavailable(self, local: LocalReplica, why: str, now: Instant) -> None:
-        """Fail a waiting replica, because the keys of its secrets did not arrive in time."""
+        """Fail and remove a replica, because the keys that decrypt its secrets did not arrive.
+
+        `why` is reported to the scheduler, and the next start here is delayed. Nothing happens unless the
+        replica was waiting for the keys.
+        """
         if local.stage is ReplicaStage.AWAITING_KEYS:
             self._fail(local, why, now)
 
@@ -765,7 +846,11 @@ class ReplicaLifecycle:
     # Survey.
 
     def survey(self) -> None:
-        """Ask the execution environments which replicas they run, unless a query is already in progress."""
+        """Start asking the runtimes, such as the container engine, which replicas are really running.
+
+        When they answer, replicas from before a restart are adopted, unknown ones are stopped, and vanished
+        ones are dropped. Nothing happens if such a query is already in progress.
+        """
         if not self._surveying:
             self._surveying = True
             expected = [
@@ -958,7 +1043,11 @@ class ReplicaLifecycle:
 
 
 class BackoffEntry(msgspec.Struct):
-    """The current backoff duration in seconds, and the boot clock time at which it ends."""
+    """The delay before one failed version of a service may be started again on this node.
+
+    `pause_s` is its length in seconds, which doubles with repeated failures, and `until_s` is the boot clock
+    time at which it ends.
+    """
 
     pause_s: float
     until_s: float
@@ -976,8 +1065,11 @@ class RestartBackoff:
         self._pauses: dict[tuple[ServiceId, int], BackoffEntry] = {}
 
     def record_failure(self, service: ServiceId, version: int, ran_s: float, now: Instant) -> float:
-        """Record that a replica failed after being ready for `ran_s` seconds, and return the delay in
-        seconds.
+        """Record that a replica failed, and return how many seconds must pass before that version starts here
+        again.
+
+        The delay doubles with each failure, up to a limit. It starts over if the replica had been ready for a
+        long time; `ran_s` is that time in seconds.
         """
         before = self._pauses.pop((service, version), None)
         pause_s = self._config.backoff_first_s
@@ -996,7 +1088,9 @@ class RestartBackoff:
         return max(0.0, pause.until_s - now.boot_s) if pause is not None else 0.0
 
     def forget(self, service: ServiceId) -> None:
-        """Clear the backoff of all versions of the service."""
+        """Forget the failures of all versions of the service, so that it may be started here again at
+        once.
+        """
         for key in [key for key in self._pauses if key[0] == service]:
             del self._pauses[key]
 
@@ -1013,9 +1107,13 @@ class AdmissionRefusal(msgspec.Struct, frozen=True):
 
 
 class OwnerPolicy(msgspec.Struct, frozen=True):
-    """What this node's owner (`member`) allows replicas to use, and the environments that can run them.
+    """What this node's owner allows replicas to use, and which runtimes are available to run them.
 
-    `isolation` holds (environment kind, isolation level) pairs.
+    Attributes:
+        contribution: The resources that the owner provides, and the rules for using them.
+        environments: The kinds of runtime, such as "container", that currently work on this node.
+        member: The owner, or None if the node does not belong to the group.
+        isolation: For each kind of runtime, how strongly it isolates programs.
     """
 
     contribution: Contribution
@@ -1094,8 +1192,9 @@ def check_capacity(
 
 
 def over_limit(owner: OwnerPolicy, running: Sequence[SignedSpecification]) -> list[int]:
-    """Return the indexes of the replicas that exceed the owner's current contribution.
+    """Return the indexes in `running` of the replicas that must stop to respect the node owner's limits.
 
+    The limits are on the number of replicas and their total memory; if no CPU is contributed, all must stop.
     `running` must be sorted oldest first, because older replicas have priority.
     """
     contribution = owner.contribution

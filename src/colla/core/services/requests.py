@@ -160,7 +160,11 @@ class ServiceRequests:
 
     @handles(CreateService)
     def on_create(self, request_id: int, request: CreateService, now: Instant) -> None:
-        """Write the records for a new service that is owned by this node's member."""
+        """Create a service that belongs to this node's member, by writing it to the replicated catalog.
+
+        For a service with a volume, this also chooses the node on which the volume starts, and a consistency
+        mode if none is set. The request is answered with `ServiceWritten` once the records are durable.
+        """
         me = self._context.require_member()
         specification = msgspec.structs.replace(request.specification, owner=me, version=1)
         rng = self._context.rng
@@ -172,7 +176,11 @@ class ServiceRequests:
 
     @handles(*get_args(ServiceChangeRequest))
     def on_change(self, request_id: int, request: ServiceChangeRequest, now: Instant) -> None:
-        """Write the records that apply the requested change to an existing service."""
+        """Apply a change to an existing service, by writing it to the replicated catalog.
+
+        The request is answered with `ServiceWritten` once the records are durable. A `CollaError` is raised
+        if the change is invalid or this node's member may not make it.
+        """
         self._write(request_id, request.service, self._items(request, now), now)
 
     def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:

@@ -57,8 +57,11 @@ _keys: msgspec.msgpack.Decoder[dict[bytes, bytes]] = msgspec.msgpack.Decoder(
 def encrypt_value(
     group: GroupId, service: ServiceId, name: str, value: SecretText, nodes: Sequence[NodeId], rng: Random
 ) -> tuple[tuple[WrappedKey, ...], bytes]:
-    """Encrypt a secret with a new content key, and return that key wrapped for each node, and the
-    ciphertext.
+    """Encrypt the `value` of the secret `name` with a new random key, so that only `nodes` can read it.
+
+    Returns:
+        A copy of that key for each node, encrypted to the node's public key, and the encrypted value. The
+        copies are valid only for this group, service and secret name.
     """
     content_key = rng.randbytes(CONTENT_KEY_BYTES)
     info = _value_info(group, service, name)
@@ -71,8 +74,10 @@ def encrypt_value(
 def unwrap_content_key(
     group: GroupId, service: ServiceId, secret: EncryptedSecret, node: NodeId, key: DecryptionKey
 ) -> bytes | None:
-    """Return the secret's content key if the secret holds a valid wrapped key for `node`, and
-    otherwise None.
+    """Return the symmetric key that encrypts a secret's value, by decrypting the copy meant for `node`.
+
+    `key` is that node's private key. The result is None if the secret holds no copy for the node, or if the
+    copy cannot be decrypted.
     """
     for wrapped in secret.keys:
         if wrapped.node != node:
@@ -133,7 +138,7 @@ event history.
 
 
 class LocalSecrets(Protocol):
-    """The operations on service secrets that the executor needs."""
+    """The interface through which the code that runs replicas decrypts secrets and manages their keys."""
 
     def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
         """Return the secrets of the service that this node cannot decrypt."""
@@ -142,10 +147,18 @@ class LocalSecrets(Protocol):
         """Return (name, value) pairs for all secrets of the service that this node can decrypt."""
 
     def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
-        """Delete received keys that are no longer needed. The keys of the services in `running` are kept."""
+        """Delete the decryption keys of secrets that other nodes sent, once they are no longer needed.
+
+        The keys of the services in `running` are kept. Other keys are deleted after `kept_s` seconds without
+        use, or at once if their service was removed.
+        """
 
     def accept_keys(self, service: ServiceId, sealed: bytes) -> bool:
-        """Store keys that another node sealed for this node, and return whether any of them was missing."""
+        """Store decryption keys for the service's secrets, which another node sent encrypted in `sealed`.
+
+        Only keys that decrypt a secret that this node could not read before are stored. Returns whether there
+        were any.
+        """
 
 
 class SecretKeyring:
@@ -207,8 +220,11 @@ class SecretKeyring:
         return bool(keys)
 
     def export_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
-        """Return this node's keys for the `wanted` secret ids, sealed for `node`, or None if it has none of
+        """Return the decryption keys of some of a service's secrets, encrypted so that only `node` can read
         them.
+
+        `wanted` holds the ids of the secrets. Keys that this node lacks are left out, and the result is None
+        if it has none of them. The caller must check that `node` may receive them.
         """
         keys: dict[bytes, bytes] = {}
         for secret in service.secrets:
@@ -274,7 +290,10 @@ class SecretWriter:
         self._membership = context.membership
 
     def set(self, service: ServiceId, values: Values, author: MemberId) -> RecordItems:
-        """Return the records that set the secrets in `values`, which holds (name, value) pairs.
+        """Encrypt secrets of a service, and return the (key, body) records that the caller must write.
+
+        `values` holds (name, value) pairs, and `author` is the member who sets them. At first, only this node
+        and the nodes of the author and of the service's owner can decrypt them.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_secret_name`, `bad_secret`, `too_many_secrets`
@@ -350,12 +369,12 @@ MasterOf = Callable[[ServiceId, Instant], NodeId]
 
 
 class KeyDistributor:
-    """Sends the secret keys that this node holds to executors that the service's master has chosen.
+    """Sends the decryption keys of a service's secrets to the nodes that were chosen to run the service.
 
-    It runs on every node, whatever its agents, because both the owner's nodes and the nodes that run a
-    service hold its keys. It verifies each order itself: the order must come from the node that it knows as
-    master, the service must be active, and the executor must be online, belong to a member and be an allowed
-    node. Every key transfer is published as a group event.
+    It runs on every node, because both the owner's nodes and the nodes that run a service hold its keys. It
+    verifies each instruction itself: the sender must be the service's master (its elected scheduler), the
+    service must be active, and the recipient must be online, belong to a member and be allowed to run the
+    service. Key transfers are published as group events, for auditing.
     """
 
     def __init__(
@@ -372,7 +391,12 @@ class KeyDistributor:
 
     @handles(KeyDeliveryOrder)
     def on_delivery_order(self, peer: NodeId, order: KeyDeliveryOrder, now: Instant) -> None:
-        """Send keys to an executor as a master ordered, unless the disk is too full to audit the transfer."""
+        """Send the decryption keys of a service's secrets to the node that the service's scheduler names.
+
+        The instruction is silently ignored if `peer` is not that scheduler, the service is not active, the
+        named node may not run it, this node has none of the keys, or the disk is too full to record the
+        transfer.
+        """
         if self._context.outbox.disk_full:
             return
         service = self._context.catalog.service(order.service)
@@ -381,8 +405,11 @@ class KeyDistributor:
         self._send_keys(service, order, peer)
 
     def send_to_standby(self, service_id: ServiceId, standby: NodeId) -> None:
-        """Send all keys of the service to a standby, because the primary may be the only online node that has
-        them.
+        """Send the decryption keys of a service's secrets to a node that replicates the service's volume.
+
+        The volume's primary calls this so that the standby can start the program after a failover, when no
+        other node with the keys may be online. Nothing is sent if the service is inactive or the standby may
+        not run it.
         """
         service = self._context.catalog.service(service_id)
         if service is not None and service.active:

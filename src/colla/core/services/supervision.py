@@ -101,21 +101,20 @@ TRANSIENT_REFUSALS = (
 
 
 class ReconcileDue(Timer, frozen=True):
-    """A timer for reconciling the services that this node masters.
+    """A timer for checking whether replicas of the services that this node schedules must start or stop.
 
-    It is stale unless `epoch` is the latest.
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
     """
 
     epoch: int
 
 
 class LastContact:
-    """Tracks the master's last contact with each executor, from heartbeats if possible and otherwise from
-    messages.
+    """Tracks when this scheduler last heard from each node that runs replicas, to notice silent nodes early.
 
-    A node is suspect, meaning neither healthy nor offline, after `spare_after_s` of silence. Without
-    heartbeats, it must have missed two supervision intervals; if it has never responded to this master, the
-    time counts from the first unanswered query.
+    A node is suspect, meaning neither healthy nor offline, after `spare_after_s` of silence. If it sends no
+    heartbeats, it must have missed two periodic status requests; if it has never responded, the time counts
+    from the first unanswered query.
     """
 
     def __init__(self, context: Context) -> None:
@@ -124,12 +123,17 @@ class LastContact:
         self._queried_s: dict[NodeId, float] = {}
 
     def record_contact(self, node: NodeId, now: Instant) -> None:
-        """Record that a message arrived from the node's executor."""
+        """Record that the node has just sent a message about its replicas, so that it does not count as
+        silent.
+        """
         self._contact_s[node] = now.boot_s
         self._queried_s.pop(node, None)
 
     def record_query(self, node: NodeId, at_s: float) -> None:
-        """Record that the node's executor was queried at `at_s` (boot clock), if it has never responded."""
+        """Start counting a node's silence from `at_s` (boot clock), when this scheduler first queried it.
+
+        This does nothing if the node has responded or been queried before.
+        """
         if node not in self._contact_s:
             self._queried_s.setdefault(node, at_s)
 
@@ -143,7 +147,11 @@ class LastContact:
         self._queried_s.clear()
 
     def suspect_at_s(self, node: NodeId, now: Instant) -> float:
-        """Return the boot clock time at which the node becomes, or became, suspect if no message arrives."""
+        """Return the boot clock time from which the node has been silent for too long to count as healthy.
+
+        This assumes that no further message arrives. The time may be in the past, and is infinity for this
+        node itself.
+        """
         if node == self._context.me:
             return inf
         config = self._context.config
@@ -164,10 +172,10 @@ class LastContact:
 
 
 class ExecutorUpdate(msgspec.Struct, frozen=True):
-    """The result of handling an executor's message.
+    """What the scheduler must still do after it has handled a message from a node that runs replicas.
 
-    `touched` is true if replicas must be reconciled. `ballots` holds the (service, ballot) pairs that the
-    executor follows, which may outrank this node's ballots.
+    `touched` is true if it must check again which replicas to start or stop. `ballots` holds the (service,
+    fencing token) pairs that the node obeys; a token higher than the scheduler's own reveals a rival.
     """
 
     touched: bool = False
@@ -175,16 +183,20 @@ class ExecutorUpdate(msgspec.Struct, frozen=True):
 
 
 class VolumeView(Protocol):
-    """What a master needs to know to place a service with a volume (see `core/volumes/status.py`).
+    """The interface through which a scheduler finds the best nodes for a service with a volume.
 
-    `rank_nodes` returns None while the volume replicas are being queried.
+    `rank_nodes` returns the nodes that store the volume, best first, or None while they are still being
+    queried. See `core/volumes/status.py`.
     """
 
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None: ...
 
 
 class ReplicaSupervisor:
-    """Maintains the desired number of replicas for all services that this node masters."""
+    """The control loop that keeps the desired number of replicas of each service that this node schedules.
+
+    It chooses nodes, asks them to start or stop replicas, and tracks their reports.
+    """
 
     def __init__(self, context: Context, masterships: MastershipTable, volumes: VolumeView) -> None:
         self._volumes = volumes
@@ -198,7 +210,11 @@ class ReplicaSupervisor:
         self._timer = DeadlineTimer(context.outbox, ReconcileDue)
 
     def on_became_master(self, mastership: Mastership, now: Instant) -> None:
-        """Seed a new master's inventory from the previous master's state and the election's survey."""
+        """Fill in the known replicas of a service after this node has been elected as its scheduler.
+
+        The sources are the state that the previous scheduler copied to this node, if any, and the answers
+        that nodes gave during the election.
+        """
         began_s = mastership.survey.began_s if mastership.survey is not None else now.boot_s
         mastership.short_since_s = began_s
         for replica in mastership.master_state.replicas if mastership.master_state is not None else ():
@@ -212,7 +228,12 @@ class ReplicaSupervisor:
             self._adopt(mastership, node, entry, now)
 
     def on_presence_changed(self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant) -> None:
-        """Query the executors that came online, and drop the cached state of nodes that went offline."""
+        """Ask the nodes in `appeared` which replicas they run, and drop cached data about the nodes in
+        `gone`.
+
+        If a node that can decrypt a service's secrets has appeared, the nodes that refused that service may
+        be asked again at once.
+        """
         for node in gone:
             self.last_contact.forget(node)
             self._capacities.pop(node, None)
@@ -231,7 +252,10 @@ class ReplicaSupervisor:
                 self._query_inventory(node, list(self._mine), now)
 
     def clear(self) -> None:
-        """Drop all soft state about executors, as after a sleep."""
+        """Forget the capacities, contact times and sent messages of all nodes, and cancel the next check.
+
+        This is done when this node stops scheduling, as after a sleep.
+        """
         self.last_contact.clear()
         self._capacities.clear()
         self._sent_digests.clear()
@@ -241,15 +265,20 @@ class ReplicaSupervisor:
     # Evaluation.
 
     def on_timer(self, timer: ReconcileDue, now: Instant) -> None:
-        """Reconcile all mastered services, unless the timer is stale."""
+        """Start or stop replicas as needed for all services that this node schedules.
+
+        The timer is ignored if it has been set again since.
+        """
         if self._timer.consume(timer.epoch):
             self.evaluate_all(now)
 
     def evaluate_all(self, now: Instant, *, check_presence: bool = False) -> None:
-        """Reconcile every mastered service, starting with those that have the fewest ready replicas.
+        """Start or stop replicas so that each service that this node schedules reaches its desired state.
+
+        The services with the fewest ready replicas go first. This also sets the timer for the next check.
 
         Args:
-            check_presence: Drop the replicas on offline nodes even if `ElectionConfig.on_events` is false.
+            check_presence: Forget the replicas on offline nodes even if `ElectionConfig.on_events` is false.
         """
         mine = self._mine
         if check_presence or self._context.config.election.on_events:
@@ -510,7 +539,12 @@ class ReplicaSupervisor:
             self._send(node, InventoryQuery(chosen))
 
     def query_hinted_nodes(self, service: ServiceId, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Query the executors that a former master named, unless their replicas are already known."""
+        """Ask `nodes` whether they run the service, because its former scheduler said that it started
+        replicas there.
+
+        Nodes whose replica is already known, or that are offline or not allowed, are skipped. Nothing happens
+        unless this node schedules the service.
+        """
         mastership = self._mine.get(service)
         executors = self._context.executors_for(service)
         if mastership is None:
@@ -655,7 +689,11 @@ class ReplicaSupervisor:
     # Responses from executors.
 
     def on_inventory_response(self, peer: NodeId, answer: ReplicaInventory, now: Instant) -> ExecutorUpdate:
-        """Record an executor's capacity and its replicas of the services that this node masters."""
+        """Record a node's capacity and the replicas that it reports of the services that this node schedules.
+
+        The replicas are ignored if the node is still starting up or may not run the service. The result says
+        whether to reconcile, and which schedulers' fencing tokens the node obeys.
+        """
         self._record_capacity(peer, answer.capacity, now)
         ballots = []
         for entry in answer.entries if answer.ready else ():
@@ -666,7 +704,13 @@ class ReplicaSupervisor:
         return ExecutorUpdate(bool(ballots), tuple(ballots))
 
     def on_offer_response(self, peer: NodeId, answer: OfferResponse, now: Instant) -> ExecutorUpdate:
-        """Record that an executor accepted or refused an offer."""
+        """Handle a node's answer to this scheduler's request to run a replica.
+
+        An acceptance adds the replica. After a refusal, the node is not asked again until its retry time,
+        except that the request is resent at once if the node only needed proof that it is fresh. An answer to
+        an outdated request only updates the node's capacity. The result says whether to reconcile, or names a
+        rival's higher fencing token.
+        """
         self._record_capacity(peer, answer.capacity, now)
         mastership = self._mine.get(answer.service)
         pending = mastership.offers.get(peer) if mastership is not None else None
@@ -693,7 +737,12 @@ class ReplicaSupervisor:
         return self._check_refusal(answer, mastership)
 
     def on_stop_response(self, peer: NodeId, answer: StopResponse, now: Instant) -> ExecutorUpdate:
-        """Record that an executor accepted or refused a stop order."""
+        """Handle a node's answer to this scheduler's instruction to stop a replica.
+
+        The replica is forgotten if the node does not know it, and the instruction is resent if the node
+        needed proof that it is fresh. The result says whether to reconcile, or names a rival's higher fencing
+        token.
+        """
         self.last_contact.record_contact(peer, now)
         mastership = self._mine.get(answer.service)
         reported = mastership.replicas.get(peer) if mastership is not None else None
@@ -711,7 +760,12 @@ class ReplicaSupervisor:
         return ExecutorUpdate(True)
 
     def on_replica_report(self, peer: NodeId, report: ReplicaReport, now: Instant) -> ExecutorUpdate:
-        """Update the known replicas and capacity of an executor from its report."""
+        """Update this scheduler's view of a node's replicas and capacity from the node's status report.
+
+        Replicas that failed or have disappeared are dropped. If the node asks for it, the list of its
+        scheduled services is resent. The result says whether to reconcile, and which schedulers' fencing
+        tokens the node obeys.
+        """
         self._record_capacity(peer, report.capacity, now)
         ballots = [(entry.service, entry.ballot) for entry in report.refused]
         ballots += [(entry.replica.service, entry.ballot) for entry in report.entries]
@@ -775,13 +829,20 @@ class ReplicaSupervisor:
     # Messages to executors.
 
     def flush(self, now: Instant) -> None:
-        """Send a supervision request to each executor whose list of supervised services has changed."""
+        """Send each node the list of this scheduler's services that have a replica there, if the list has
+        changed.
+
+        The node responds with the status of those replicas.
+        """
         for node, entries in self._entries_by_executor().items():
             if self._sent_digests.get(node) != digest_of(entries):
                 self._send_supervision(node, entries, now)
 
     def on_interval(self, now: Instant) -> None:
-        """Send the periodic supervision request to each executor with a replica of a mastered service."""
+        """Send the periodic request for a status report to each node that runs a replica for this scheduler.
+
+        The request also shows the node that this scheduler is still in charge.
+        """
         shared = self._entries_by_executor()
         for node in [node for node in self._sent_digests if node not in shared]:
             del self._sent_digests[node]
@@ -789,7 +850,10 @@ class ReplicaSupervisor:
             self._send_supervision(node, entries, now)
 
     def probe(self, node: NodeId, now: Instant) -> None:
-        """Request a report from one executor now, because a user agent could not reach a replica there."""
+        """Ask a node for the status of its replicas now, because a client could not reach one of them.
+
+        Nothing is sent if the node runs no replica for this scheduler.
+        """
         entries = self._entries_by_executor().get(node)
         if entries is not None:
             self._send_supervision(node, entries, now)
@@ -836,9 +900,12 @@ class ReplicaSupervisor:
         mastership.history = [*mastership.history, text][-self._config.history_max :]
 
     def on_keys_query(self, peer: NodeId, query: KeysQuery) -> None:
-        """Order key holders to send keys to an executor that this master chose.
+        """Arrange for `peer` to get the keys of a service's secrets, by telling nodes that hold them to send
+        them.
 
-        Each attempt uses other holders.
+        Each attempt of the peer uses the next few holders. If none is online, the peer gets an empty
+        response. The query is ignored unless this node schedules the service and has placed a replica on the
+        peer.
         """
         mastership = self._mine.get(query.service)
         service = self._context.catalog.service(query.service)
@@ -861,10 +928,10 @@ class ReplicaSupervisor:
     # Queries for user agents.
 
     def locations(self, mastership: Mastership, now: Instant) -> tuple[ReplicaLocation, ...]:
-        """Return the replicas to which requests should be routed.
+        """Return the replicas of a service to which requests should be routed.
 
-        These are the serving replicas on nodes that are not suspect. If there are none, any serving replicas
-        are returned, and failing that, the unhealthy ones.
+        These are the serving replicas on nodes that have responded recently. If there are none, serving
+        replicas on silent nodes are returned, and failing that, the unhealthy ones.
         """
         nodes = sorted(mastership.replicas)
         phases = {node: mastership.replicas[node].replica.phase for node in nodes}
@@ -874,8 +941,10 @@ class ReplicaSupervisor:
         return tuple(mastership.location(node) for node in reachable or serving or unhealthy)
 
     def verdicts(self, mastership: Mastership, now: Instant) -> list[PlacementVerdict]:
-        """Return, best first, whether each executor could run a replica of the service, with a score and a
-        reason.
+        """Return an assessment of each online node as a host for a replica of the service, best first.
+
+        Each says whether the node is eligible, with a score and a reason for users. The list is empty if the
+        service no longer exists.
         """
         service = self._context.catalog.service(mastership.service)
         return self._verdicts(mastership, service, now) if service is not None else []
@@ -883,7 +952,9 @@ class ReplicaSupervisor:
     def forecast(self, mastership: Mastership, dead: NodeId, now: Instant) -> FailureForecast | None:
         """Predict what would happen to the service if the node `dead` failed now, without side effects.
 
-        Returns None until the inventory is done.
+        The result names the nodes that would keep serving, and those that could take a new replica or what
+        would be lacking. It is None if the service is unknown, or if this node is still finding out which
+        replicas run.
         """
         context, service = self._context, self._context.catalog.service(mastership.service)
         if service is None or mastership.phase is not MastershipPhase.ACTING:
