@@ -15,9 +15,8 @@ HASH_DIGITS = 12
 def build_version() -> str:
     """Return the release number and a hash of the package's files, such as `0.1.0+3fa85f64c2d1`.
 
-    The hash depends only on the installed files. A checkout, a wheel and a bundle of the same sources
-    therefore
-    report the same version, and uncommitted changes produce a different one.
+    The hash depends only on the installed files, so every installation of the same sources reports the same
+    version, and uncommitted changes produce a different one. The result is computed once per process.
     """
     return f"{colla.__version__}+{hash_sources(Path(colla.__file__).parent)}"
 

@@ -178,11 +178,12 @@ def main(
 
 
 def build_cli(*arguments: str) -> typer.Typer:
-    """Build the Typer application.
+    """Build the Typer application that implements the `colla` command line.
 
     Args:
-        words: The start of the command line. If it names a command, only that command is loaded, which keeps
-            start-up fast. Otherwise all commands are loaded, for help, completion and suggestions.
+        arguments: The first words of the command line. If they name a command or a command group, only that
+            is loaded, which keeps start-up fast. Otherwise all commands are loaded, for help, completion and
+            suggestions.
     """
     app = typer.Typer(
         cls=CommandGroup,

@@ -108,17 +108,24 @@ def offer_autostart(context: CommandContext, directory: Path) -> None:
 
 
 def build_node_command(python: str, directory: Path) -> list[str]:
-    """Return the command line that runs the node of the group directory `directory` in the foreground."""
+    """Return the `colla up` command line that runs one group's node in the foreground.
+
+    Args:
+        python: The path of the Python interpreter.
+        directory: The directory in which this computer stores its state for that group.
+    """
     return [python, "-m", "colla", "up", "--home", str(directory.parent), "--group", directory.name]
 
 
 def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> AutostartPlan | None:
-    """Return the files that start a node at login, or None if `platform` is not supported.
+    """Return the systemd user unit or launchd job that starts a node at login, without writing anything.
+
+    The result is None unless `platform` is Linux or macOS.
 
     Args:
         platform: A value of `sys.platform`.
         home: The user's home directory.
-        directory: The node's group directory.
+        directory: The directory in which the node stores its state for its group.
         python: The path of the Python interpreter.
     """
     arguments = build_node_command(python, directory)

@@ -121,7 +121,7 @@ class CommandContext:
         self.out = output
 
     def find_group_directory(self) -> Path:
-        """Return the directory of the selected group.
+        """Return the state directory of the group that `--group` names, or of this computer's only group.
 
         Raises:
             CollaError: `no_group`, `unknown_group`, or `which_group` if there are several and none is
@@ -143,11 +143,14 @@ class CommandContext:
         return Client(self.find_group_directory())
 
     def confirm(self, question: str, yes: bool, unchanged: str = "Nothing was changed.") -> None:
-        """Ask the user to confirm an action, unless `yes` (the `--yes` flag) is set.
+        """Ask the user the yes-or-no `question`, and abort the command unless the answer is yes.
+
+        Args:
+            yes: The value of `--yes`. If true, nothing is asked.
+            unchanged: The error message, which says what was not done.
 
         Raises:
-            CollaError: `not_confirmed`, with the message `unchanged`, if the user declines or stdin is no
-                terminal.
+            CollaError: `not_confirmed` if the user declines or stdin is not a terminal.
         """
         if not yes and not self.out.ask_yes_no(question, default=False):
             raise CollaError("not_confirmed", unchanged, "Confirm the prompt, or pass --yes.")
@@ -205,7 +208,11 @@ def register_command(
 
 
 def create_command_group(help_text: str, default: str = "") -> typer.Typer:
-    """Create a command group. If no subcommand is given, it runs `default` or else prints its help."""
+    """Create a CLI command that has subcommands, such as `colla invite`.
+
+    Args:
+        default: The subcommand to run if the user names none. If empty, the help is printed instead.
+    """
 
     class GroupWithDefault(CommandGroup):
         def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -236,7 +243,11 @@ def node_stopped_error(message: str = "The node stopped.") -> CollaError:
 
 
 def report_group_change(context: CommandContext, response: GroupChangeResponse, text: str) -> None:
-    """Print `text`, how many nodes have stored the change, and the warnings in `response`."""
+    """Print the result of a command that changed the group's state, such as renaming a member.
+
+    This prints the success message `text`, how many nodes have stored the change, and any warnings. With
+    `--json`, it prints only `response`.
+    """
     context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
     for warning in () if context.out.json else response.warnings:
         context.out.warn(warning)
@@ -386,7 +397,9 @@ TRANSIENT_REFUSALS = (
 
 
 class RolloutMonitor:
-    """Detects that a rollout cannot succeed, so that a command can fail before its timeout.
+    """Watches a service while a new version starts, so that a command can fail early instead of timing out.
+
+    The command calls `check` while it waits for replicas.
 
     Args:
         report: The service, at the version that was just requested.
@@ -399,7 +412,11 @@ class RolloutMonitor:
         self.was_ready = False
 
     async def check(self) -> None:
-        """Query the service's placement and raise if the new version cannot start. Calls are rate limited.
+        """Ask the node how the new version's replicas are doing, and raise an error if they cannot start.
+
+        A failure that is specific to one node raises only once no other node may still succeed. This does
+        nothing if the last check was less than `FAILURE_CHECK_INTERVAL_S` ago, or if the service's status is
+        unavailable.
 
         Raises:
             CollaError: `does_not_start` if replicas fail, or `no_capacity` if no node accepts one.
@@ -492,12 +509,17 @@ async def wait_for_replicas(
 ) -> ServiceInfo:
     """Wait until `desired` replicas of the service `name` are ready and none of `old_replicas` remains.
 
+    The wait also ends, without an error, after `timeout_s` seconds, or once some new replicas are ready and
+    nothing has changed for `STALL_TIMEOUT_S`. The caller must therefore inspect the result.
+
     Args:
         on_progress: Receives the number of new replicas whenever the ready replicas change.
         old_replicas: The IDs of the replicas that are being replaced.
+        monitor: Detects that the replicas cannot start.
+
     Returns:
-        The service's last status. It has fewer replicas after `timeout_s`, or if nothing changed for
-        `STALL_TIMEOUT_S`.
+        The service's last status.
+
     Raises:
         CollaError: `does_not_start` or `no_capacity`, from `monitor`.
     """

@@ -17,22 +17,25 @@ TIMEOUT_S = 2.0
 
 
 def complete_services(context: typer.Context, incomplete: str) -> list[str]:
-    """Return the service names that start with `incomplete`."""
+    """Return shell completions: service names that start with `incomplete`, or [] if the node is down."""
     return _complete(context, incomplete, Client.list_services)
 
 
 def complete_trashed_services(context: typer.Context, incomplete: str) -> list[str]:
-    """Return the names of services in the trash that start with `incomplete`."""
+    """Return the names of removed but still restorable services that start with `incomplete`.
+
+    This is for shell completion. The result is empty if the local node cannot be reached.
+    """
     return _complete(context, incomplete, Client.list_trash)
 
 
 def complete_nodes(context: typer.Context, incomplete: str) -> list[str]:
-    """Return the node names that start with `incomplete`."""
+    """Return shell completions: node names that start with `incomplete`, or [] if this node is down."""
     return _complete(context, incomplete, Client.list_nodes)
 
 
 def complete_members(context: typer.Context, incomplete: str) -> list[str]:
-    """Return the member names that start with `incomplete`."""
+    """Return shell completions: member names that start with `incomplete`, or [] if the node is down."""
     return _complete(context, incomplete, Client.list_members)
 
 

@@ -33,12 +33,14 @@ OPTIONAL_PROMPTS_MAX = 8
 async def prepare_compose_plan(
     context: CommandContext, client: Client, path: Path, inputs: ComposeInputs, *, check_capacity: bool
 ) -> AsyncIterator[tuple[DeployPlan, dict[str, str]]]:
-    """Yield the deploy plan for the Compose file at `path`, and the secrets to set, as name -> value.
+    """Get the Compose file at `path` ready to deploy, and yield its plan and its new secrets (name -> value).
 
-    The staged images exist until the context exits.
+    This prompts for missing variables on a terminal, prints a summary, and pulls or builds the images into a
+    temporary directory, which exists until the context exits. Nothing is deployed yet.
 
     Args:
         check_capacity: Whether to check that a node can run the app before images are fetched.
+
     Raises:
         CollaError: If the file or an option is invalid, a variable is missing, an image cannot be fetched, or
             no node has capacity.

@@ -50,7 +50,12 @@ STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
 class HostResources(msgspec.Struct, frozen=True):
-    """The hardware and sandboxes of this computer, from which the default contribution is derived."""
+    """The hardware and sandboxes of this computer, which determine what it offers to the group by default.
+
+    Attributes:
+        has_sandbox: Whether bubblewrap works, so that other members' programs can be isolated.
+        has_webassembly: Whether the WebAssembly runtime, wasmtime, is installed.
+    """
 
     cpus: int
     memory_bytes: int
@@ -67,7 +72,20 @@ def _declare_option(names: str, text: str, metavar: str | None = None, **limits:
 
 @dataclass(frozen=True)
 class ContributionOptions:
-    """The command-line options that change a contribution. None means that an option was not specified."""
+    """The command-line options that set which resources a node offers to its group, and on what terms.
+
+    None means that an option was not specified, so that its setting stays as it is.
+
+    Attributes:
+        preset: `all` for the default resources, `nothing`, or a list as in `agents`.
+        agents: The comma-separated roles that the node takes on, such as `executor` (runs replicas) and
+            `repository` (stores files).
+        share: The percentage of the resources that one other member may use.
+        egress: Whether services on this node may reach the Internet.
+        exec: Whether `colla exec` is allowed on this node.
+        gateway: The address at which the node serves the group's services to other devices.
+        relay: The URL at which the node forwards traffic between nodes that cannot connect directly.
+    """
 
     preset: Annotated[
         str | None,
@@ -227,10 +245,11 @@ def inspect_host(home: Path) -> HostResources:
 
 
 def build_default_contribution(host: HostResources) -> Contribution:
-    """Return the default contribution for `host`.
+    """Return the resources that a node on the computer `host` offers to its group by default.
 
-    It has all agents, half of the cores, a quarter of the memory, a tenth of the free disk up to 10 GB, and
-    the environments that can isolate untrusted code.
+    These are half of the cores, a quarter of the memory, and a tenth of the free disk up to 10 GB. The node
+    takes on every role, such as running replicas and storing files, but enables only the runtimes that can
+    isolate other members' code on this computer.
     """
     defaults = full_contribution(
         cpus=max(0.5, host.cpus / 2),
@@ -246,7 +265,11 @@ def build_default_contribution(host: HostResources) -> Contribution:
 
 
 def list_safe_environments(host: HostResources) -> tuple[str, ...]:
-    """Return the environments that can isolate untrusted code on `host`. Containers are always opt-in."""
+    """Return the runtimes to enable by default, which are those that can isolate untrusted code on `host`.
+
+    That is always `static`, plus `process` if bubblewrap works and `wasm` if wasmtime is installed.
+    `container` is never included, because the owner must enable it explicitly.
+    """
     found = {"static": True, "process": host.has_sandbox, "wasm": host.has_webassembly}
     return tuple(name for name, safe in found.items() if safe)
 
@@ -254,10 +277,12 @@ def list_safe_environments(host: HostResources) -> tuple[str, ...]:
 def apply_contribution_options(
     options: ContributionOptions, base: Contribution, host: HostResources
 ) -> Contribution:
-    """Return the contribution `base` with the specified `options` applied.
+    """Return `base`, the resources that a node offers to its group, as changed by command-line `options`.
+
+    A preset such as `--contribute all` is applied first, and individual options override it.
 
     Raises:
-        typer.BadParameter: If a value is malformed or exceeds the resources of `host`.
+        typer.BadParameter: If a value is malformed or exceeds the resources of the computer `host`.
     """
     _check_host_limits(options, host)
     result = _apply_preset(options.preset, base, host)
@@ -322,10 +347,13 @@ def _check_host_limits(options: ContributionOptions, host: HostResources) -> Non
 
 
 def parse_agents(text: str) -> tuple[AgentKind, ...]:
-    """Parse a list such as `executor,repository` into agents in canonical order, adding the user agent.
+    """Parse a comma-separated list of agents, which are the roles of a node, such as `executor,repository`.
+
+    `all` selects every role. The result is in a fixed order and always includes `user`, the role through
+    which the node's owner uses the group.
 
     Raises:
-        typer.BadParameter: If the list is empty or names an unknown agent.
+        typer.BadParameter: If the list is empty or names an unknown role.
     """
     known_agents = {str(agent): agent for agent in ALL_AGENTS}
     requested = [name.strip().lower() for name in text.split(",") if name.strip()]
@@ -452,7 +480,7 @@ def _parse_isolation(text: str | None) -> str | None:
 
 
 def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
-    """Return the settings of a contribution as pairs of a label and a value."""
+    """Return the resources and limits that a node offers to its group, as (label, value) pairs to print."""
     members_text = "only you" if contribution.own_only else format_list(contribution.allowed_members, "any")
     gateway = contribution.gateway
     if gateway.startswith(STORED_LAN_PREFIX):
@@ -486,9 +514,13 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
 
 
 async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: Contribution) -> None:
-    """Warn if the sandbox is missing, or if an environment will refuse untrusted programs.
+    """Tell the user if this node cannot run other members' programs because it cannot isolate them.
 
-    Environments report this only once they have started, so this waits up to `ENVIRONMENTS_WAIT_S` for them.
+    That happens if bubblewrap does not work, or if a runtime cannot enforce all resource limits. Runtimes
+    report this only once they have started, so this may wait up to `ENVIRONMENTS_WAIT_S` seconds.
+
+    Args:
+        contribution: The resources and runtimes that the node offers to the group.
     """
     if contribution.awaits_sandbox and (problem := bubblewrap.find_problem()):
         out.note(
@@ -513,7 +545,11 @@ async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: C
 
 
 def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
-    """Prompt the user for what a new node should contribute. An empty answer accepts the default."""
+    """Ask the user how much CPU, memory and disk space a new node should offer to the group.
+
+    The choices are the defaults for the computer `host` (also for an empty answer), custom limits, or
+    nothing.
+    """
     defaults = build_default_contribution(host)
     out.note(
         "What should this node contribute to the group? You can change this later with `colla node "

@@ -363,7 +363,11 @@ def _print_deploy_result(
 
 
 def warn_if_no_dispatcher(context: CommandContext, report: ServiceInfo) -> None:
-    """Warn if no node can start or repair the service."""
+    """Print a warning if no node can start or replace the replicas of the service in `report`.
+
+    That is the case if none of the online nodes that may run it is a dispatcher (a node that schedules
+    services).
+    """
     if report.dispatcher_missing:
         context.out.warn(
             f"No online node that may run {report.name} is a dispatcher, so nothing starts or repairs it. "
@@ -473,7 +477,11 @@ async def _is_home_page_failing(url: str) -> bool:
 
 
 async def warn_about_unpersisted_files(context: CommandContext, client: Client, report: ServiceInfo) -> None:
-    """Warn if the program has written files outside its volume, which are lost when it moves."""
+    """Print a warning if a replica of the service in `report` has written files outside a volume.
+
+    Such files are lost when the replica is replaced. Only running services of the `process` runtime are
+    checked.
+    """
     if report.specification.environment == "process" and report.locations:
         from colla.client.diagnosis import format_unpersisted_warning
 

@@ -73,11 +73,19 @@ async def doctor(context: CommandContext) -> None:
         )
     problems = dict.fromkeys(line.subject for line in lines if line.status == PROBLEM)
     if problems:
-        raise CollaError("problems", f"These checks found problems: {', '.join(problems)}.")
+        raise CollaError(
+            "problems",
+            f"These checks found problems: {', '.join(problems)}.",
+            "Take the action that is listed for each, then run `colla doctor` again.",
+        )
 
 
 def run_local_checks(directory: Path) -> list[DoctorCheck]:
-    """Check disk space, memory, the sandbox and write access to `directory`. This needs no running node."""
+    """Return the results of the `colla doctor` checks that need no running node.
+
+    They cover free disk space, free memory, the bubblewrap sandbox, and write access to the node's
+    `directory`.
+    """
     lines = [_check_disk(directory), _check_memory(), _check_sandbox()]
     if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."

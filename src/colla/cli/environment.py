@@ -126,9 +126,17 @@ async def check(
     if code == EXIT_BAD_SAMPLE:
         raise CollaError("bad_option", "The sample service is not valid.", "Check --artifact and --config.")
     if code == EXIT_NOT_AN_ENVIRONMENT:
-        raise CollaError("bad_program", f"{program[0]} is not an execution environment.")
+        raise CollaError(
+            "bad_program",
+            f"{program[0]} is not an execution environment.",
+            "Check the command. The program must implement the environment protocol.",
+        )
     if code:
-        raise CollaError("rules_broken", "Some conformance tests failed.")
+        raise CollaError(
+            "rules_broken",
+            "Some conformance tests failed.",
+            "Fix the failures that are listed above, then run the check again.",
+        )
 
 
 def make_paths_absolute(arguments: Sequence[str]) -> tuple[str, ...]:

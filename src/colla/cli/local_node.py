@@ -90,7 +90,10 @@ def _read_node_pid(directory: Path) -> int:
 async def wait_or_kill(
     context: CommandContext, pid: int, timeout_s: float, *, keep_replicas: bool = False
 ) -> None:
-    """Wait for the node's process to exit, and kill it after `timeout_s` seconds.
+    """Wait for the stopping node's process `pid` to exit, and kill it after `timeout_s` seconds.
+
+    Args:
+        keep_replicas: If the node must be killed, leave its replicas running instead of killing them too.
 
     Raises:
         CollaError: `timeout` if the process survives being killed.
@@ -106,7 +109,10 @@ async def wait_or_kill(
 
 @contextmanager
 def relay_shutdown_progress(context: CommandContext) -> Iterator[None]:
-    """Print what a stopping node is waiting for. This reads its log, because its API closes first."""
+    """While the `with` block runs, print the local node's messages about what its shutdown is waiting for.
+
+    They are read from the node's log file, because its API closes early in the shutdown.
+    """
     path = context.find_group_directory() / LOG_NAME
     position = path.stat().st_size if path.exists() else 0
 

@@ -99,7 +99,11 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
 
 
 def format_node_status(node: NodeSummary) -> str:
-    """Return a node's status: online, paused, draining, suspected, offline or left."""
+    """Return one word for a node's state: `online`, `suspected` (not responding), `offline` or `left`.
+
+    An online node is shown as `paused` if it runs no replicas for now, or `draining` if it is moving them
+    away.
+    """
     if node.status != "online":
         return node.status
     return "paused" if node.paused else "draining" if node.draining else "online"
@@ -153,7 +157,9 @@ async def status(context: CommandContext) -> None:
         _show_status(context, report)
     if not report.node.joined:
         raise CollaError(
-            "not_joined", report.node.join_error or "This node has not been admitted to the group yet."
+            "not_joined",
+            report.node.join_error or "This node has not been admitted to the group yet.",
+            "Run `colla node logs` for details.",
         )
     if down:
         hint = f"Run `colla why {down[0]}` for details."

@@ -133,7 +133,11 @@ class CommandOutput:
         return self._stderr.console
 
     def hides_details(self, verbose: bool) -> bool:
-        """Return whether to omit internal details. Pipes and --verbose include them."""
+        """Return whether a command should omit internal details, such as IDs, from its output.
+
+        That is true only if the output goes to a terminal, is not JSON, and `verbose` (the `--verbose` flag)
+        is off.
+        """
         return self.is_terminal and not verbose
 
     def print_json(self, value: Any) -> None:
@@ -159,7 +163,10 @@ class CommandOutput:
             self._stdout.write_line((line, ""))
 
     def note_verbatim(self, text: str) -> None:
-        """Print a line on stderr that must not be wrapped, such as a command to copy or a log line."""
+        """Print a line on stderr without wrapping it, such as a command to copy.
+
+        With `--json`, print nothing.
+        """
         if not self.json:
             self._stderr.write_line((text, ""))
 

@@ -142,10 +142,15 @@ async def remove_secret(
 
 
 def read_secret_values(names: list[str], file: Path | None, env_file: Path | None) -> dict[str, str]:
-    """Read secrets, as name -> value, from `env_file`, from `file`, from a prompt or from stdin.
+    """Read the values of secrets for a command, and return them as name -> value.
+
+    Without a file, this prompts for each name on a terminal, and otherwise reads one value from stdin.
 
     Args:
         names: The secrets to read. It must be empty with `env_file`, and hold one name with `file` or a pipe.
+        file: A file whose whole content, without its final newline, is the value of one secret.
+        env_file: A file of `NAME=VALUE` lines.
+
     Raises:
         CollaError: `bad_usage`, `unreadable` or `bad_secret_name`.
     """
@@ -179,7 +184,9 @@ def _read_file(path: Path) -> str:
         with path.open("rb") as opened:
             return _decode_utf8(opened.read(FILE_BYTES_MAX), str(path))
     except OSError as error:
-        raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
+        raise CollaError(
+            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its path and permissions."
+        ) from None
 
 
 def _decode_utf8(data: bytes, source: str) -> str:
@@ -199,7 +206,11 @@ def _strip_final_newline(text: str) -> str:
 def _parse_env(text: str, path: Path) -> dict[str, str]:
     found = {check_secret_name(name): value for name, value in parse_literal_dotenv(text, str(path)).items()}
     if not found:
-        raise CollaError("unreadable", f"{path} has no line NAME=VALUE.")
+        raise CollaError(
+            "unreadable",
+            f"{path} has no line NAME=VALUE.",
+            "Write one secret per line, such as API_KEY=abc123.",
+        )
     return found
 
 

@@ -75,9 +75,12 @@ def _has_display() -> bool:
 
 
 class OpenServiceOutput(msgspec.Struct, frozen=True):
-    """The JSON output of `colla open`.
+    """The JSON output of `colla open`, which says where a service can be reached.
 
-    `loopback_url` is set only if the host name in `url` does not resolve.
+    Attributes:
+        url: The service's usual URL, with a host name such as `blog.localhost`.
+        loopback_url: An alternative URL on 127.0.0.1 if this computer cannot resolve that host name, or else
+            "".
     """
 
     service: str
@@ -86,7 +89,7 @@ class OpenServiceOutput(msgspec.Struct, frozen=True):
 
 
 def check_active(report: ServiceInfo) -> None:
-    """Raise `CollaError("inactive")` unless the service is active."""
+    """Raise `CollaError` (`inactive`) if the service in `report` is deactivated (stopped on purpose)."""
     if not report.active:
         hint = f"Its owner can start it with `colla start {report.name}`."
         raise CollaError("inactive", f"{report.name} is not active.", hint)
@@ -213,7 +216,11 @@ async def execute(
             else:
                 context.out.write_raw(output.text)
             if output.error:
-                raise CollaError("not_run", f"{output.node}: {output.error}")
+                raise CollaError(
+                    "not_run",
+                    f"The command failed on {output.node}: {output.error}",
+                    f"Run `colla ps {name}` to list the replicas, and choose another with --node.",
+                )
             code = output.exit_code
     if code is None:
         raise CollaError("unreachable", "The connection was lost before the command finished.", "Try again.")

@@ -61,7 +61,14 @@ class ServiceReplicaList(msgspec.Struct, frozen=True):
 
 
 class ReplicaListEntry(msgspec.Struct, frozen=True):
-    """A running replica, its node, and this node's network path and round-trip time to that node."""
+    """One running replica in the output of `colla ps`.
+
+    Attributes:
+        node: The ID of the node that runs it.
+        path: How this node is connected to that node, such as directly or through a relay. It is `local` for
+            this node itself, and "" if unknown.
+        rtt_ms: The round-trip time to that node, or 0 if unknown.
+    """
 
     replica: str
     node: str

@@ -40,7 +40,8 @@ StateArgument = Annotated[
 def parse_time(text: str, now_s: float) -> float:
     """Parse a local time (`14:05`, `yesterday`, `2027-01-31 18:00`) or an age (`3h`) into Unix time.
 
-    The result is the end of the named day, minute or second. A time of day means its most recent occurrence.
+    A local time gives the end of the named day, minute or second, and a time of day means its most recent
+    occurrence. An age is subtracted from `now_s`, the current Unix time.
 
     Raises:
         ValueError: If `text` is neither a time nor an age.
@@ -69,10 +70,14 @@ def parse_time(text: str, now_s: float) -> float:
 
 
 def resolve_state(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
-    """Return the name and a description of the snapshot or branch that `at` selects.
+    """Find the saved state of a volume that the user means by `at`, and return its name and a description.
+
+    A saved state is a snapshot or a branch (contents that a restore or a failover set aside).
 
     Args:
-        at: A snapshot or branch name, or a time, which selects the last snapshot up to that time.
+        report: The volume's status, which lists both.
+        at: The name of a snapshot or branch, or a time, which selects the last snapshot up to that time.
+
     Raises:
         CollaError: `not_found` if nothing matches.
     """
@@ -103,10 +108,16 @@ def _format_list_hint(service: str) -> str:
 
 
 def split_state(reference: str, at: str = "", *, required: bool = False) -> tuple[str, str]:
-    """Split `SERVICE@WHEN` into its two parts. `at` is the value of --at, the other way to specify WHEN.
+    """Split a command-line argument of the form `SERVICE[@WHEN]` into the service's name and WHEN.
+
+    WHEN selects a saved state of the service's volume by name or time, and is "" if it is not given.
+
+    Args:
+        at: The value of `--at`, which is the other way to give WHEN.
+        required: Whether WHEN must be given.
 
     Raises:
-        CollaError: `bad_usage` if WHEN is given twice, or is `required` and missing.
+        CollaError: `bad_usage` if WHEN is given twice, or is required and missing.
     """
     name, _, state = reference.partition("@")
     if state and at:
@@ -133,7 +144,15 @@ def _find_snapshot(report: VolumeStatusResponse, name: str) -> SnapshotInfo | No
 async def wait_until_serving(
     context: CommandContext, client: Client, before: ServiceInfo, *, require_new: bool = True
 ) -> None:
-    """Wait for a ready replica, and warn on timeout. `require_new` ignores the replicas in `before`."""
+    """Wait until a service has a ready replica after an operation such as a restore or a rollback.
+
+    This returns at once if the service is deactivated. After `WAIT_S` seconds, it prints a warning and
+    returns.
+
+    Args:
+        before: The service's status from before the operation.
+        require_new: Also wait until all replicas listed in `before` are gone.
+    """
     old = {item.replica for item in before.locations} if require_new else set()
 
     def is_serving(service: ServiceInfo) -> bool:
@@ -180,7 +199,10 @@ async def list_snapshots(context: CommandContext, name: ServiceArgument) -> None
 
 
 def print_branches(context: CommandContext, report: VolumeStatusResponse) -> None:
-    """Print a table of the volume's branches, if it has any."""
+    """Print a table of a volume's branches, which are contents that a restore or a failover set aside.
+
+    Nothing is printed if there are none.
+    """
     if report.branches:
         context.out.print_text("")
         context.out.print_rows(
@@ -231,7 +253,15 @@ async def restore_snapshot(
 
 
 async def confirm_and_restore(context: CommandContext, name: str, source: str | Path, *, yes: bool) -> None:
-    """Restore a volume after confirmation. `source` is a WHEN value or the path of a tar archive."""
+    """Ask the user for confirmation, then replace the contents of the volume of the service `name`.
+
+    This then waits for the service to restart, and prints how to undo the restore.
+
+    Args:
+        source: The path of a tar archive, or a string that selects a saved state of the volume by name or
+            time.
+        yes: Skip the question.
+    """
     async with context.open_client() as client:
         report = await client.get_volume(name)
         state, description = ("", str(source)) if isinstance(source, Path) else resolve_state(report, source)

@@ -54,7 +54,11 @@ FREE_BYTES_MIN = 1024 * 1024
 
 
 class ElectionName(enum.StrEnum):
-    """The algorithms that can elect the master of a service."""
+    """The algorithms that choose a service's master, which is the node that schedules its replicas.
+
+    One is selected when a group is created. With `hashing`, a hash ranks the candidates for each service.
+    With `contention`, the candidates compete for the role.
+    """
 
     HASHING = "hashing"
     CONTENTION = "contention"
@@ -99,7 +103,17 @@ LanOption = Annotated[
 
 
 class LocalGroupStatus(msgspec.Struct, frozen=True):
-    """One group of this computer. The fields after `running` are empty while its node is stopped."""
+    """One group that this computer belongs to, as `colla group ls` shows it.
+
+    The fields after `running` are empty while this computer's node for the group is stopped.
+
+    Attributes:
+        directory: Where the node stores its state.
+        node: The node's name.
+        member: The name of the node's owner.
+        gateway: The `HOST:PORT` of the node's local HTTP proxy to the group's services.
+        port: The UDP port for traffic between nodes.
+    """
 
     name: str
     directory: str
@@ -317,7 +331,7 @@ async def _wait_until_joined(
     if node.joined:
         return node
     if node.join_error and not node.join_retrying:
-        raise CollaError("join_refused", node.join_error)
+        raise CollaError("join_refused", node.join_error)  # The text already ends with a hint.
     if node.join_error and not node.connect_back:
         raise CollaError("timeout", node.join_error, "Then run `colla join` again with the same invite.")
     reason = (
@@ -340,7 +354,12 @@ async def _stop_node(directory: Path) -> None:
 
 
 def kill_hung_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
-    """Kill the node process `pid` of a group directory, and its replicas unless `keep_replicas` is set."""
+    """Forcibly kill the process `pid` of a node that did not shut down in time.
+
+    Args:
+        directory: The directory in which that node stores its state.
+        keep_replicas: Leave the node's replicas running instead of killing them too.
+    """
     from colla.node.shutdown import kill_node
 
     kill_node(directory.absolute(), pid, keep_replicas=keep_replicas)
@@ -436,7 +455,9 @@ async def _check_not_running(directory: Path) -> None:
 
 
 async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_S) -> LocalNodeInfo:
-    """Start the node of a group directory as a detached process, and wait until its API responds.
+    """Start the node whose state is in `directory` as a daemon, and return its status once it is up.
+
+    If its API does not respond within `timeout_s` seconds, the process is terminated.
 
     Raises:
         CollaError: The node's own start-up error, `start_failed` or `timeout`.

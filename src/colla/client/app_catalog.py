@@ -83,10 +83,11 @@ class CatalogApp(msgspec.Struct, frozen=True):
 
 
 class AppCatalog(msgspec.Struct, frozen=True):
-    """The apps of one catalog, as they were when it was fetched from `source`.
+    """A collection of installable apps (Compose templates), as it was when it was fetched.
 
-    `source` is a URL or file path. `left_out` counts the apps that were omitted because another catalog
-    already uses their names.
+    Attributes:
+        source: The URL or file path that it came from.
+        left_out: The number of apps that were omitted because another catalog already uses their names.
     """
 
     source: str
@@ -101,10 +102,14 @@ def is_url(source: str) -> bool:
 
 
 def read_catalog(source: str, only: str = "") -> AppCatalog:
-    """Load a catalog from a URL or file and validate its apps. This blocks.
+    """Load a collection of Compose app templates from a URL or file, without storing it. This blocks.
+
+    Each app is analyzed to find its images and variables. An app that colla cannot run is still included,
+    with the reasons in its `unsupported` field.
 
     Args:
-        only: If set, only the app of this name is validated.
+        only: If set, only the app of this name is analyzed, which is faster. The others are still listed.
+
     Raises:
         CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
     """
@@ -174,9 +179,10 @@ def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
 def unpack_app(
     app: CatalogApp, options: DeployOptions = DEFAULT_OPTIONS
 ) -> Iterator[tuple[Path, ComposeInputs]]:
-    """Write an app's Compose file to a temporary directory.
+    """Write an app template's Compose file to a temporary directory, which is deleted when the context exits.
 
-    Yield its path and the inputs for `read_compose`.
+    This yields the file's path and the inputs for `read_compose`. They mark the file as untrusted, so that it
+    cannot read files outside that directory. The service is named after the app unless `options` has a name.
     """
     with tempfile.TemporaryDirectory(prefix="colla-app-") as directory:
         path = Path(directory) / f"{app.name}.yaml"

@@ -41,7 +41,10 @@ def find_bundle() -> Path | None:
 
 
 def read_requirements(bundle: Path) -> str:
-    """Return the system requirements that the bundle's header states, as text for people."""
+    """Return which computers the installer script `bundle` runs on, as a phrase to show with an invite.
+
+    The phrase comes from the script's `# needs:` header line. Without one, it is "computers like this one".
+    """
     with bundle.open("rb") as file:
         found = re.search(rb"^# needs: ([ -~]+)$", file.read(256), re.MULTILINE)
     return found[1].decode() if found else "computers like this one"
@@ -50,14 +53,17 @@ def read_requirements(bundle: Path) -> str:
 def build_install_command(
     join_token: str, addresses: Sequence[str], path: str, sha256: str, size_bytes: int
 ) -> str:
-    """Return a shell command that downloads the bundle, verifies it, installs colla and joins the group.
+    """Return the shell command in an invite, which downloads colla's installer, runs it and joins the group.
 
-    Arguments appended to the command are passed to `colla join`.
+    The installer runs only if its hash matches. Arguments appended to the command are passed to `colla join`.
 
     Args:
-        addresses: The `host:port` addresses of installer servers, which are tried in order.
-        path: The bundle's URL path on those servers.
-        sha256: The bundle's hash in hexadecimal.
+        join_token: The credential with which the new node joins.
+        addresses: The `host:port` addresses that serve the installer, which are tried in order. Any that are
+            not safe to put in a shell command are dropped.
+        path: The installer's URL path on those servers.
+        sha256: The installer's hash in hexadecimal.
+        size_bytes: The installer's size, at which the download is cut off.
     """
     where = " ".join(filter(SAFE_ADDRESS.fullmatch, addresses))
     return (
@@ -71,9 +77,10 @@ def build_install_command(
 
 
 def write_invite_file(directory: Path, group_name: str, join_token: str, bundle: Path) -> Path:
-    """Write a script into `directory` that installs colla and joins the group, and return its path.
+    """Write a shell script into `directory` that installs colla and joins the group, and return its path.
 
-    Only the owner can read the file. Existing files are not overwritten.
+    The script consists of `join_token` (the credential for joining) and a copy of the self-extracting
+    installer `bundle`. Only the current user can read it. If its name is taken, a number is appended.
 
     Raises:
         CollaError: `not_written` if the file could not be written.

@@ -151,7 +151,7 @@ class Client:
         return await self._call("GET", "status", types.GroupStatusResponse)
 
     async def list_members(self) -> tuple[types.MemberSummary, ...]:
-        """Return all current members of the group."""
+        """Return the people who currently belong to the group, with their roles."""
         return await self._call("GET", "members", tuple[types.MemberSummary, ...])
 
     async def list_nodes(self) -> tuple[types.NodeSummary, ...]:
@@ -159,7 +159,10 @@ class Client:
         return await self._call("GET", "nodes", tuple[types.NodeSummary, ...])
 
     async def create_invite(self, request: types.InviteRequest) -> types.InviteResponse:
-        """Create an invite, and return its join token for `colla join`."""
+        """Create an invite to the group.
+
+        The response has the join token, a credential to pass to `colla join`.
+        """
         return await self._call("POST", "invites", types.InviteResponse, request)
 
     async def list_former_members(self) -> tuple[types.FormerMemberInfo, ...]:
@@ -167,7 +170,9 @@ class Client:
         return await self._call("GET", "members/former", tuple[types.FormerMemberInfo, ...])
 
     async def create_token(self, request: types.TokenCreateRequest) -> types.TokenCreateResponse:
-        """Create an access token, with which a device without a node uses services on this member's behalf.
+        """Create an access token, a password with which a device without colla uses services.
+
+        The device acts on behalf of the member who owns this node.
 
         Raises:
             CollaError: `bad_token` if the request is invalid, or `not_found` if it names an unknown service.
@@ -175,11 +180,14 @@ class Client:
         return await self._call("POST", "tokens", types.TokenCreateResponse, request)
 
     async def list_tokens(self) -> tuple[types.AccessTokenInfo, ...]:
-        """Return all access tokens that members of the group have created, oldest first."""
+        """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
         return await self._call("GET", "tokens", tuple[types.AccessTokenInfo, ...])
 
     async def revoke_token(self, id_or_name: str) -> types.TokenRevokeResponse:
-        """Revoke an access token, given by its ID or, if this member created it, by its name.
+        """Revoke an access token (a password for a device without colla), so that it no longer works.
+
+        Args:
+            id_or_name: The token's ID, or its name if this node's owner created it.
 
         Raises:
             CollaError: `not_found` or `not_allowed`, among others.
@@ -284,13 +292,12 @@ class Client:
         return await self._call("POST", path, types.GroupChangeResponse, types.TransferServiceRequest(member))
 
     async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> types.ServiceChangeResponse:
-        """Restrict which nodes may run a service, in addition to its owner's nodes.
-
-        `mine` allows only the owner's nodes, and `any` removes the restriction.
+        """Set which nodes may run a service, in addition to the nodes of its owner, which always may.
 
         Args:
-            allowed: Entries of the form `MEMBER` or `node:NODE`, or else `mine` or `any`. See
-                `types.RunsOnRequest`.
+            allowed: Entries of the form `MEMBER` (all of that member's nodes) or `node:NODE`. The single
+                entry `mine` allows only the owner's nodes, and `any` removes the restriction.
+
         Raises:
             CollaError: `not_owner`, `not_found` or `bad_runs_on`.
         """
@@ -325,11 +332,11 @@ class Client:
         return await self._call("GET", f"services/{_quote_segment(name)}", types.ServiceInfo)
 
     async def explain_placement(self, name: str, *, advice: bool = False) -> types.WhyResponse:
-        """Explain why the replicas of a service run where they do, and why any are missing.
+        """Explain why a service's replicas run where they do and why any are missing (`colla why`).
 
         Args:
-            advice: Also fetch the service's front page, to check whether the service needs a domain of its
-                own.
+            advice: Also fetch the service's `/` page and check whether it has absolute links to one fixed
+                URL, in which case the service needs a domain name of its own.
         """
         query = {"advice": "true"} if advice else None
         return await self._call("GET", f"services/{_quote_segment(name)}/why", types.WhyResponse, query=query)
@@ -390,7 +397,10 @@ class Client:
         )
 
     async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse:
-        """Create or update a service. Upload its files with `put_object` first."""
+        """Create a service or update the one of the same name, without waiting for replicas to start.
+
+        Store the service's files with `put_object` first, and put the resulting object ID in `request`.
+        """
         return await self._call("POST", "services", types.ServiceChangeResponse, request)
 
     async def activate(self, name: str) -> types.ServiceChangeResponse:
@@ -406,7 +416,7 @@ class Client:
         )
 
     async def restart(self, name: str) -> types.ServiceChangeResponse:
-        """Replace the replicas one by one without changing the service.
+        """Replace a service's replicas one by one with new ones that have the same files and settings.
 
         Raises:
             CollaError: `not_found`, or `not_owner` if this member may not change the service.
@@ -425,9 +435,9 @@ class Client:
         )
 
     async def remove_service(self, name: str, *, purge: bool = False) -> types.ServiceChangeResponse:
-        """Remove a service from the group.
+        """Stop a service's replicas and remove the service from the group.
 
-        A stateful service first moves to the trash, from which `activate` restores it.
+        A service with a volume moves to the trash, from which `activate` can restore it for 30 days.
 
         Args:
             purge: Skip the trash, and delete the volume and its snapshots at once.
@@ -440,9 +450,10 @@ class Client:
         )
 
     async def create_login_link(self, name: str) -> types.LoginLinkResponse:
-        """Return a one-time URL that logs a browser in to a service.
+        """Return a single-use URL that opens the service `name` in a browser, logged in as this node's owner.
 
-        A browser needs it if it runs as another operating system user than the node.
+        The node recognizes a browser without this link only if it can tell that the browser runs as the
+        node's own operating system user.
 
         Raises:
             CollaError: `not_found` if there is no such service.
@@ -489,7 +500,9 @@ class Client:
         )
 
     async def get_secret_values(self, service: str) -> dict[str, str]:
-        """Return the secrets (name -> value) of one of this member's services that this node can decrypt.
+        """Return the plaintext secrets of a service by name. This node's owner must own the service.
+
+        Secrets that this node cannot decrypt are left out.
 
         Raises:
             CollaError: `not_found` or `not_owner`.
@@ -498,9 +511,9 @@ class Client:
         return (await self._call("POST", path, types.SecretValuesResponse)).secrets
 
     async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> types.ServiceChangeResponse:
-        """Set secrets (name -> value) of a service.
+        """Add or overwrite secrets of a service, given as name -> value. Its other secrets stay as they are.
 
-        Its replicas are replaced by ones that have the new values.
+        Running replicas are replaced by ones that have the new values.
         """
         path = f"services/{_quote_segment(service)}/secrets"
         return await self._call(
@@ -528,21 +541,20 @@ class Client:
         expected: str | None = None,
         transfer: str = "",
     ) -> types.ObjectPutResponse:
-        """Store a local file or directory in the group, with copies on several repository agents.
+        """Upload a local file or directory to the group's storage, which keeps copies on several nodes.
 
-        Repeating an interrupted call resumes the upload.
-
-        Repository agents are the nodes that contribute storage. An object is the stored content,
-        identified by its hash.
+        The stored content is called an object, and its ID is its hash. Repeating an interrupted call resumes
+        it.
 
         Args:
-            name: The name under which the object is listed. If empty, the object is only stored, for use by a
-                service.
+            path: The local file or directory.
+            name: The name under which members can list and download the object. If empty, the object is
+                stored without a name, for use as a service's files.
             encrypted_for: The members who can decrypt the object. An empty tuple means all members, and None
                 disables encryption.
             replace: Overwrite the name even if another member owns it.
             expected: Write only if the name now refers to this object ID. An empty string requires that the
-                name is unused.
+                name is unused, and None skips the check.
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
         """
         request = types.ObjectPutRequest(
@@ -561,14 +573,16 @@ class Client:
     async def get_object(
         self, name: str, target: Path, *, version: str = "", replace: bool = False, transfer: str = ""
     ) -> types.ObjectGetResponse:
-        """Download the object called `name` to the new file or directory `target`.
+        """Download the file or directory that is stored in the group as `name` to the local path `target`.
 
         Repeating an interrupted call resumes the download.
 
         Args:
-            version: The object ID of an earlier version. If empty, the current version is downloaded.
+            version: The object ID (content hash) of an earlier version. If empty, the current version is
+                downloaded.
             replace: Overwrite `target` if it exists.
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
+
         Raises:
             CollaError: `not_found`, `target_exists`, `not_recipient` or `fetch_failed`, among others.
         """
@@ -580,12 +594,21 @@ class Client:
     async def list_objects(
         self, prefix: str = "", *, after: str = "", limit: int = types.OBJECTS_PER_PAGE_MAX
     ) -> tuple[types.NamedObjectInfo, ...]:
-        """Return up to `limit` objects, ordered by name, whose names have `prefix` and sort after `after`."""
+        """Return one page of the named objects (files and directories stored in the group), sorted by name.
+
+        Args:
+            prefix: Include only names that start with this.
+            after: The last name of the previous page, or "" for the first page.
+            limit: The most objects to return.
+        """
         query = {"prefix": prefix, "after": after, "limit": str(limit)}
         return await self._call("GET", "objects", tuple[types.NamedObjectInfo, ...], query=query)
 
     async def iter_objects(self, prefix: str = "") -> AsyncIterator[types.NamedObjectInfo]:
-        """Yield all objects whose names start with `prefix`, fetching further pages as needed."""
+        """Yield all objects (files and directories stored in the group) whose names start with `prefix`.
+
+        They are sorted by name. This calls `list_objects` for one page at a time.
+        """
         after = ""
         while True:
             page = await self.list_objects(prefix, after=after)
@@ -596,7 +619,10 @@ class Client:
             after = page[-1].name
 
     async def list_object_versions(self, name: str) -> tuple[types.ObjectVersionInfo, ...]:
-        """Return a named object's current version, conflicting concurrent versions and earlier versions.
+        """Return the versions of the file or directory that is stored in the group as `name`.
+
+        They include the current version, earlier ones, and any that were written concurrently and conflict
+        with it.
 
         Raises:
             CollaError: `not_found` if the name is unknown.
@@ -608,13 +634,12 @@ class Client:
     async def remove_object(
         self, name: str, *, replace: bool = False, expected: str | None = None
     ) -> types.ObjectChangeResponse:
-        """Remove an object's name from the group's files.
-
-        Objects are the files and directories that are stored in the group with `put_object`.
+        """Remove the name of a file or directory that was stored in the group with `put_object`.
 
         Args:
             replace: Remove the name even if another member owns it.
-            expected: Remove the name only if it now refers to this object ID.
+            expected: Remove the name only if it now refers to this object ID (content hash). None skips the
+                check.
         """
         query = {"name": name, "replace": "true" if replace else "false"}
         if expected is not None:
@@ -622,16 +647,18 @@ class Client:
         return await self._call("DELETE", "objects", types.ObjectChangeResponse, query=query)
 
     async def share_object(self, name: str, members: tuple[str, ...] = ()) -> types.ObjectChangeResponse:
-        """Let more members decrypt an encrypted object.
+        """Let more members decrypt the encrypted file or directory that is stored in the group as `name`.
 
-        If `members` is empty, share it with the whole group.
+        If `members` is empty, it is shared with the whole group.
         """
         return await self._call(
             "POST", "objects/share", types.ObjectChangeResponse, types.ObjectShareRequest(name, members)
         )
 
     async def check_objects(self, transfer: str = "") -> types.ObjectCheckResponse:
-        """Verify all object data stored on this node, and fetch corrupt chunks again from other nodes.
+        """Verify this node's copies of the group's stored files against their hashes, and repair them.
+
+        Corrupt chunks are fetched again from other nodes.
 
         Args:
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
@@ -650,7 +677,12 @@ class Client:
         return await self._call("GET", "transfers", tuple[types.TransferInfo, ...])
 
     async def stop_transfer(self, transfer: str) -> None:
-        """Cancel the object upload, download or check with this ID. Repeating its request resumes it.
+        """Cancel a running `put_object`, `get_object` or `check_objects` call.
+
+        Repeating the canceled call later resumes its work.
+
+        Args:
+            transfer: The ID that was passed to that call as `transfer`.
 
         Raises:
             CollaError: `not_found` if no such transfer is running.
@@ -704,10 +736,12 @@ class Client:
         return await self._call("POST", path, types.VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def export_volume(self, name: str, target: Path, snapshot: str = "") -> types.VolumeExportResponse:
-        """Write a service's volume and secrets to the new tar archive `target`.
+        """Write the volume and the secrets of the service `name` to the new local tar archive `target`.
 
         Args:
-            snapshot: The snapshot or branch to export. If empty, the current content is exported.
+            snapshot: The snapshot to export, or a branch (a saved state that diverged from the volume's
+                history). If empty, the current content is exported.
+
         Raises:
             CollaError: `target_exists`, among others.
         """
@@ -716,10 +750,15 @@ class Client:
         return await self._call("POST", path, types.VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
-        """Start a copy of a service as a new service, with a volume created from a snapshot or branch.
+        """Start a copy of the service `name` as a new service, with an earlier state of its volume.
+
+        The original service is not changed.
 
         Args:
+            snapshot: The snapshot to start from, or a branch (a saved state that diverged from the volume's
+                history). `get_volume` lists both.
             new_name: The new service's name. Defaults to the original name followed by `-old`.
+
         Raises:
             CollaError: Any error of `restore_volume`.
         """
@@ -728,7 +767,9 @@ class Client:
         return await self._call("POST", path, types.ServiceChangeResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def remove_snapshot(self, name: str, snapshot: str) -> None:
-        """Permanently delete a snapshot or branch of a service's volume.
+        """Permanently delete a snapshot of the volume of the service `name`.
+
+        `snapshot` may also name a branch, which is a saved state that diverged from the volume's history.
 
         Raises:
             CollaError: `not_found` or `not_allowed`.
@@ -740,9 +781,10 @@ class Client:
         )
 
     async def force_failover(self, name: str, node: str) -> types.ServiceChangeResponse:
-        """Force a service's volume to continue from the data on `node`, without the offline volume replicas.
+        """Make a service's volume writable again from the copy on `node`, although too few copies are online.
 
-        Writes that only the offline volume replicas have are missing from the resulting state.
+        Use this when the nodes needed for a quorum will not return soon. Writes that reached only the offline
+        nodes are missing from the resulting state.
 
         Raises:
             CollaError: `failover_not_needed`, among others.
@@ -784,12 +826,13 @@ class Client:
     async def list_messages(
         self, *, after: int = 0, sent: bool = False, unread: bool = False, limit: int = 64
     ) -> types.MessagesResponse:
-        """Return one page of this member's received messages, oldest first.
+        """Return one page of the text messages that this node's owner has received, oldest first.
 
         Args:
-            after: The cursor of the previous page, or 0 to start at the beginning.
+            after: The cursor that the previous page returned, or 0 to start at the beginning.
             sent: Return sent messages instead.
             unread: Return only unread messages.
+            limit: The most messages to return.
         """
         query = _build_query(after=after, sent=sent, unread=unread, limit=limit)
         return await self._call("GET", "messages", types.MessagesResponse, query=query)
@@ -813,7 +856,12 @@ class Client:
         return (await self._call("POST", "messages/read", types.MarkReadResponse, request)).count
 
     async def publish(self, topic: str, data: Any = None) -> types.PublishEventResponse:
-        """Publish an event to a topic such as `shop.orders`. `data` is any JSON value of at most 16 KiB."""
+        """Publish an event to all nodes of the group, where programs can receive it with `subscribe`.
+
+        Args:
+            topic: A dotted name such as `shop.orders`.
+            data: Any JSON value of at most 16 KiB.
+        """
         request = types.PublishEventRequest(topic, data)
         return await self._call("POST", "events", types.PublishEventResponse, request)
 
@@ -826,13 +874,15 @@ class Client:
         past: bool = False,
         limit: int = 256,
     ) -> types.EventsResponse:
-        """Return one page of group events, oldest first.
+        """Return one page of group events (notifications that are replicated to all nodes), oldest first.
 
         Args:
-            after: The cursor to start after.
+            after: The cursor (position in this node's event stream) to start after, or 0 for the beginning.
             topics: The topics to include. If empty, all topics are included.
-            subscriber: Start after this subscriber's stored cursor instead.
+            subscriber: The name of a consumer whose position this node stores. If set, the page starts after
+                that position instead of `after`. Only `ack_events` advances it.
             past: Start a new subscriber at the oldest retained event, instead of at the present.
+            limit: The most events to return.
         """
         query = _build_query(
             after=after, topics=",".join(topics), subscriber=subscriber, past=past, limit=limit
@@ -842,27 +892,36 @@ class Client:
     def follow_events(
         self, *, after: int = 0, topics: Sequence[str] = (), subscriber: str = "", past: bool = False
     ) -> AsyncIterator[types.GroupEventInfo]:
-        """Yield existing group events, then each new one as it arrives.
+        """Yield existing group events (notifications replicated to all nodes), then each new one.
 
-        The arguments are those of `list_events`. This does not advance the subscriber's stored cursor. Use
-        `subscribe` for that.
+        Args:
+            after: The cursor (position in this node's event stream) to start after, or 0 for the beginning.
+            topics: The topics to include. If empty, all topics are included.
+            subscriber: The name of a consumer whose position this node stores. If set, the stream starts
+                after that position but does not advance it. Use `subscribe` for that.
+            past: Start a new subscriber at the oldest retained event, instead of at the present.
         """
         query = _build_query(after=after, topics=",".join(topics), subscriber=subscriber, past=past)
         return self._stream_json_lines("GET", "events/follow", types.GroupEventInfo, query=query)
 
     def subscribe(self, name: str, topics: Sequence[str] = (), *, past: bool = False) -> Subscription:
-        """Return a durable event subscription that resumes after the last event that `name` acknowledged.
+        """Return an iterator over the group's events that resumes where the same subscriber last stopped.
 
-        Use it as `async with client.subscribe("shop") as events`.
+        Use it as `async with client.subscribe("shop") as events`. The node stores the position across
+        restarts.
 
         Args:
+            name: The subscriber's name, under which the position is stored.
             topics: The topics to include. If empty, all topics are included.
             past: Start a new subscriber at the oldest retained event, instead of at the present.
         """
         return Subscription(self, name, topics, past)
 
     async def ack_events(self, subscriber: str, cursor: int) -> types.SubscriberInfo:
-        """Record that `subscriber` has processed all events up to and including `cursor`.
+        """Store how far the event consumer called `subscriber` has read, so that it later resumes from there.
+
+        Args:
+            cursor: The position of the last event that it has processed.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
@@ -873,11 +932,11 @@ class Client:
         )
 
     async def list_subscribers(self) -> tuple[types.SubscriberInfo, ...]:
-        """Return all event subscribers on this node, with their cursors."""
+        """Return the named consumers of group events on this node, and how far each has read."""
         return await self._call("GET", "subscribers", tuple[types.SubscriberInfo, ...])
 
     async def remove_subscriber(self, name: str) -> types.SubscriberInfo:
-        """Delete an event subscriber and its stored cursor.
+        """Delete the event consumer `name` from this node, together with its stored read position.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
@@ -906,13 +965,16 @@ class Client:
         return await self._call("GET", "doctor", tuple[types.DoctorCheck, ...])
 
     def follow_node_events(self) -> AsyncIterator[types.NodeEventInfo]:
-        """Yield the local node's recent events, then each new one as it happens."""
+        """Yield recent notifications about the local node, then each new one (`colla node events`).
+
+        Unlike the group events of `follow_events`, these are not replicated to other nodes.
+        """
         return self._stream_json_lines("GET", "node/events", types.NodeEventInfo)
 
     async def contribute(self, contribution: Contribution) -> types.ContributeResponse:
-        """Replace the set of resources that this node offers to the group.
+        """Set which resources, such as memory and disk space, this node makes available to the group.
 
-        The change takes effect at once.
+        `contribution` replaces all previous settings, and takes effect at once.
         """
         return await self._call(
             "POST", "contribute", types.ContributeResponse, types.ContributeRequest(contribution)
@@ -923,10 +985,14 @@ class Client:
         await self._call("POST", "connect", types.EmptyResponse, types.ConnectRequest(address))
 
     async def connect_back(self, code: str) -> types.ConnectBackResponse:
-        """Dial a joining node that cannot reach the group, and wait until it has joined.
+        """Connect to a node that is trying to join but cannot reach the group, and wait until it has joined.
+
+        When both sides dial, the connection can pass through NAT routers and firewalls.
 
         Args:
-            code: The connect-back code that `colla join` printed on the joining node.
+            code: The code that `colla join` printed on the joining node, which contains that node's
+                addresses.
+
         Raises:
             CollaError: `bad_connect_back_code` or `no_route`.
         """
@@ -965,7 +1031,10 @@ class Client:
         )
 
     async def remove_environment(self, kind: str) -> None:
-        """Stop offering the execution environment `kind`, and forget the command that starts it."""
+        """Stop running replicas with the execution environment (runtime) called `kind` on this node.
+
+        The node also forgets the command that starts it, so this undoes `add_environment`.
+        """
         await self._call("DELETE", f"environments/{_quote_segment(kind)}", types.EmptyResponse)
 
 

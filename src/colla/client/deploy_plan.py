@@ -196,14 +196,16 @@ class StagedDirectory(msgspec.Struct, frozen=True):
 def stage_plan(
     plan: DeployPlan, report: ProgressCallback = lambda text: None, *, may_build: bool = True
 ) -> Iterator[StagedDirectory]:
-    """Run a plan's build steps and yield the directory to upload.
+    """Prepare a project's files for upload, and yield the directory that holds them.
 
-    A temporary directory, if one is needed, is created under `TMPDIR` and deleted on exit. It needs space for
-    the whole image, or for the program with its packages.
+    Depending on the plan, this runs build commands, builds or unpacks a container image, or downloads Python
+    packages. A temporary directory, if one is needed, is created under `TMPDIR` and deleted on exit.
 
     Args:
         report: Receives progress messages.
-        may_build: Whether code from the project may run on this machine.
+        may_build: Whether code from the project may run on this machine. If not, a project that needs a build
+            is rejected.
+
     Raises:
         CollaError: `bad_image`, `not_built`, or an error of `wheels.bundle_wheels`, `project_build.run_build`
             or `engine.build_image`.
@@ -389,7 +391,10 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """A suggestion to add a volume, if the program seems to write data and has no volume."""
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
-        """Return the plan with a volume for the image's `VOLUME` directories, unless it already has one.
+        """Return a copy of the plan that persists `directories`, the `VOLUME` paths of its container image.
+
+        The plan is returned unchanged if the user already configured volume paths, or if the image has none
+        and no consistency mode was requested.
 
         Raises:
             CollaError: `bad_volume` if the directories or the volume settings are invalid.
@@ -403,11 +408,15 @@ class DeployPlan(msgspec.Struct, frozen=True):
     def build_request(
         self, object_id: str, object_bytes: int, current_replicas: int | None = None
     ) -> DeployRequest:
-        """Return the API request that deploys this plan, once its files are stored as the object `object_id`.
+        """Return the API request that deploys this plan, after its files have been uploaded to the group.
+
+        A service with a volume always gets one running replica.
 
         Args:
-            current_replicas: The existing service's desired replicas. They are kept unless the plan specifies
-                a number.
+            object_id: The content hash of the uploaded files, in hexadecimal.
+            object_bytes: Their total size.
+            current_replicas: The existing service's desired number of replicas, which is kept unless the user
+                specified one. None for a new service.
         """
         replicas = self.replicas if self.replicas_specified or not current_replicas else current_replicas
         return DeployRequest(
@@ -423,6 +432,9 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
     """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a plan.
+
+    `options` take precedence over the project's colla.toml, which takes precedence over detection. This only
+    reads files: nothing is built, uploaded or started.
 
     Raises:
         CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,

@@ -26,13 +26,13 @@ TOML_HINT: Final = "Add this line at the top of colla.toml:"
 
 
 class FailureDiagnosis(NamedTuple):
-    """The likely cause of a replica's failure.
+    """The likely cause of a replica's failure, in words for the user.
 
     Attributes:
         text: The cause, as a sentence.
         hint: How to fix it.
-        lines: The log lines that show it.
-        node_specific: Whether the service may run on another node.
+        lines: The lines of the replica's output that show it.
+        node_specific: Whether the cause lies with the node, so that the service might work on another one.
     """
 
     text: str
@@ -42,14 +42,14 @@ class FailureDiagnosis(NamedTuple):
 
 
 class FailureSignature(NamedTuple):
-    """A known kind of failure, recognized by a regex.
+    """A known cause of replica failures, with a regex that recognizes it in log lines or in the exit status.
 
-    `{0}` in its texts is the text that the regex captured.
+    The texts are format strings, in which `{0}` is what the regex captured.
 
     Attributes:
         text: The cause, as a sentence.
         hint: How to fix it.
-        node_specific: Whether the service may run on another node.
+        node_specific: Whether the cause lies with the node, so that the service might work on another one.
         image_hint: Replaces `hint` for a single container image, if set.
         compose_hint: Replaces `hint` for a Compose app, if set.
     """
@@ -66,7 +66,11 @@ class FailureSignature(NamedTuple):
     """
 
     def select_hint(self, specification: Specification) -> str:
-        """Return the hint template that fits how the service is deployed."""
+        """Return the advice for this failure that fits the kind of service, as an unfilled format string.
+
+        That is `compose_hint` for a Compose app and `image_hint` for a single container, if set, and
+        otherwise `hint`.
+        """
         if specification.environment != "container":
             return self.hint
         return (self.compose_hint if specification.containers else self.image_hint) or self.hint
@@ -474,7 +478,10 @@ def no_capacity_error(specification: Specification, reasons: Sequence[tuple[str,
 
 
 def format_unpersisted_warning(name: str, files: Sequence[str]) -> str:
-    """Return a warning that service `name` wrote `files` outside a volume, and how to persist them."""
+    """Return a warning that the service `name` wrote `files` outside a volume, where they will be lost.
+
+    The text also says how to add a volume.
+    """
     in_home_directory = any(file.startswith("~") for file in files)
     how = (
         format_volume_hint("~")

@@ -45,9 +45,10 @@ _HINTS: Final = (
 
 
 def qualify_image_name(name: str) -> str:
-    """Return an image name with the registry that Docker would assume.
+    """Return an image name with the registry that Docker would assume, such as `docker.io/library/nginx`.
 
-    Podman on Debian rejects short names.
+    A name that already has a registry is unchanged. This is needed because Podman on Debian rejects short
+    names.
     """
     first, slash, _ = name.partition("/")
     if not slash:
@@ -56,13 +57,15 @@ def qualify_image_name(name: str) -> str:
 
 
 def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> None:
-    """Pull an image and unpack it into the new `directory`. This blocks.
+    """Pull a container image with Podman or Docker, and unpack it into the new `directory`. This blocks.
 
-    As in Compose, an image that the engine already has is not pulled again, unless its tag is `latest` or
-    `platform` is given.
+    An image that is already present is not pulled again, unless its tag is `latest` or missing or `platform`
+    is given. If that pull fails, the local image is used.
 
     Args:
         report: Receives progress messages.
+        platform: The platform to pull, such as `linux/arm64`, or "" for the default.
+
     Raises:
         CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
     """
@@ -152,7 +155,13 @@ def build_image(
 
 
 def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
-    """Return the Dockerfile's text with fully qualified image names in `FROM` and `COPY --from`."""
+    """Return a Dockerfile's text with `docker.io` added to short image names in `FROM` and `COPY --from`.
+
+    Podman may reject short names. References to build stages are left alone.
+
+    Args:
+        args: The build arguments, which are substituted into image names.
+    """
     stages = {"scratch", *map(str.lower, _STAGE.findall(dockerfile))}
     defaults = re.findall(r"""^\s*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
     values = dict(reversed(defaults)) | dict(args)
@@ -168,9 +177,12 @@ def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
 
 
 def remove_with_volumes(directory: Path) -> None:
-    """Delete a node's directory, using Podman for files that belong to container user IDs.
+    """Delete `directory` recursively, including volume files that rootless containers created.
 
-    Raises `OSError`.
+    Such files belong to other user IDs, so if permission is denied, this retries with `podman unshare`.
+
+    Raises:
+        OSError: The directory could not be deleted.
     """
     try:
         shutil.rmtree(directory)

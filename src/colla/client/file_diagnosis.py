@@ -43,10 +43,16 @@ EXAMPLE_VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"â€
 
 
 def refine_exec_failure(failure: ReplicaFailureInfo, directory: Path) -> ReplicaFailureInfo:
-    """Return `failure` with a more precise cause if a file in `directory` could not be executed.
+    """Explain why a replica could not execute its program, by inspecting the local copy of that file.
 
-    The file's first bytes reveal Windows line endings, a wrong interpreter, or another architecture. If they
-    reveal nothing, `failure` is returned unchanged.
+    The file's first bytes can reveal Windows line endings, a wrong interpreter, or another CPU architecture.
+
+    Args:
+        directory: The local directory from which the service was deployed.
+
+    Returns:
+        `failure` with a more precise cause and hint, or unchanged if it is another kind of failure or the
+        file reveals nothing.
     """
     output = "\n".join((failure.exit_summary, *failure.log_lines[-1:]))
     if not (found := EXEC_FAILURE.search(output)) or "/" not in found[1]:

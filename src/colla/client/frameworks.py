@@ -65,12 +65,17 @@ class RunRecipe(msgspec.Struct, frozen=True):
 
 
 def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe]:
-    """Return the ways to run the project in `directory`. If there are several, the user must choose.
+    """Detect how the project in `directory` can be built and started, from its framework's conventions.
+
+    A Procfile takes precedence. The result is empty if nothing is recognized, and if it has several entries,
+    the user must choose one. No project code is run.
 
     Args:
         top_level: The names of the entries in `directory`.
+
     Raises:
-        CollaError: `unreadable` or `not_recognized`.
+        CollaError: `unreadable` for an invalid package.json, or `not_recognized` for a Procfile without
+            `web:`.
     """
     if "Procfile" in top_level:
         return [RunRecipe(_read_procfile_command(directory / "Procfile"), "Procfile", True)]
@@ -444,7 +449,14 @@ persist.
 
 
 def detect_persistent_writes(directory: Path, command: tuple[str, ...]) -> tuple[str, str] | None:
-    """Return why the program seems to write persistent data and which directory needs a volume, or None."""
+    """Guess whether the program in `directory` saves data, so that the user can be told to add a volume.
+
+    This searches the start `command`, the dependencies and the source files for signs such as the use of
+    SQLite.
+
+    Returns:
+        The evidence as a short sentence and the directory to persist, or None if there is no such sign.
+    """
     sources = [path for suffix in ("py", "js", "mjs", "php") for path in _list_sources(directory, suffix)]
     texts = [
         " ".join(command),

@@ -27,11 +27,15 @@ EXCLUDED_DIRECTORIES: Final = frozenset({".venv", "__pycache__", ".git"})
 
 
 def run_build(directory: Path, build: BuildSteps, name: str, report: Callable[[str], None]) -> Path:
-    """Run a project's build commands, and return the directory to deploy.
+    """Run a project's build commands in `directory` on this machine, and return the directory to deploy.
+
+    For a static site, that is the directory in which the build wrote index.html. For a program, it is
+    `directory`.
 
     Args:
         name: The service's name, for error messages.
         report: Receives progress messages.
+
     Raises:
         CollaError: `tool_missing` or `build_failed`.
     """
@@ -92,9 +96,10 @@ def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Ca
 
 
 def copy_project_files(project_directory: Path, destination: Path) -> None:
-    """Copy a program's files into the empty directory `destination`.
+    """Copy or hard-link a project's files into the empty directory `destination`, to prepare their upload.
 
-    Symlinks that point inside the project are listed in a file instead, and are recreated on the executor.
+    Virtual environments, `.git` and `__pycache__` are skipped. Symlinks that point inside the project are
+    listed in a file instead of being copied, and the node that runs the service recreates them.
     """
     root, links = project_directory.resolve(), {}
 

@@ -54,7 +54,10 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def unspecified_fields(self) -> tuple[str, ...]:
-        """The public names of the `VolumeSpec` fields that these settings leave unspecified."""
+        """The names of those of `consistency`, `replicas` and `max_size_bytes` that the user did not set.
+
+        A deploy request lists them, so that the node can tell a default from a value that the user chose.
+        """
         values = {"consistency": self.consistency, "replicas": self.replicas, "max_size_bytes": self.size}
         return tuple(name for name, value in values.items() if not value)
 
@@ -85,13 +88,16 @@ def apply_volume_options(
 
 
 def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path) -> VolumeSpec:
-    """Validate the volume settings and return the `VolumeSpec`, with absolute paths and defaults applied.
+    """Validate a user's volume settings, and return them in the form that a service's specification stores.
+
+    Paths become absolute as the program sees them, nested paths are merged, and defaults are applied.
 
     Args:
-        environment: The service's execution environment.
+        environment: The service's runtime, such as `process` or `container`.
         deployed: The local directory that is being deployed.
+
     Raises:
-        CollaError: `bad_volume` if a setting is invalid or the environment does not support volumes.
+        CollaError: `bad_volume` if a setting is invalid or the runtime does not support volumes.
     """
     if environment in ("static", "wasm"):
         what = "A static site" if environment == "static" else "A WebAssembly module"

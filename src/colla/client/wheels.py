@@ -118,14 +118,19 @@ def find_package_requirements(
     framework: str = "",
     server: str = "",
 ) -> PackageRequirements | None:
-    """Return the Python packages that a project needs, or None if it needs none or has its own wheelhouse.
+    """Find where a Python project lists its packages, and for which platforms they must be downloaded.
+
+    The list is a lock file, requirements.txt or pyproject.toml, or else a virtual environment. The result is
+    None if the project needs no packages or already includes its own directory of wheels.
 
     Args:
         top_level: The names of the entries in `directory`.
-        framework: A package that the program is known to require.
-        server: A server package to add.
+        settings: The `[python]` section of colla.toml.
+        framework: A package that the program is known to import. If set, a missing list is an error.
+        server: A server package that the start command needs, such as gunicorn, which is added.
+
     Raises:
-        CollaError: `bad_colla_toml` for an unknown target, `unreadable` or `packages_missing`.
+        CollaError: `bad_colla_toml` for an unknown platform, `unreadable` or `packages_missing`.
     """
     if DIRECTORY in top_level:
         return None
@@ -207,10 +212,17 @@ def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
 def bundle_wheels(
     directory: Path, requirements: PackageRequirements, destination: Path, report: ProgressCallback
 ) -> str:
-    """Copy a project to `destination`, and add a wheelhouse with its Python packages.
+    """Copy the project in `directory` to `destination`, and download its Python packages there as wheels.
+
+    The nodes that run the service then need no package index. uv resolves the packages once for each
+    requested Python version and platform.
+
+    Args:
+        report: Receives progress messages.
 
     Returns:
         A sentence for the user that summarizes what was bundled.
+
     Raises:
         CollaError: `uv_missing`, `packages_missing` (with uv's message), `fetch_failed` or
             `packages_too_large`.

@@ -52,7 +52,11 @@ class AppInstallResult(msgspec.Struct, frozen=True):
 
 
 def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
-    """Convert the dashboard's deploy form into deploy options."""
+    """Convert the web dashboard's deploy form into the options that `colla deploy` would take as flags.
+
+    The name is normalized to a valid DNS label, and the form's `values` become environment variables. An
+    empty name and an unchecked Internet box are left unset, so that the defaults apply.
+    """
     return DeployOptions(
         name=to_dns_label(body.name) or None,
         env=body.values,
@@ -62,7 +66,11 @@ def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
 
 
 class AppInstaller:
-    """Installs apps for the dashboard of one node and tracks their progress."""
+    """Deploys apps from the web dashboard as services, and tracks the progress of each installation.
+
+    An app is an uploaded Compose file or a template from an app catalog (a collection of such templates). At
+    most `CONCURRENT_INSTALLS_MAX` installations run at the same time.
+    """
 
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
@@ -70,12 +78,17 @@ class AppInstaller:
         self._progress: dict[str, str] = {}
 
     async def handle_request(self, method: str, parts: list[str], raw_body: bytes) -> object:
-        """Handle a dashboard request below `/api/app-catalog/` and return a JSON-encodable result.
+        """Handle a web dashboard request below `/api/app-catalog/` and return a JSON-encodable result.
+
+        An app catalog is a collection of installable Compose templates. `GET apps` lists the templates, `POST
+        apps/NAME` installs one, `POST sources` adds a catalog by URL, and `GET progress` returns the latest
+        progress line of each running installation.
 
         Args:
-            parts: The path segments after `app-catalog/`.
+            parts: The URL path segments after `app-catalog/`.
+
         Raises:
-            CollaError: `not_found` for an unknown path, `bad_request`, or any error of `install`.
+            CollaError: `not_found` for an unknown URL path, `bad_request`, or any error of `install`.
         """
         match method, parts:
             case "GET", ["progress"]:
@@ -114,19 +127,27 @@ class AppInstaller:
     async def install(
         self, path: Path, compose_context: ComposeInputs, *, replacing: bool
     ) -> AppInstallResult:
-        """Deploy the Compose file at `path` as the service named in `compose_context.options`.
+        """Deploy the Compose file at `path` as a service, after checking that some node could run it.
+
+        This downloads the container images, stores them in the group and sets the service's secrets. It
+        returns without waiting for a replica to start.
 
         Args:
+            compose_context: The deploy options, including the service's name, and other inputs for reading
+                the file.
             replacing: Whether an existing service of that name may be replaced.
+
         Raises:
-            CollaError: `name_taken`, `busy`, `no_capacity`, or any error of `read_compose`.
+            CollaError: `busy` if this name or too many other apps are being installed, `name_taken`,
+                `no_capacity`, or any error of `read_compose`.
         """
         name = compose_context.options.name or ""
         if name in self._progress or len(self._progress) >= CONCURRENT_INSTALLS_MAX:
             raise CollaError(
                 "busy",
                 f"Installation is already in progress for: {', '.join(self._progress)}.",
-                "Wait for it to finish, then try again.",
+                f"At most {CONCURRENT_INSTALLS_MAX} apps can be installed at a time, each under a different "
+                "name. Wait for one to finish, then try again.",
             )
         self._progress[name] = ""
         try:

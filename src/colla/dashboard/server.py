@@ -103,7 +103,11 @@ def _json_response(value: object) -> web.Response:
 
 
 class DashboardServer:
-    """Serves the dashboard's static files and API for one node."""
+    """Serves the web dashboard of one node: its static files, and the part of the node's API that it needs.
+
+    It has no socket of its own. The node's gateway (its reverse proxy) authenticates the user and then calls
+    `handle_request`.
+    """
 
     def __init__(self, routes: Sequence[ApiRoute[Any, Any]], node: NodeComponents) -> None:
         self._node = node
@@ -122,7 +126,13 @@ class DashboardServer:
         self._in_flight: dict[asyncio.Task[web.StreamResponse], None] = {}
 
     async def handle_request(self, request: web.BaseRequest, target: str) -> web.StreamResponse:
-        """Respond to an authenticated request. `target` is the request path with its query string."""
+        """Serve a static file or, below `/api/`, an API call, for a request that is already authenticated.
+
+        API calls must carry the dashboard's CSRF header. Failures are returned as HTTP error responses.
+
+        Args:
+            target: The request's URL path with its query string.
+        """
         path = target.partition("?")[0]
         if path.startswith(API_PREFIX):
             return await respond_or_report_error(

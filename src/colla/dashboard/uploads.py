@@ -80,7 +80,11 @@ class PendingUpload(msgspec.Struct):
 
 
 class UploadManager:
-    """Stages and deploys the uploads of one node's dashboard."""
+    """Receives the files that a user uploads in the web dashboard, and deploys them as a service.
+
+    The browser sends each file with `receive_file`, which saves it in a temporary directory, and then calls
+    `deploy`.
+    """
 
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
@@ -93,10 +97,15 @@ class UploadManager:
     async def receive_file(
         self, upload_id: str, parts: list[str], chunks: AsyncIterator[bytes]
     ) -> types.EmptyResponse:
-        """Store one file of an upload.
+        """Save one file from the browser in the temporary directory of an upload, until `deploy` is called.
+
+        The first file with a new `upload_id` starts the upload, and also deletes uploads that were abandoned.
 
         Args:
+            upload_id: The random ID that the browser chose for all files that belong together.
             parts: The segments of the file's relative path.
+            chunks: The file's content.
+
         Raises:
             CollaError: `bad_request`, `too_large` or `disk_full`.
         """
@@ -130,10 +139,18 @@ class UploadManager:
     async def deploy(
         self, upload_id: str, body: types.DashboardDeployRequest
     ) -> types.ServiceChangeResponse | AppInstallResult:
-        """Deploy the files of an upload as a service, then delete them.
+        """Deploy the files received for `upload_id` as a service, then delete them even if that failed.
+
+        Args:
+            body: The dashboard's deploy form, with the service's name and whether to replace an existing one.
+
+        Returns:
+            An `AppInstallResult` if the upload has a Compose file, and otherwise the ordinary deploy
+            response.
 
         Raises:
-            CollaError: `not_found` for an unknown upload, or any error of `plan_deploy` or the deploy route.
+            CollaError: `not_found` for an unknown upload, `name_taken`, or any error of planning or
+                deploying.
         """
         upload = self._uploads.pop(upload_id, None)
         if upload is None:
@@ -264,7 +281,11 @@ def plan_upload(directory: Path, name: str = "") -> DeployPlan:
 
 
 def render_index_page(directory: Path, title: str) -> str:
-    """Return an HTML page that shows the images in `directory` and links to its other files."""
+    """Return an HTML page that shows the images below `directory` and links to all other files below it.
+
+    It becomes the front page of a static site that was uploaded without one. Files that are never deployed
+    are left out.
+    """
     images, links = [], []
     for path in sorted(directory.rglob("*")):
         if not path.is_file() or is_excluded(path.relative_to(directory).as_posix()):

@@ -192,7 +192,7 @@ def read_module(path: Path) -> bytes:
     data = path.read_bytes()
     if data[:4] != _MAGIC:
         raise make_error(
-            "module_malformed", f"{path.name} is not a WebAssembly module.", "Compile it for wasm32-wasi."
+            "module_malformed", f"{path.name} is not a WebAssembly module.", "Compile it for wasm32-wasip1."
         )
     if data[4:8] != _CORE:
         raise make_error(

@@ -46,7 +46,12 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class EgressRejectedError(Exception):
-    """The egress proxy cannot fulfill a request. `status` is the HTTP status text to respond with."""
+    """The proxy for replicas' outgoing Internet traffic refuses a request or cannot reach its destination.
+
+    Attributes:
+        status: The HTTP status to respond with, such as "403 Forbidden".
+        reason: The explanation for the response body.
+    """
 
     def __init__(self, status: str, reason: str) -> None:
         super().__init__(reason)
@@ -54,7 +59,11 @@ class EgressRejectedError(Exception):
 
 
 class EgressTarget(msgspec.Struct, frozen=True):
-    """The destination of an egress connection, and the bytes to send there first (none for CONNECT)."""
+    """The Internet host that a replica asks the outgoing HTTP proxy to connect to.
+
+    Attributes:
+        initial_bytes: The rewritten request head to send once connected, or empty for a CONNECT request.
+    """
 
     host_name: str
     port: int
@@ -103,7 +112,13 @@ async def _receive_head(reader: asyncio.StreamReader) -> bytes:
 
 
 def parse_egress_request(head: bytes) -> EgressTarget:
-    """Return the destination of the proxy request with this head.
+    """Parse a replica's request to the outgoing HTTP proxy, and return the host and port to connect to.
+
+    The request is either CONNECT or has an absolute `http://` URL. In the second case, the result includes
+    the request rewritten for the destination server. Whether the destination is allowed is checked later.
+
+    Args:
+        head: The request line and headers.
 
     Raises:
         EgressRejectedError: The request is malformed or is not a supported proxy request.
@@ -173,7 +188,14 @@ async def _connect_checked(destination: EgressTarget, own: list[Network]) -> Soc
 
 
 def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
-    """Return whether `text` is a public unicast IP address outside all networks in `own`."""
+    """Return whether `text` is a public unicast IP address, which a sandboxed replica may connect to.
+
+    The result is False for text that is not an IP address. An IPv6 address that embeds an IPv4 address is
+    rejected or judged by the embedded one.
+
+    Args:
+        own: The networks of this machine, which are rejected even if their addresses are public.
+    """
     try:
         address: Address = ipaddress.ip_address(text)
     except ValueError:
@@ -191,7 +213,11 @@ def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
 
 
 async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
-    """Resolve host names and IP addresses, and return each resulting address as a single-host network."""
+    """Resolve this machine's public host names and IP addresses to single-host networks.
+
+    The proxy for outgoing traffic blocks these, so that replicas cannot connect back into the LAN. Names that
+    do not resolve are skipped.
+    """
     loop = asyncio.get_running_loop()
     found: dict[str, None] = {}
     for name in public_addresses:

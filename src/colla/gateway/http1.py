@@ -111,12 +111,16 @@ def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]])
 
 
 def parse_head(raw: bytes, method: str) -> UpstreamResponseHead:
-    """Parse a response head, given without its final blank line.
+    """Parse the status line and headers of a replica's HTTP response, and work out where its body ends.
+
+    Hop-by-hop headers are removed, so that the remaining ones can be forwarded to the client.
 
     Args:
+        raw: The status line and headers, without the final blank line.
         method: The method of the request, which affects whether the response has a body.
+
     Raises:
-        BadResponseError: The head is malformed, or its framing is ambiguous.
+        BadResponseError: The input is malformed, or the length of the body is ambiguous.
     """
     try:
         parsed = parse_response_head(raw)
@@ -214,14 +218,21 @@ class ResponseReader:
 
     @property
     def reusable(self) -> bool:
-        """Whether the connection can be used for another request."""
+        """Whether the connection can carry another request.
+
+        That requires that the last response was read completely, allows keep-alive, and was followed by no
+        extra bytes.
+        """
         return self.complete and self.head is not None and self.head.reusable and not self._buffer
 
     async def read_head(self, method: str) -> UpstreamResponseHead:
-        """Read the head of the next final or 101 response, skipping other 1xx responses.
+        """Read the status line and headers of the next response, skipping 1xx responses other than 101.
+
+        Args:
+            method: The method of the request, which affects whether a body follows.
 
         Raises:
-            BadResponseError: The head is malformed or truncated.
+            BadResponseError: The response is malformed or truncated, or there are too many interim responses.
             ConnectionError: The stream failed.
         """
         self.complete = False
@@ -248,8 +259,9 @@ class ResponseReader:
         return buffer[:end]
 
     async def read_body(self) -> bytes:
-        """Return the next decoded part of the body. The result can be empty before the end, so check
-        `complete`.
+        """Return the next part of the response body, with any chunked encoding removed.
+
+        Call `read_head` first. An empty result does not mean that the body has ended, so check `complete`.
 
         Raises:
             BadResponseError: The body is truncated or malformed.
@@ -278,9 +290,9 @@ class ResponseReader:
         return data
 
     def take_buffer(self) -> bytes:
-        """Remove and return the bytes read past the head.
+        """Remove and return the bytes that were read from the connection beyond the response's headers.
 
-        After a 101 response, they belong to the new protocol.
+        This is used after a 101 (Switching Protocols) response, where they are the first WebSocket data.
         """
         data, self._buffer = self._buffer, b""
         return data
@@ -300,11 +312,16 @@ class ChunkedDecoder:
         self._trailer_bytes = 0
 
     def get_remainder(self) -> bytes:
-        """Return the bytes that followed the end of the body."""
+        """Return the bytes given to `feed` beyond the end of the body.
+
+        This is meaningful only once `done` is set.
+        """
         return self._buffer
 
     def feed(self, data: bytes) -> bytes:
-        """Consume `data` and return the body bytes that it decodes to.
+        """Decode the next piece of a chunked HTTP body, and return its content, which may be empty.
+
+        Incomplete input is kept for the next call. `done` becomes true when the end of the body is reached.
 
         Raises:
             BadResponseError: The chunked encoding is malformed.

@@ -151,15 +151,18 @@ class _ResponsePhase(Enum):
 
 
 class IdentityProxyStream:
-    """A `ByteStream` to a replica that forwards only valid HTTP requests approved by `request_filter`.
+    """A `ByteStream` to a replica that validates each HTTP request and removes forged identity headers.
 
-    An identity proxy sets the request headers that tell a replica who the caller is, so that clients
-    cannot forge them.
+    Replicas learn who the caller is from `X-Colla-*` request headers, so any that the client sent are
+    removed. A malformed or rejected request is not forwarded: the client reads an HTTP error, and the stream
+    closes.
 
     Args:
         upstream: The stream to the replica.
-        connect: Opens a new connection to the replica. It is None if `upstream` leads to another identity
-            proxy, which reconnects by itself.
+        request_filter: Takes each request's start line and headers and returns those to forward, for example
+            with the verified identity added. It may raise `RequestRejectedError`.
+        connect: Opens a new connection to the replica, because one that carried a request body is not reused.
+            It is None if `upstream` leads to another such proxy, which reconnects by itself.
     """
 
     def __init__(

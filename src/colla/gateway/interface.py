@@ -31,7 +31,10 @@ TunnelErrorCode = Literal[
 
 
 class TunnelError(ConnectionError):
-    """A tunnel to a replica could not be opened. None of the caller's data has reached the replica."""
+    """A tunnel (a byte stream to a replica, usually on another node) could not be opened.
+
+    `code` says why. None of the caller's data has reached the replica, so it is safe to try another replica.
+    """
 
     def __init__(self, code: TunnelErrorCode, message: str = "") -> None:
         super().__init__(message or code.replace("_", " "))
@@ -101,10 +104,10 @@ MEMBER_CALLER = MemberCaller()
 
 
 class UpstreamLocation(msgspec.Struct, frozen=True):
-    """The last known location of one replica.
+    """The node on which one replica of a service was last known to run, which may be out of date.
 
-    `rtt_s` is the estimated round-trip time to the replica's node in seconds, or 0 if the replica is
-    local.
+    Attributes:
+        rtt_s: The estimated round-trip time to that node in seconds, or 0 if the replica is local.
     """
 
     replica: ReplicaId
@@ -181,32 +184,45 @@ class Resolver(Protocol):
     """Service discovery for the gateway: maps names to services and their replica locations."""
 
     def locate(self, host_name: str) -> ResolvedService | None:
-        """Return the service called `SERVICE`, `SERVICE.GROUP` or `name--member` from the cache, or None.
+        """Look up a service and where its replicas run in this node's cache, without using the network.
 
-        `name--member` selects one member's service if several members use the same service name.
+        Args:
+            host_name: `SERVICE`, `SERVICE.GROUP`, or `SERVICE--MEMBER`, which selects one member's service if
+                several members use the same name.
+
+        Returns:
+            The service, or None if this node knows none by that name.
         """
         ...
 
     def locate_domain(self, domain: str) -> ResolvedService | None:
-        """Return the public service for `domain` (in lowercase, without a port) from the cache, or None."""
+        """Return the public service that is served at a custom domain, or None if this node knows of none.
+
+        This uses only the node's cache. `domain` is in lowercase and has no port, such as `blog.example.org`.
+        """
         ...
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
-        """Query the group for a service, bypassing the cache.
+        """Look up a service like `locate`, but ask other nodes where its replicas run now.
 
-        Return within `timeout_s`, with None if not found.
+        The gateway calls this when a name is unknown or the cached locations have failed. It returns within
+        `timeout_s` seconds, with None if the service was not found.
         """
         ...
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
-        """Report that a replica did not respond.
+        """Tell service discovery that a replica did not respond, so its cached location may be stale.
 
-        This hint may be sent often, so the method must not block.
+        This may be called for every failed request, so it must not block.
         """
         ...
 
     def list_services(self) -> Sequence[ListedService]:
-        """Return all services of the group. Only the gateway's loopback listener may show them."""
+        """Return a summary of every service in the group, including private ones.
+
+        The gateway uses it to suggest similar names for an unknown one. It must never be shown to other
+        machines.
+        """
         ...
 
 
@@ -244,7 +260,11 @@ PORT_TRIES_MAX = 8
 
 
 def preferred_port(service: ServiceId) -> int:
-    """Return the local port derived from a service's ID. It never changes, so that bookmarks keep working."""
+    """Return the TCP port to try first when a service needs a port of its own on this machine.
+
+    Port forwards and access from LAN devices use it. It is derived from a hash of the service's ID, so that
+    bookmarks keep working. It may already be in use.
+    """
     return SERVICE_PORTS[int.from_bytes(digest(service)[:8], "big") % len(SERVICE_PORTS)]
 
 
@@ -290,10 +310,10 @@ def listen(address: str, port: int, purpose: str, option: str = "--port") -> soc
 
 
 def listen_as_localhost(address: str, port: int, purpose: str, option: str = "--port") -> list[socket.socket]:
-    """Listen like `listen`. If `address` is 127.0.0.1 and IPv6 is available, also listen on ::1.
+    """Return a listening TCP socket for `address`, plus one for ::1 if `address` is 127.0.0.1 and IPv6 works.
 
-    Browsers try ::1 first for `localhost`. Another local user who listened there would receive the requests,
-    and could run scripts with the origin of our pages.
+    Both use the same port. Browsers try ::1 first for `localhost`, so another local user who listened there
+    could impersonate our pages. The arguments and errors are those of `listen`.
     """
     tries_left = 1 if port else PORT_TRIES_MAX
     while True:
@@ -312,7 +332,14 @@ def listen_as_localhost(address: str, port: int, purpose: str, option: str = "--
 
 
 def bind_udp(address: str, port: int, purpose: str) -> socket.socket:
-    """Return a UDP socket bound to `address` and `port`. Raises the same `CollaError` codes as `listen`."""
+    """Return an IPv4 UDP socket bound to `address` and `port`.
+
+    Args:
+        purpose: What the socket is for, such as "the port forward to dns", for error messages.
+
+    Raises:
+        CollaError: `port_in_use`, `port_not_allowed` or `address_unknown`.
+    """
     udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         udp_socket.bind((address, port))
@@ -323,7 +350,13 @@ def bind_udp(address: str, port: int, purpose: str) -> socket.socket:
 
 
 def listen_preferring(address: str, port: int, purpose: str) -> list[socket.socket]:
-    """Listen like `listen_as_localhost`, but fall back to any free port if `port` is in use."""
+    """Return listening TCP sockets on `port`, or on any free port if that one is in use.
+
+    There is one socket for `address`, and a second for ::1 if `address` is 127.0.0.1 and IPv6 works.
+
+    Args:
+        purpose: What the sockets are for, such as "the gateway", for error messages.
+    """
     try:
         return listen_as_localhost(address, port, purpose)
     except CollaError as error:

@@ -134,18 +134,31 @@ class TokenHolder(msgspec.Struct, frozen=True):
 
 
 class AccessTokenLookup(Protocol):
-    """Read access to the node's local records of access tokens. No method uses the network."""
+    """Looks up access tokens, the passwords with which devices without colla use specific services.
+
+    All methods read this node's copy of the group's state and never use the network.
+    """
 
     def find_holder(self, password: str) -> TokenHolder | None:
-        """Return the holder of the token with this password, or None if the token is not valid."""
+        """Return the name, permitted services and expiry time of the access token that has this password.
+
+        The result is None if the password is wrong, or if the token has expired or been revoked.
+        """
         ...
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
-        """Return the credential that is sent to the replica's node in place of the password."""
+        """Return proof that the sender of a request to `service` knows an access token's password.
+
+        The gateway sends this proof to the node that runs the replica, so that the password itself stays
+        here.
+        """
         ...
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
-        """Return the services that any valid token may access, as service ID -> host name."""
+        """Return the host name of each service, by ID, that at least one valid access token may use.
+
+        The gateway opens a port on the LAN for each of them.
+        """
         ...
 
 
@@ -176,7 +189,12 @@ class LanGateway(Gateway):
         self._active_requests: dict[asyncio.Transport, str] = {}
 
     async def open(self, lan_ips: Sequence[str]) -> None:
-        """Open the front page and the service ports on this machine's LAN addresses.
+        """Start listening: on the configured port for the login page, and on one port per accessible service.
+
+        A service is accessible if some valid access token may use it.
+
+        Args:
+            lan_ips: The current IP addresses of this machine on the LAN.
 
         Raises:
             CollaError: A port could not be opened.
@@ -186,9 +204,13 @@ class LanGateway(Gateway):
         await self.reconcile(lan_ips)
 
     async def reconcile(self, lan_ips: Sequence[str]) -> None:
-        """Open and close ports to match the valid access tokens and this machine's addresses, `lan_ips`.
+        """Open and close ports, so that each service that a valid access token may use has one on the LAN.
 
-        Requests in progress whose token is no longer valid are aborted.
+        Call this every few seconds. It also aborts requests in progress whose token has expired or been
+        revoked.
+
+        Args:
+            lan_ips: The current IP addresses of this machine on the LAN.
 
         Raises:
             CollaError: A port could not be opened. All other changes have been applied.
@@ -229,7 +251,10 @@ class LanGateway(Gateway):
         self._listening[ip, service] = await self._open(self.config, listener)
 
     def list_service_urls(self, holder: TokenHolder, ip: str) -> dict[str, str]:
-        """Return the URLs at `ip` of the services that `holder` may use, by service name."""
+        """Return the URL of each service, by name, that the holder of an access token may use from the LAN.
+
+        Only services with an open port on `ip`, one of this machine's LAN addresses, are included.
+        """
         here = [
             (one, port)
             for (at, port), one in self._service_by_address.items()

@@ -150,7 +150,11 @@ class LocalAuthenticator:
         self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
 
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
-        """Return whether the sender runs as the node's user or has a valid session cookie for `host`."""
+        """Return whether a request to a loopback port comes from the group member who owns this node.
+
+        That is true if the sending process runs as the node's operating system user, or if the request has a
+        session cookie that was issued to the same user for the host name `host`.
+        """
         user = self._get_peer_uid(request)
         if self.runs_as_member(request):
             return True
@@ -165,7 +169,11 @@ class LocalAuthenticator:
         return user is not None and user == os.geteuid()
 
     def create_login_code(self) -> str:
-        """Return a new single-use code with which a browser can log in."""
+        """Return a new random code for a login link, which a browser exchanges for a session cookie.
+
+        The code works once and expires after `LOGIN_CODE_TTL_S` seconds. Beyond `LOGIN_CODES_MAX` unused
+        codes, the oldest is dropped.
+        """
         code = secrets.token_urlsafe(24)
         self._codes[code] = time.monotonic() + LOGIN_CODE_TTL_S
         if len(self._codes) > LOGIN_CODES_MAX:
@@ -173,11 +181,18 @@ class LocalAuthenticator:
         return code
 
     def redeem_login_code(self, code: str) -> bool:
-        """Invalidate a login code, and return whether it was valid until now."""
+        """Use up the single-use code from a browser's login link, and return whether it is accepted.
+
+        The result is False if the code is unknown, has expired or was already used.
+        """
         return self._codes.pop(code, 0.0) > time.monotonic()
 
     def set_session_cookie(self, request: web.BaseRequest, host: str, response: web.Response) -> None:
-        """Add a session cookie for `host` to `response`."""
+        """Log a browser in as this node's owner by adding a session cookie to `response`.
+
+        The caller must have authenticated the browser. The cookie is valid only for the host name `host` and
+        the operating system user who sent `request`, and only until the node stops.
+        """
         session = self._compute_session(host, self._get_peer_uid(request))
         # With SameSite=Strict, the cookie would be missing after a link from another page and after our own
         # redirects.

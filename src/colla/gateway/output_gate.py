@@ -26,12 +26,17 @@ PENDING_CHUNKS_MAX = 16
 
 
 class OutputGateStream:
-    """A `ByteStream` to a replica that delays the replica's output until its earlier writes are replicated.
+    """A `ByteStream` to a stateful replica that holds its output until its disk writes are replicated.
+
+    A client therefore never sees a success that a failover could undo. If replication fails, `read` aborts
+    the stream and raises `ConnectionResetError`.
 
     Args:
         program: The underlying stream to the replica.
-        wait_replicated: Returns when all writes so far are replicated, or raises `CollaError`.
-        get_closed_reason: Returns why the replica must not receive input, or "" if it may.
+        wait_replicated: Returns when all writes to the replica's volume so far are replicated, or raises
+            `CollaError`.
+        get_closed_reason: Returns why the replica must not receive input, which makes `write` fail, or "" if
+            it may.
     """
 
     def __init__(

@@ -81,7 +81,14 @@ _COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
 
 
 class PortForward:
-    """A local TCP port (`port`) that is forwarded to a service."""
+    """A local TCP port that is forwarded to a replica of a service, like `kubectl port-forward`.
+
+    Attributes:
+        host_name: The name of the service.
+        address: The local IP address that listens.
+        port: The local port.
+        to: The container port to connect to, or None for the service's main port.
+    """
 
     def __init__(
         self, forwards: PortForwardManager, host_name: str, address: str, port: int, to: ContainerPort | None
@@ -210,7 +217,10 @@ class UdpPortForward(PortForward):
 
 
 def find_port(located: ResolvedService, selector: str) -> ContainerPort:
-    """Return the service's port that `selector` names: `[CONTAINER:]PORT[/udp]` or a container's name.
+    """Return the container port of the service `located` that a user selected for a port forward.
+
+    `selector` is `[CONTAINER:]PORT[/udp]` or a container's name. PORT is the number inside the container or
+    the published one. If both TCP and UDP ports match, TCP wins.
 
     Raises:
         CollaError: `port_unknown` if no port matches, or more than one does.
@@ -353,7 +363,14 @@ class PortForwardManager:
     async def connect(
         self, host_name: str, caller: CallerClaim, to: ContainerPort | None = None
     ) -> ByteStream:
-        """Return a stream to a running replica of the service, preferring the nearest one.
+        """Open a byte stream to a running replica of the service `host_name`, retrying until one accepts.
+
+        The nearest healthy replica is tried first, except that a service with sticky sessions keeps each
+        caller on the same replica.
+
+        Args:
+            caller: The identity on whose behalf the connection is made, which the replica's node authorizes.
+            to: The container port to connect to, or None for the service's main port.
 
         Raises:
             TunnelError: Access was denied, or no replica was reached within `CONNECT_TIMEOUT_S`.

@@ -85,17 +85,28 @@ _LOOPBACK = frozenset(("localhost", "127.0.0.1", "[::1]"))
 
 
 class FrontPageHost(msgspec.Struct, frozen=True):
-    """A Host header that names this machine, not a service, and so selects the gateway's front page."""
+    """The result of `classify_host` for a Host header that names this machine instead of a service.
+
+    Examples are `localhost` and `127.0.0.1`. The gateway responds with the dashboard or its own front page.
+    """
 
 
 class ServiceHost(msgspec.Struct, frozen=True):
-    """A Host header that names a service, in the form that `Resolver.locate` accepts."""
+    """The result of `classify_host` for a Host header that names a service, such as `blog.localhost`.
+
+    Attributes:
+        host_name: The name to look up, without the suffix and port, such as `blog`. The service may not
+            exist.
+    """
 
     host_name: str
 
 
 class DomainHost(msgspec.Struct, frozen=True):
-    """A Host header that names a custom domain, which a public service may have claimed."""
+    """The result of `classify_host` for a Host header with a custom domain, such as `blog.example.org`.
+
+    The gateway routes the request to the public service that is configured for this domain, if there is one.
+    """
 
     domain: str
 
@@ -130,15 +141,17 @@ def split_host(value: str) -> tuple[str, str] | None:
 def classify_host(
     hosts: list[str], *, public_only: bool = False, suffixes: tuple[str, ...] = LOCAL_SUFFIXES
 ) -> HostRoute:
-    """Return how to route a request, given the values of its Host headers.
+    """Decide from a request's Host headers whether it is for a service, a custom domain or the front page.
 
-    A contributed listener is one that the node's owner has opened to other machines. The private listener
-    accepts only connections from this machine.
+    This checks only the form of the name, not whether such a service exists. The result is `MalformedHost`
+    unless there is exactly one valid header, and `ForeignHost` for a name that must be rejected.
 
     Args:
-        public_only: False for the private listener, which accepts only loopback names and names under
-            `suffixes`. True for a contributed listener, which also accepts bare names (`http://blog/` on a
-            LAN) and custom domains.
+        hosts: The values of all Host headers.
+        public_only: False for the gateway's loopback port, which accepts only loopback names and names under
+            `suffixes`. True for a port that is open to other machines, which also accepts IP addresses, bare
+            names (`http://blog/` on a LAN) and custom domains.
+        suffixes: The domains under which services are named, such as `localhost` in `blog.localhost`.
     """
     split = split_host(hosts[0]) if len(hosts) == 1 else None
     if split is None:
@@ -310,7 +323,10 @@ def foreign_host_page(host: str) -> GatewayErrorPage:
 
 
 def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) -> GatewayErrorPage:
-    """Return the 404 error for an unknown service, with suggestions of similar names from `services`."""
+    """Return the 404 error for a request whose Host header (parsed as `route`) names no known service.
+
+    The hint suggests up to three similar names from `services`.
+    """
     name = route.host_name if isinstance(route, ServiceHost) else ""
     similar = difflib.get_close_matches(name, [service.host_name for service in services], n=3)
     hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check the spelling of the name."
@@ -319,7 +335,10 @@ def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) ->
 
 
 def inactive_service_page(located: ResolvedService, show_details: bool) -> GatewayErrorPage:
-    """Return the 503 error for a deactivated service. `show_details` adds the command that activates it."""
+    """Return the 503 error for a request to the service `located`, which its owner has deactivated (stopped).
+
+    With `show_details`, which is for group members only, the error names the command that starts the service.
+    """
     hint = f"Its owner can start it with: colla activate {located.name}" if show_details else ""
     return GatewayErrorPage(
         503,
@@ -331,9 +350,10 @@ def inactive_service_page(located: ResolvedService, show_details: bool) -> Gatew
 
 
 def upstream_error_page(failure: UpstreamError, show_details: bool) -> GatewayErrorPage:
-    """Return the error for a request that no replica responded to.
+    """Return the 502, 503 or 504 error to show when no replica of a service responded to a request.
 
-    `show_details` adds each attempt's failure.
+    With `show_details`, which is for group members only, it also says why no replica runs or why each attempt
+    failed.
     """
     name = failure.located.name
     details = tuple(failure.reasons) if show_details else ()
@@ -474,14 +494,21 @@ async def build_upstream_request(
     authorization: bool = True,
     base_url: str | None = None,
 ) -> UpstreamRequest:
-    """Convert a client's request into the request for replicas. A small body is read into memory.
+    """Convert a client's HTTP request into the request that the gateway sends to a service's replica.
+
+    Hop-by-hop headers, identity headers and the gateway's cookies are removed, and `X-Forwarded-*` headers
+    are set. A small body is read into memory so that it can be sent again, and a large one is streamed later.
 
     Args:
+        target: The URL path with its query string.
+        host: The client's Host header.
         name: The name used to look up the service's replicas again.
+        caller: The identity on whose behalf the request is sent.
         proxied: Whether the sender is a trusted proxy, whose forwarding headers are accepted.
         authorization: Whether to forward the Authorization header. Pass False if it was meant for the
             gateway.
         base_url: The URL at which the program believes it is served, if URLs must be rewritten.
+
     Raises:
         GatewayRejectionError: The request has an unsupported Expect header.
         UploadFailedError: The client stopped sending the body.
@@ -531,9 +558,7 @@ def _is_replayable(request: web.BaseRequest) -> bool:
 
 
 def wants_websocket(request: web.BaseRequest) -> bool:
-    """Return whether the request is a WebSocket upgrade, the only protocol upgrade that the gateway
-    proxies.
-    """
+    """Return whether the request is a WebSocket upgrade, the only upgrade that the gateway proxies."""
     headers = request.headers
     return (
         "Upgrade" in headers
@@ -546,10 +571,15 @@ def wants_websocket(request: web.BaseRequest) -> bool:
 def is_cross_site_request(
     method: str, headers: Mapping[str, str], host: str, origins: Sequence[str] = ()
 ) -> bool:
-    """Return whether a browser sent the request for a page of another site (CSRF protection).
+    """Return whether a browser sent the request on behalf of a page of another site (CSRF protection).
 
-    Without this check, any web page could act as the member. Following a link does not count as cross-site.
-    The page of another service counts as another site, unless its origin is in `origins`.
+    Without this check, any web page could use private services as the logged-in user. Following a link does
+    not count as cross-site, and neither does a request without `Origin` and `Sec-Fetch-Site` headers.
+
+    Args:
+        host: The request's Host header.
+        origins: The other origins that the service allows. The page of another service counts as another site
+            unless it is listed here.
     """
     origin = headers.get("Origin")
     if origin is not None:
@@ -617,10 +647,18 @@ def _strip_unprintable(value: str) -> str:
 
 
 async def read_request_body(request: web.BaseRequest) -> tuple[bytes, BodyUploader | None, tuple[str, str]]:
-    """Buffer a small request body, or prepare to stream a large one.
+    """Read a client's request body into memory if it is small, or prepare to stream it if it is large.
+
+    The limit is `REQUEST_BUFFER_BYTES_MAX`. This first replies to `Expect: 100-continue`, if the client sent
+    it.
 
     Returns:
-        The buffered body (empty if streamed), the uploader (None if buffered), and the framing header.
+        The body (empty if streamed), a function that streams it (None if it is in memory), and the
+        Content-Length or Transfer-Encoding header to send with it.
+
+    Raises:
+        GatewayRejectionError: The request has an unsupported Expect header.
+        UploadFailedError: The client stopped sending the body.
     """
     await _handle_expect(request)
     declared = request.headers.get("Content-Length")
@@ -696,10 +734,15 @@ CHUNK_BYTES = 64 * 1024
 async def relay_response(
     request: web.BaseRequest, attempt: UpstreamAttempt, extra: Headers, rewriter: UrlRewriter | None = None
 ) -> web.StreamResponse:
-    """Send the replica's response to the client, with the `extra` headers added.
+    """Forward a replica's response to the client, whether it is buffered, streamed or a WebSocket.
 
     If the response ends early, the client's connection is closed. If the replica caused that,
     `attempt.failure` holds the error.
+
+    Args:
+        attempt: The exchange with the replica, whose response headers have already arrived.
+        extra: Headers to add to the response.
+        rewriter: Translates the program's own URLs in headers and HTML into those that the client uses.
     """
     head = attempt.head
     assert head is not None

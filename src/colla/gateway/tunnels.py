@@ -118,8 +118,9 @@ async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
 
 
 class ConnectionLimiter:
-    """Tracks the connections that `asyncio.start_server` accepts, limits their number, and closes them
-    together.
+    """Serves the connections of an asyncio server up to a limit, and can close them all together.
+
+    Pass `accept` to `asyncio.start_server` as its callback. Connections over the limit are closed at once.
     """
 
     def __init__(
@@ -219,12 +220,12 @@ EndpointLookup = Callable[[ServiceId, ReplicaId], Endpoint]
 
 
 class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The first message on a tunnel, which names the target replica and the caller.
+    """The first message on a tunnel, which is a byte stream from one node to a replica on another node.
 
-    `caller` is only a claim. The link authenticates the node that opened the tunnel and nothing more.
-
-    A tunnel is a byte stream from a gateway to a replica, carried over the encrypted link between their
-    nodes. `port` is an index into the service's container ports, or None for its main port.
+    Attributes:
+        caller: Who the sending node says that it acts for. The receiver must verify this, because the
+            connection authenticates only the node.
+        port: An index into the service's container ports, or None for its main port.
     """
 
     service: ServiceId
@@ -244,10 +245,13 @@ def encode_header(header: TunnelHeader) -> bytes:
 
 
 async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float = OPEN_TIMEOUT_S) -> None:
-    """Perform the tunnel handshake on a new stream, which then leads to the replica. On failure, abort it.
+    """Ask the node at the other end of a new `stream` to connect it to the replica that `header` names.
+
+    After this returns, the stream carries bytes to and from that replica. On any failure, the stream is
+    aborted.
 
     Raises:
-        TunnelError: With the serving side's code, `timed_out`, or `unreachable` if the stream failed.
+        TunnelError: With the other node's error code, `timed_out`, or `unreachable` if the stream failed.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -271,10 +275,10 @@ async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float
 
 
 async def read_header(stream: ByteStream) -> TunnelHeader:
-    """Read the tunnel header from a new stream.
+    """Read the first message of a stream from another node, which names the replica to connect it to.
 
     Raises:
-        TunnelError: `malformed` if the header is invalid or truncated.
+        TunnelError: `malformed` if the message is invalid or truncated.
     """
     length = int.from_bytes(await _read_exactly(stream, 2), "big")
     if not 0 < length <= HEADER_BYTES_MAX:
@@ -286,10 +290,13 @@ async def read_header(stream: ByteStream) -> TunnelHeader:
 
 
 async def connect_replica(find_endpoint: EndpointLookup, header: TunnelHeader) -> SocketStream:
-    """Connect to the local replica that `header` names.
+    """Open a socket to the replica on this node that `header` names.
+
+    Args:
+        find_endpoint: Returns the socket address of a local replica, or raises `TunnelError`.
 
     Raises:
-        TunnelError: The replica is unknown or does not accept the connection.
+        TunnelError: The replica is unknown, or does not accept the connection within `CONNECT_TIMEOUT_S`.
     """
     try:
         return await connect(find_endpoint(header.service, header.replica), CONNECT_TIMEOUT_S)
@@ -306,13 +313,13 @@ async def serve_tunnel(
     receive: Callable[[TunnelHeader], Awaitable[ByteStream]],
     on_bytes: Callable[[int], None] | None = None,
 ) -> None:
-    """Serve one incoming tunnel: read its header, connect to the replica, reply, and relay bytes until it
-    ends.
+    """Connect a stream from another node to the local replica that it names, and relay until it ends.
 
-    Errors are reported to the peer and are not raised.
+    The stream starts with a `TunnelHeader`, and one reply byte tells the other node whether the connection
+    succeeded. Connection errors are not raised: the other node gets an error code or an aborted stream.
 
     Args:
-        receive: Authorizes the peer and returns the stream to the replica, or raises `TunnelError`.
+        receive: Authorizes the other node and returns the stream to the replica, or raises `TunnelError`.
         on_bytes: Called with the size of each chunk relayed in either direction.
     """
     try:

@@ -114,12 +114,23 @@ class ReplicaBalancer:
     def rank_for_session(
         self, located: ResolvedService, session: Hashable, now: float
     ) -> list[UpstreamLocation]:
-        """Return the replicas in the order to try them, starting with the one that `session` is pinned to."""
+        """Return all replicas of the service `located` in the order to try them for one client.
+
+        The replica that `pin_session` stored for this client comes first, even if it failed recently. The
+        others follow as in `rank`.
+
+        Args:
+            session: Any value that identifies the client.
+            now: The monotonic time in seconds.
+        """
         own = self._sticky_replicas.get((located.service, session))
         return sorted(self.rank(located.locations, now), key=lambda one: one.replica != own)
 
     def pin_session(self, service: ServiceId, session: Hashable, replica: ReplicaId) -> None:
-        """Pin a client session to `replica`, so that its later requests go there first."""
+        """Make `rank_for_session` put `replica` first for the client that `session` identifies.
+
+        Beyond `STICKY_SESSIONS_MAX` clients, the one that was pinned longest ago is forgotten.
+        """
         self._sticky_replicas[service, session] = replica
         self._sticky_replicas.move_to_end((service, session))
         if len(self._sticky_replicas) > STICKY_SESSIONS_MAX:
@@ -150,10 +161,10 @@ class ReplicaBalancer:
         return good
 
     def record_request(self, replica: ReplicaId, now: float) -> None:
-        """Count a request as active on `replica`. Pair every call with a call of `record_release`.
+        """Count one more request as in progress on `replica`. Call `record_release` when the request ends.
 
-        If the replica's failure penalty has expired, this request becomes its probe, and other requests
-        continue to avoid the replica for `PROBE_WINDOW_S` seconds.
+        A replica that failed is avoided for a backoff period. If that period is over, this request tests the
+        replica, and other requests keep avoiding it for another `PROBE_WINDOW_S` seconds.
         """
         self._active_requests[replica] = self._active_requests.get(replica, 0) + 1
         failure = self._penalties.get(replica)
@@ -161,7 +172,10 @@ class ReplicaBalancer:
             failure.until = now + PROBE_WINDOW_S
 
     def record_release(self, replica: ReplicaId) -> None:
-        """Record that one active request on `replica` has ended."""
+        """Count one request fewer as in progress on `replica`, whether it succeeded or failed.
+
+        This undoes `record_request`. `rank` uses the count to prefer less busy replicas.
+        """
         left = self._active_requests.get(replica, 0) - 1
         if left > 0:
             self._active_requests[replica] = left
@@ -169,9 +183,11 @@ class ReplicaBalancer:
             self._active_requests.pop(replica, None)
 
     def record_failure(self, replica: ReplicaId, now: float) -> None:
-        """Penalize a replica that did not respond, with exponential backoff.
+        """Note that `replica` did not respond, so that `rank` puts it last for a backoff period.
 
-        Overlapping failures count once.
+        The period doubles with each consecutive failure, up to `PENALTY_MAX_S`. A failure is ignored while
+        more than `PROBE_WINDOW_S` of the period remains, so that concurrent requests that fail together count
+        once.
         """
         failure = self._penalties.get(replica)
         if failure is None:
@@ -185,10 +201,11 @@ class ReplicaBalancer:
         self._penalties.move_to_end(replica)
 
     def record_response(self, service: ServiceId, replica: ReplicaId, duration_s: float, now: float) -> None:
-        """Record a complete response that took `duration_s`, and update the hedging delay and budget.
+        """Note that `replica` sent a complete response in `duration_s` seconds, and so is healthy.
 
-        Hedging sends a slow request to a second replica as well. The delay before that follows the
-        service's 95th percentile latency, and each response earns a fraction of one hedged attempt.
+        This also tunes hedging, which sends a slow request to a second replica as well. The delay before
+        hedging follows the service's 95th percentile latency, and each response adds a fraction of a request
+        to the budget that limits hedging.
         """
         self.record_alive(replica, now)
         self._hedge_budget = min(self._hedge_budget + HEDGES_PER_RESPONSE, HEDGE_BUDGET_MAX)
@@ -205,7 +222,7 @@ class ReplicaBalancer:
             latency.hedge_s = min(max(HEDGE_MIN_S, HEDGE_P95_FACTOR * p95), HEDGE_MAX_S)
 
     def record_alive(self, replica: ReplicaId, now: float) -> None:
-        """Record that `replica` responded, which clears its penalty."""
+        """Note that `replica` responded at the monotonic time `now`, and forget its earlier failures."""
         self._penalties.pop(replica, None)
         self._last_alive_at[replica] = now
         self._last_alive_at.move_to_end(replica)
@@ -217,11 +234,18 @@ class ReplicaBalancer:
         return self._last_alive_at.get(replica, float("-inf")) > moment
 
     def can_hedge(self) -> bool:
-        """Return whether the budget allows one more hedged attempt (a duplicate sent to a second replica)."""
+        """Return whether a slow request may also be sent to a second replica now, which is called hedging.
+
+        Each hedge uses one unit of a budget that complete responses slowly refill, so that hedging cannot
+        multiply the load when all replicas are slow. This method does not change the budget.
+        """
         return self._hedge_budget >= 1.0
 
     def record_hedge(self) -> None:
-        """Charge one hedged attempt (a duplicate request to a second replica) to the hedging budget."""
+        """Note that a slow request was also sent to a second replica, which is called hedging.
+
+        This uses one unit of the budget that `can_hedge` checks.
+        """
         self._hedge_budget -= 1.0
 
     def get_hedge_delay_s(self, service: ServiceId) -> float:
@@ -239,7 +263,12 @@ IDLE_MARGIN_S = 1.0
 
 
 class UpstreamConnection(ResponseReader):
-    """An open HTTP connection to one replica, bound to one caller identity."""
+    """An open HTTP connection from the gateway to one replica, which can be pooled and reused.
+
+    The replica's node authorizes a connection once, for one `caller` (such as a member or an anonymous
+    visitor), so it may be reused only for that caller. `port` is an index into the service's container ports,
+    or None for its main port.
+    """
 
     __slots__ = ("caller", "idle_until", "port", "replica", "responses_served")
 
@@ -271,8 +300,15 @@ class UpstreamConnectionPool:
     def acquire(
         self, replica: ReplicaId, caller: CallerClaim, port: int | None = None
     ) -> UpstreamConnection | None:
-        """Remove and return the most recently used idle connection for this replica, caller and port,
-        if any.
+        """Take the most recently used idle connection for this replica, caller and port out of the pool.
+
+        The result is None if there is no such connection or it has been idle for too long. This never opens
+        one.
+
+        Args:
+            caller: The identity for which the connection was opened, such as a member or an anonymous
+                visitor.
+            port: An index into the service's container ports, or None for its main port.
         """
         idle = self._idle.get(replica, [])
         for connection in reversed(idle):
@@ -292,16 +328,24 @@ class UpstreamConnectionPool:
     async def open(
         self, location: UpstreamLocation, service: ServiceId, caller: CallerClaim, port: int | None = None
     ) -> UpstreamConnection:
-        """Open a new connection to a replica.
+        """Open a new connection to the replica at `location`. It joins the pool only when it is released.
+
+        Args:
+            caller: The identity on whose behalf requests are sent, which the replica's node authorizes.
+            port: An index into the service's container ports, or None for its main port.
 
         Raises:
-            TunnelError: The replica could not be reached.
+            TunnelError: The replica could not be reached or denied access.
         """
         stream = await self._tunnels.open(location.node, service, location.replica, caller, port)
         return UpstreamConnection(stream, location.replica, caller, port)
 
     def release(self, connection: UpstreamConnection) -> None:
-        """Return a connection to the pool if it can be reused, and abort it otherwise."""
+        """Give back a connection after a request, so that a later request can reuse it.
+
+        It is aborted instead if its response was not read completely or forbids keep-alive, if the replica
+        has too many idle connections, or if the pool is closed.
+        """
         head = connection.head
         if not connection.reusable or head is None or self._closed:
             self.discard(connection)
@@ -454,7 +498,12 @@ class UpstreamRequest:
 
 
 class AttemptPhase(Enum):
-    """The progress of an attempt to send a request to one replica."""
+    """The progress of an attempt to send an HTTP request to one replica.
+
+    An attempt connects (`OPENING`), sends the request and awaits the response (`SENT`), and buffers the body
+    (`RECEIVING`). It ends with the whole response in memory (`COMPLETE`), with a response too large or slow
+    to buffer (`STREAMING`), or with an error (`FAILED`).
+    """
 
     OPENING = auto()
     SENT = auto()
@@ -550,9 +599,10 @@ class UpstreamAttempt:
         return self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
 
     def commit(self) -> None:
-        """Stop buffering and switch to streaming.
+        """Stop buffering the replica's response, so that it is streamed to the client as it arrives.
 
-        After this, the request cannot be retried on another replica.
+        After this, the request cannot be retried on another replica. This does nothing unless the response's
+        headers have arrived and its body is still being buffered.
         """
         if self.phase is AttemptPhase.RECEIVING:
             self.phase = AttemptPhase.STREAMING
@@ -585,15 +635,22 @@ class UpstreamAttempt:
         self.close()
 
     def take_stream(self) -> tuple[ByteStream, bytes]:
-        """Hand the stream to the caller after a 101 response, together with the bytes already read
-        from it.
+        """Take over the connection to the replica after it has accepted a WebSocket upgrade (status 101).
+
+        Returns:
+            The stream, which the caller must now close, and any WebSocket bytes that were already read from
+            it.
         """
         assert self._connection is not None
         connection, self._connection = self._connection, None
         return connection.stream, connection.take_buffer()
 
     def close(self) -> None:
-        """End the attempt. Its connection returns to the pool if it is reusable, and is aborted otherwise."""
+        """End this request to a replica, cancel its unfinished work, and stop counting it as load.
+
+        The connection returns to the pool if it is reusable, and is aborted otherwise. Repeated calls are
+        harmless.
+        """
         if self._stall_timer is not None:
             self._stall_timer.cancel()
         sending, connection = self._sending, self._connection
@@ -770,11 +827,12 @@ class UpstreamTimeouts(msgspec.Struct, frozen=True):
 
 
 class UpstreamError(Exception):
-    """No replica responded to a request.
+    """The gateway got no response to a request from any replica of the service `located`.
 
     Attributes:
-        kind: The category of the failure.
-        reasons: Why each attempt failed, for the log and for the error page that members see.
+        kind: `no_replica` if none runs, `all_failed` if none could be reached, `timed_out`, or `interrupted`
+            if the request may have taken effect and so was not retried.
+        reasons: Why each attempt failed, for the node's log file and for the error page that members see.
     """
 
     def __init__(self, kind: UpstreamErrorKind, located: ResolvedService, reasons: list[str]) -> None:
@@ -785,11 +843,12 @@ class UpstreamError(Exception):
 
 
 class StickySession(msgspec.Struct, frozen=True):
-    """The identity of a client for session affinity.
+    """Identifies an HTTP client, so that the gateway can keep sending its requests to the same replica.
 
     Attributes:
-        key: Distinguishes the client from others at this gateway.
-        replica_tag: The tag of the replica that last served the client, from its cookie. May be empty.
+        key: Distinguishes the client from others at this gateway, for example by its IP address.
+        replica_tag: The hash of the replica that last served the client, from its cookie, or "" if it has
+            none.
     """
 
     key: Hashable = None
@@ -805,9 +864,10 @@ def make_replica_tag(replica: ReplicaId) -> str:
 
 
 class UpstreamClient:
-    """Sends HTTP requests to replicas, with load balancing, retries and hedging.
+    """The part of a gateway that sends HTTP requests to replicas, with load balancing and retries.
 
-    A gateway has one instance.
+    A slow request to a static site is also sent to a second replica (hedging). Requests to programs go to one
+    replica at a time, and each client stays with the same one.
     """
 
     def __init__(
@@ -839,10 +899,18 @@ class UpstreamClient:
     async def send(
         self, request: UpstreamRequest, located: ResolvedService, session: StickySession = SHARED_SESSION
     ) -> UpstreamAttempt:
-        """Send a request to the service's replicas and return the attempt that got a response.
+        """Send an HTTP request to a replica of the service `located`, trying others if that one fails.
+
+        A request that is unsafe to repeat, such as a POST or any write to a stateful service, is retried only
+        if no replica received any of it.
+
+        Args:
+            session: Identifies the client, for services that keep each client on the same replica.
 
         Returns:
-            An attempt in the phase `COMPLETE` or `STREAMING`. The caller must call its `close`.
+            The attempt that got a response, which is fully buffered or ready to stream. The caller must call
+            its `close`.
+
         Raises:
             UpstreamError: No replica responded.
         """

@@ -50,7 +50,12 @@ class UrlRewriter:
         self._pending = b""
 
     def rewrite_request_headers(self, headers: Headers) -> Headers:
-        """Return the request headers as if the client had used the URL that the program expects."""
+        """Return the request headers as if the client had used the URL that the program expects.
+
+        This changes Host, Origin, Referer and similar headers. If a browser asks for an HTML page at another
+        origin, it also turns off compression and remembers that the response body needs rewriting, so call
+        this first.
+        """
         scheme, _, host = self._base_url.partition("://")
         overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
         browses = any(name.lower() == "accept" and "text/html" in value for name, value in headers)
@@ -74,7 +79,11 @@ class UrlRewriter:
         return "null" if re.match(_origin_pattern(self._base_url), address, re.IGNORECASE) else address
 
     def rewrites_body(self, head: UpstreamResponseHead) -> bool:
-        """Return whether this response's body must be passed through `rewrite_body`."""
+        """Return whether the links in this response's body must be translated with `rewrite_body`.
+
+        That is the case for a whole, uncompressed HTML page that a browser will display, if the browser used
+        a different origin than the one that the program puts in its links.
+        """
         opaque_body_headers = ("content-encoding", "content-disposition", "content-range")
         return (
             self._is_page_view
@@ -83,7 +92,11 @@ class UrlRewriter:
         )
 
     def rewrite_response_headers(self, head: UpstreamResponseHead) -> Headers:
-        """Return the response headers as if the program were served at the client's origin."""
+        """Return the response headers with the program's own origin replaced by the one that the client used.
+
+        This covers headers such as Location. It also removes cookie attributes that the browser would reject,
+        and headers such as Content-Length if the body will be rewritten.
+        """
         stale_headers = _BODY_DEPENDENT_HEADERS if self.rewrites_body(head) else ()
         headers = []
         for name, value in head.headers:
@@ -111,9 +124,10 @@ class UrlRewriter:
         )
 
     def rewrite_body(self, chunk: bytes, *, last: bool) -> bytes:
-        """Rewrite the links in the next chunk of an HTML page.
+        """Replace the program's own origin with the client's in the links of one `chunk` of an HTML page.
 
-        An incomplete tag is buffered until the next call.
+        A trailing incomplete tag is held back until the next call. Pass `last=True` with the final chunk to
+        flush it.
         """
         data = self._pending + chunk
         end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(b">") + 1
@@ -137,5 +151,8 @@ def _origin_pattern(origin: str) -> str:
 
 
 def mentions_base_url(base_url: str, page: bytes) -> bool:
-    """Return whether the HTML `page` contains `base_url` as an absolute URL."""
+    """Return whether the HTML `page` contains the origin `base_url`, with either `http` or `https`.
+
+    This detects programs that put the URL at which they believe they are served into their links.
+    """
     return re.search(_origin_pattern(base_url).encode(), page.replace(b"\\/", b"/")) is not None

@@ -23,9 +23,10 @@ COMPOSE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "d
 
 
 def find_compose(path: Path) -> Path | None:
-    """Return the Compose file that `path` refers to, or None.
+    """Return the Compose file to deploy for `path`, or None if `path` is not a Compose project.
 
-    `path` is a YAML file, or a directory that has a standard Compose file and no colla.toml.
+    A YAML file is returned as it is. A directory is searched for standard names such as compose.yaml, unless
+    it has a colla.toml, which takes precedence.
     """
     if path.is_file():
         return path if path.suffix in (".yaml", ".yml") else None

@@ -115,11 +115,11 @@ class ImageSource(msgspec.Struct, frozen=True):
 def read_environment(
     compose_context: ComposeContext, variables: ComposeVariables, name: str, service: YamlMapping
 ) -> YamlMapping:
-    """Return a Compose service's environment variables, including those from its `env_file`.
+    """Return the environment variables of the Compose service `name`, from `env_file` and `environment`.
 
-    Coolify's address variables, such as `SERVICE_URL_APP`, stay unresolved because they declare ports.
-
-    A name without a value gets the value of the project's variable of that name.
+    Values from an `env_file` are registered as secrets in `variables` and normally replaced by placeholders.
+    A name without a value takes the project's variable of that name. Names such as `SERVICE_URL_APP`, with
+    which Coolify's app templates declare ports, stay unresolved. Errors are recorded in `compose_context`.
     """
     found: YamlMapping = {}
     for entry in service.get("env_file", ()):
@@ -149,7 +149,10 @@ def read_environment(
 def read_image_source(
     compose_context: ComposeContext, variables: ComposeVariables, service: YamlMapping
 ) -> ImageSource:
-    """Return the image that a Compose service pulls or builds.
+    """Return whether a Compose service's image is pulled or built, and from what. Nothing is fetched yet.
+
+    If both `image` and `build` are set, the image is built, unless the Dockerfile is missing, the Compose
+    file is untrusted, or `pull_policy` is `always`.
 
     Raises:
         ComposeValueError: The service names no image, or its build is not supported.
@@ -219,7 +222,10 @@ class ContainerTranslator:
         self._name, self._service = name, services[name]
 
     def read(self) -> ContainerSpec:
-        """Return the container's specification, still without its image and mounts."""
+        """Translate the Compose service's keys into a container specification, without its image and mounts.
+
+        Invalid, unsupported and ignored keys raise nothing here. They are recorded in the `ComposeContext`.
+        """
         readers: dict[str, Callable[[Any], YamlMapping]] = {
             "command": lambda raw: {"command": self._split_command(raw)},
             "entrypoint": lambda raw: {"entrypoint": None if raw is None else self._split_command(raw)},

@@ -83,23 +83,35 @@ class ComposeContext:
 
     @contextmanager
     def collect_errors(self, place: str) -> Iterator[None]:
-        """Catch a `ComposeValueError` from the block, and record it at the Compose key `place`."""
+        """Suppress a `ComposeValueError` from the `with` block, and save it for `raise_errors` to report.
+
+        `place` is the Compose key that is being read, such as `web.ports`.
+        """
         try:
             yield
         except ComposeValueError as why:
             self.add_error(place, str(why))
 
     def add_error(self, place: str, why: str) -> None:
-        """Record an error at the key `place`. `raise_errors` reports all errors together."""
+        """Save the reason why the Compose key `place`, such as `web.ports`, is invalid or unsupported.
+
+        Reading continues, and `raise_errors` later reports all saved errors together.
+        """
         self.errors[f"{place}: {why}"] = None
 
     def add_note(self, place: str, text: str) -> None:
-        """Record a remark for the user about the key `place`."""
+        """Save a remark that tells the user how colla treats the Compose key `place`, such as `web.logging`.
+
+        Unlike an error, a remark does not prevent the deployment.
+        """
         self._notes.setdefault(text, {})[place] = None
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """The recorded notes. Each appears once, prefixed with all keys that it applies to."""
+        """Remarks for the user on how colla treats the Compose file's keys, such as ignoring one.
+
+        Each remark appears once, prefixed with all keys that it applies to.
+        """
         return tuple(f"{', '.join(places)}: {text}" for text, places in self._notes.items())
 
     def raise_errors(self) -> None:
@@ -117,10 +129,13 @@ class ComposeContext:
             raise CollaError("compose_unsupported", "\n".join(lines), hint)
 
     def resolve_path(self, named: str, directory: Path | None = None) -> Path:
-        """Resolve a path from a Compose file against `directory`, which defaults to the project's directory.
+        """Return the absolute path for the file name `named` from a Compose file, with symlinks resolved.
+
+        A relative name is resolved against `directory`, which defaults to the Compose file's directory.
 
         Raises:
-            ComposeValueError: The path leads outside the directory to which untrusted files are confined.
+            ComposeValueError: The Compose file is untrusted, and the result is outside the directory that it
+                may read.
         """
         path, confined_to = ((directory or self.directory) / named).resolve(), self.inputs.confined_to
         if confined_to is not None and not path.is_relative_to(confined_to.resolve()):
@@ -194,7 +209,10 @@ def as_pairs(value: Any) -> YamlMapping:
 
 
 def parse_bool(value: Any, default: bool = False) -> bool:
-    """Parse a YAML Boolean such as `true`, `yes` or `on`. Raises `ComposeValueError` if it is invalid."""
+    """Parse a YAML Boolean such as `true`, `yes` or `on`, or return `default` for an empty value.
+
+    Raises `ComposeValueError` if it is invalid.
+    """
     word = as_text(value).lower()
     if word not in ("", "true", "yes", "y", "on", "1", "false", "no", "n", "off", "0"):
         raise ComposeValueError(f"{word!r} is neither true nor false")

@@ -62,10 +62,13 @@ _CODE_FILE_NAME: Final = re.compile(
 
 
 class ComposeMounts:
-    """The mounts of one Compose project.
+    """Translates the volumes, bind mounts, tmpfs mounts, configs and secrets of a Compose file.
+
+    A service moves between nodes, so no host directory is mounted: local files are uploaded, and directories
+    that hold data become replicated volumes. `read_mounts` fills in the attributes.
 
     Attributes:
-        files: The local paths or bytes to upload, by their path in the stored object.
+        files: The local paths or bytes to upload, by their relative path in the upload.
         volumes: A description of each persistent volume for users, by the volume's name.
     """
 
@@ -105,10 +108,10 @@ class ComposeMounts:
         self._volume_targets: set[str] = set()
 
     def check_requested_volumes(self) -> None:
-        """Report an error for each path that the user asked to persist but that is not in a volume.
+        """Record an error for each directory that the user asked to persist but that no volume mount covers.
 
-        Call this after all mounts are read. Without the check, the user would wrongly rely on the path for
-        data.
+        The user asks with `--volume` or `x-colla.volume.paths`, and would otherwise wrongly assume that data
+        there is safe. Call this after `read_mounts` has run for every Compose service.
         """
         volumes = [
             PurePosixPath(_normalize_source(one))
@@ -124,10 +127,13 @@ class ComposeMounts:
                 )
 
     def read_mounts(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[ContainerMount, ...]:
-        """Return the mounts of the Compose service `name`. If two have the same target, the later one wins.
+        """Return the mounts of the Compose service `name`, and add what they need to `files` and `volumes`.
+
+        If two mounts have the same target, the later one wins. Errors are recorded in the `ComposeContext`.
 
         Args:
-            borrowers: The services that led here through `volumes_from`, used to detect cycles.
+            borrowers: In recursive calls, the services that include this one through `volumes_from`. It
+                detects cycles.
         """
         service, found = self._services[name], list[ContainerMount]()
         with self._compose_context.collect_errors(f"{name}.volumes_from"):

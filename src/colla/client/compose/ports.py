@@ -54,7 +54,12 @@ EXPLICIT, DECLARED, PUBLISHED, EXPOSED = range(4)
 
 
 class ComposePorts:
-    """The ports of a Compose app. `ports` has the main port first, and `base_url` is the URL of that port."""
+    """Finds the ports of a Compose app, and guesses its main port, to which requests for the service go.
+
+    Attributes:
+        ports: All ports, with the main port first.
+        base_url: The URL at which users reach the main port.
+    """
 
     def __init__(
         self,
@@ -225,16 +230,15 @@ class ComposePorts:
         return f"http://{port.published or port.number}.{self._name}.localhost:{gateway_port}"
 
     def substitute_urls(self, raw: str, key: str = "") -> str:
-        """Replace the address placeholders in a string with URLs or host names.
+        """Return `raw` with each placeholder for the app's own address replaced by a URL or host name.
 
-        In files that also use `SERVICE_URL`, `SERVICE_FQDN` means a bare host. In other files it can mean
-        either, and the surrounding text decides.
-
-        The placeholders stand for the `SERVICE_URL_*` and `SERVICE_FQDN_*` variables of Coolify's app
-        templates.
+        Coolify's app templates refer to these addresses with `SERVICE_URL_*` and `SERVICE_FQDN_*` variables,
+        which stay placeholders until the ports are known. A placeholder becomes a bare host name if it
+        follows `://`, `.` or `@`, or if it is an FQDN variable in a setting that seems to expect a host.
 
         Args:
-            key: The name of the variable whose value this is.
+            key: The name of the setting whose value `raw` is, which helps to choose between a URL and a host
+                name.
         """
 
         def get_url(mark: re.Match[str]) -> str:
@@ -260,7 +264,11 @@ class ComposePorts:
         return ADDRESS_PLACEHOLDER.sub(get_url, raw)
 
     def substitute_all_urls(self, value: Any, key: str = "") -> Any:
-        """Replace the placeholders for the app's URLs and host names in every string of a YAML value."""
+        """Return a copy of a YAML value with the app's real URLs and host names filled into every string.
+
+        They replace the placeholders left for `SERVICE_URL_*` and `SERVICE_FQDN_*` variables. `key` is the
+        mapping key under which `value` is stored. See `substitute_urls`.
+        """
         if isinstance(value, dict):
             return {name: self.substitute_all_urls(each, name) for name, each in value.items()}
         if isinstance(value, list):

@@ -136,12 +136,19 @@ class ComposeProject(msgspec.Struct, frozen=True):
 
 
 def find_max_container_memory(nodes: Sequence[NodeSummary]) -> int:
-    """Return the most memory, in bytes, that any node with the container environment contributes."""
+    """Return the most memory, in bytes, that a single node able to run containers makes available.
+
+    The result is 0 if no node runs containers. It is used to choose a Compose app's default memory limit.
+    """
     return max((one.memory_bytes for one in nodes if CONTAINER in one.environments), default=0)
 
 
 def read_project_name(path: Path, inputs: ComposeInputs) -> str:
-    """Return the service name for a Compose file. Raises the same `CollaError` codes as `read_compose`."""
+    """Return the name of the colla service that the Compose file at `path` would be deployed as.
+
+    That is the name in `inputs.options`, else the file's `name` key, else the name of the file or its
+    directory. Raises the same `CollaError` codes as `read_compose`.
+    """
     compose_context = ComposeContext(path, inputs)
     return inputs.options.name or _choose_name(
         compose_context,
@@ -533,7 +540,15 @@ def _check_out(repository: str, directory: Path) -> None:
 
 
 def write_content(project: ComposeProject, directory: Path) -> list[Path]:
-    """Copy the project's mounted files into `directory`, and return the private files that were skipped."""
+    """Copy the files that a Compose project mounts into `directory`, from which they are uploaded.
+
+    Returns:
+        The files inside mounted directories that were skipped because they look private (such as keys and
+        `.env`) or are used as secrets.
+
+    Raises:
+        CollaError: `unreadable` if a file cannot be copied.
+    """
     left_out: list[Path] = []
 
     def ignore_names(within: str, names: list[str]) -> list[str]:

@@ -75,11 +75,14 @@ def to_secret_name(name: str) -> str:
 
 
 class ComposeVariables:
-    """The variables of one Compose project.
+    """Resolves the `$NAME` variables of one Compose project, and decides which values become secrets.
+
+    Every member can read a service's specification, so a value from outside the Compose file is normally
+    stored as an encrypted secret, and the specification gets only a placeholder for it.
 
     Attributes:
-        values: All secrets found so far. A value is None if the group stores it and this node cannot decrypt
-            it.
+        values: The secrets found so far, by name. A value is None if the group stores it and this node cannot
+            decrypt it.
         prompts: The variables that the user can or must set.
     """
 
@@ -102,9 +105,11 @@ class ComposeVariables:
         self.referenced: set[str] = set()
 
     def scan_services(self, services: Mapping[str, YamlMapping]) -> None:
-        """Collect variable defaults and passwords from all services, before any interpolation.
+        """Look at all services of a Compose file before interpolation, to decide how to fill unset variables.
 
-        This also detects whether the file uses the variables of Coolify's app templates.
+        This notes which variables are passwords that only the app itself uses, so that `resolve` can generate
+        them. It also detects Coolify's template dialect, in which a default given in one service applies to
+        all.
         """
         users: dict[str, set[str]] = {}
         defaults: dict[str, str] = {}
@@ -164,7 +169,10 @@ class ComposeVariables:
         return found
 
     def interpolate(self, raw_text: str) -> str:
-        """Return the text with each variable replaced by its value or by its secret placeholder.
+        """Expand `$NAME`, `${NAME:-default}` and similar references in a text from a Compose file.
+
+        A variable whose value is stored as a secret expands to a placeholder instead of its value. Unset
+        variables are added to `prompts`, and unset passwords may be generated.
 
         Raises:
             ComposeValueError: A variable reference is malformed, or the expansion is too large.
@@ -227,9 +235,12 @@ class ComposeVariables:
     def add_prompt(
         self, name: str, *, required: bool = False, description: str = "", default: str | None = ""
     ) -> None:
-        """Record that the user can set the variable `name`, or must set it if `required`.
+        """Add the Compose variable `name` to the list of variables that the user is shown and can set.
+
+        An existing entry is replaced only if `required` is true.
 
         Args:
+            required: Whether the deployment must fail if the variable has no value.
             default: The file's default. "" means that there is none, and None that the file allows an empty
                 value.
         """
@@ -258,13 +269,18 @@ class ComposeVariables:
         return _SHELL_DEFAULTS.get(name) if found is None else found
 
     def store_secret(self, name: str, file_value: str | None, *, private: bool = False) -> str | None:
-        """Register a variable's value as a secret, and return the text to substitute for it.
+        """Choose the value of the variable `name`, and add it to the service's secrets if it should be one.
 
-        An explicit value takes precedence over `file_value`, and so does a stored password.
+        A value that the user passed for this deployment wins. Next comes a password stored by an earlier
+        deployment, because a database may have been created with it, and then `file_value`.
+
+        Args:
+            file_value: The value from a file such as `.env`, or None if it has none.
+            private: Treat the value as a password even if its name does not look like one.
 
         Returns:
-            The secret's placeholder, the plain value if it does not become a secret, or None if there is no
-            value.
+            A placeholder that stands for the secret, the plain value if it does not become a secret (for
+            example because it is empty), or None if there is no value.
         """
         key = to_secret_name(name)
         if key in self.values:
@@ -289,15 +305,22 @@ class ComposeVariables:
         return secret_placeholder(key)
 
     def store_explicit(self, name: str, value: str | None) -> str | None:
-        """Register a value that the user specified as a secret, and return its placeholder.
+        """Add a value that the user passed with `--env` to the service's secrets, under `name`.
 
-        None reuses the stored value.
+        If `value` is None, the secret from an earlier deployment is reused.
+
+        Returns:
+            A placeholder that stands for the secret, "" for an empty value, or None if there is no value.
         """
         self._explicit = self._explicit | ({} if value is None else {name: value})
         return self.store_secret(name, None, private=True)
 
     def generate(self, name: str) -> str:
-        """Generate a random secret for the variable `name`, and return its placeholder."""
+        """Generate a random password or key for the variable `name`, and add it to the service's secrets.
+
+        The name determines the format, as in `SERVICE_HEX_64_APP`. The result is a placeholder that stands
+        for the secret in the service's specification, not the value itself.
+        """
         found = GENERATED_VARIABLE.fullmatch(name)
         kind, length = (
             (found[1], int(found[2] or 32))
@@ -331,9 +354,10 @@ class ComposeVariables:
         return SECRET_PLACEHOLDER.sub(resolve, raw_text)
 
     def reveal_multiword_values(self, line: str) -> str:
-        """Replace the secret placeholders whose values contain spaces and do not look like passwords.
+        """Put variable values that contain spaces back into a command `line`, before it is split.
 
-        The command `line` can then be split into the same words as Compose would produce.
+        Variables that are stored as secrets appear as one-word placeholders, so the split would otherwise
+        differ from Compose's. Values that look like passwords stay hidden.
         """
 
         def words(mark: re.Match[str]) -> str:
