@@ -79,7 +79,11 @@ def find_group(base: Path, name: str | None) -> Path:
 
 
 def archive_group_directory(directory: Path) -> Path:
-    """Move the directory of a group that this node has left to `left/NAME-TIMESTAMP` and return it."""
+    """Move the data of a group that this node has left out of the way, and return the new location.
+
+    The group's directory moves to `left/NAME-TIMESTAMP` in colla's data directory. Nothing is deleted, but
+    the group is no longer listed.
+    """
     archived = directory.parent / ARCHIVE_DIRECTORY / f"{directory.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     archived.parent.mkdir(mode=0o700, exist_ok=True)
     return directory.rename(archived)

@@ -183,9 +183,11 @@ class ShutdownRequest(msgspec.Struct, frozen=True):
 
 
 class NodeEventsQuery(msgspec.Struct, frozen=True):
-    """A query for this node's events after `after_s` (Unix time).
+    """A query for this node's log of notifications, such as peers going offline or a full disk.
 
-    With `follow`, new events are streamed too.
+    Attributes:
+        follow: Keep the response open and stream new entries too.
+        after_s: Return only entries after this Unix time.
     """
 
     follow: bool = True
@@ -324,7 +326,10 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
 
 
 class PlacementCheckRequest(msgspec.Struct, frozen=True):
-    """A dry run that checks whether any node would accept a service whose files take `object_bytes`."""
+    """A dry run that checks whether any node would agree to run a service, without deploying anything.
+
+    `object_bytes` is the total size of the service's files.
+    """
 
     specification: Specification
     object_bytes: int = 0
@@ -547,7 +552,7 @@ class AppVariable(msgspec.Struct, frozen=True):
 
 
 class DashboardDeployRequest(msgspec.Struct, frozen=True):
-    """A request to deploy files that were uploaded through the dashboard.
+    """A request to deploy files that were uploaded through the dashboard (the node's web interface).
 
     Attributes:
         name: The service's name. Defaults to the name of the uploaded directory.
@@ -576,7 +581,8 @@ class ScaleRequest(msgspec.Struct, frozen=True):
 class RemoveServiceQuery(msgspec.Struct, frozen=True):
     """Options for removing a service.
 
-    `purge` deletes its volume and snapshots at once, skipping the trash.
+    By default, a service with a volume goes to the trash, from which it can be restored for 30 days. With
+    `purge`, its volume and snapshots are deleted at once.
     """
 
     purge: bool = False
@@ -717,7 +723,10 @@ class VolumeRestoreRequest(msgspec.Struct, frozen=True):
 
 
 class VolumeImportRequest(msgspec.Struct, frozen=True):
-    """A request to replace a volume's content with the tar archive at `path` (absolute, on this machine)."""
+    """A request to replace a volume's content with the files in a tar archive.
+
+    `path` is the archive's absolute path on the machine that runs this node.
+    """
 
     path: str
 
@@ -813,7 +822,11 @@ class RollbackResponse(msgspec.Struct, frozen=True):
 
 
 class PortForwardRequest(msgspec.Struct, frozen=True):
-    """A request to forward a local port to a service's running replicas. Port 0 selects a free port."""
+    """A request to forward a port on this machine to a service's running replicas, like `kubectl
+    port-forward`.
+
+    `port` is the local port to listen on. With 0, a free one is chosen.
+    """
 
     service: str
     port: int = 0
@@ -1003,7 +1016,10 @@ class RenameRequest(msgspec.Struct, frozen=True):
 
 
 class ReasonRequest(msgspec.Struct, frozen=True):
-    """The reason for a removal. All members can read it, including the one who is removed."""
+    """The body of a removal request, which gives an optional reason as free text.
+
+    All members can read the reason, including the one who is removed.
+    """
 
     reason: str = ""
 
@@ -1039,13 +1055,14 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
 
 class AuditEntry(msgspec.Struct, frozen=True):
-    """An entry in the group's audit log.
+    """An entry in the group's audit log of security-relevant actions.
 
     Attributes:
         at_s: When it happened (Unix time), by the clock of `node`.
         kind: `group_created`, `joined`, `role_changed`, `member_removed`, `left`, `node_removed`,
             `invite_revoked`, `token_created`, `token_revoked`, `exec` or `secret_keys_shared`.
-        node: The node that recorded the entry. The entry is that node's claim.
+        text: The description for people.
+        node: The node that recorded the entry. Other nodes cannot verify that what it reports is true.
     """
 
     at_s: float
@@ -1328,13 +1345,19 @@ class EventsResponse(msgspec.Struct, frozen=True):
 
 
 class SubscriberAckRequest(msgspec.Struct, frozen=True):
-    """An acknowledgment that a subscriber has processed all events up to and including `cursor`."""
+    """An acknowledgment that an event subscriber has processed all events up to and including `cursor`.
+
+    `cursor` comes from a listed event or page. The subscriber's next listing starts after it.
+    """
 
     cursor: int
 
 
 class SubscriberInfo(msgspec.Struct, frozen=True):
-    """A named event subscriber on this node, and the cursor up to which it has acknowledged events."""
+    """A named, durable reader of the group's events on this node.
+
+    `cursor` is the position of the last event that it has acknowledged. Its next listing starts after that.
+    """
 
     name: str
     cursor: int
@@ -1411,9 +1434,9 @@ class EnvironmentSummary(msgspec.Struct, frozen=True):
 
 
 class AddEnvironmentRequest(msgspec.Struct, frozen=True):
-    """A request to add a custom execution environment that `command` starts.
+    """A request to add a custom execution environment (a plug-in runtime for replicas) to this node.
 
-    `command[0]` is an absolute path.
+    `command` starts the plug-in's process, and its first element must be an absolute path.
     """
 
     command: tuple[str, ...]
@@ -1507,7 +1530,13 @@ class ObjectGetResponse(msgspec.Struct, frozen=True):
 
 
 class ObjectListQuery(msgspec.Struct, frozen=True):
-    """A query for the objects whose names start with `prefix` and sort after `after`, ordered by name."""
+    """A query for a page of the files and directories that the group stores under names, ordered by name.
+
+    Attributes:
+        prefix: List only names that start with this text.
+        after: The last name of the previous page, or empty for the first page.
+        limit: The maximum number of entries in the page.
+    """
 
     prefix: str = ""
     after: str = ""
@@ -1590,27 +1619,43 @@ class ObjectRemoveQuery(msgspec.Struct, frozen=True):
 
 
 class ObjectChangeResponse(msgspec.Struct, frozen=True):
-    """The object name that changed, and the number of nodes that have stored the change durably."""
+    """The result of changing or removing a named file or directory in the group's object store.
+
+    `durable_nodes` is the number of nodes that have stored the change to `name` durably.
+    """
 
     name: str
     durable_nodes: int
 
 
 class ObjectShareRequest(msgspec.Struct, frozen=True):
-    """A request to let more members decrypt an encrypted object. Empty `members` means the whole group."""
+    """A request to let more members decrypt the encrypted file or directory that the group stores under
+    `name`.
+
+    `members` are the members to add. If it is empty, the whole group gets access.
+    """
 
     name: str
     members: tuple[str, ...] = ()
 
 
 class ObjectCheckRequest(msgspec.Struct, frozen=True):
-    """A request to verify all object data stored on this node. `transfer` is an ID for tracking progress."""
+    """A request to check all stored files on this node against their hashes, to find corruption.
+
+    `transfer` is an ID of the caller's choice, under which the list of transfers reports the progress.
+    """
 
     transfer: str = ""
 
 
 class ObjectCheckResponse(msgspec.Struct, frozen=True):
-    """The amount of object data that was verified. Corrupt chunks are fetched again from other nodes."""
+    """The result of checking this node's stored files against their hashes.
+
+    Attributes:
+        chunks: The number of chunks (pieces of at most 1 MiB) that were checked.
+        size_bytes: Their total size.
+        corrupt_chunks: How many of them were corrupt. These are fetched again from other nodes.
+    """
 
     chunks: int
     size_bytes: int

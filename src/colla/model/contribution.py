@@ -104,7 +104,12 @@ class Contribution(msgspec.Struct, frozen=True):
 
     @property
     def share(self) -> Contribution | None:
-        """The part of this contribution that one other member may use, or None if there is no such limit."""
+        """The quota of each member other than the node's owner, or None if `share_percent` is 100 and there
+        is none.
+
+        It is a copy of this offer of resources in which the CPUs, memory, disk and replicas are scaled to
+        that percentage.
+        """
         percent = self.share_percent
         if percent == 100:
             return None
@@ -129,9 +134,10 @@ class Contribution(msgspec.Struct, frozen=True):
 
     @property
     def unresolved_names(self) -> list[str]:
-        """The allowed and denied members that are given by name instead of by id.
+        """The entries of `allowed_members` and `denied_members` that are still names instead of hexadecimal
+        ids.
 
-        No name is as long as an id.
+        They are recognized by their length, because no name is as long as an id.
         """
         return [one for one in (*self.allowed_members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
 
@@ -146,7 +152,9 @@ class Contribution(msgspec.Struct, frozen=True):
         return self.exec is True
 
     def has_agent(self, agent: AgentKind) -> bool:
-        """Return whether the node runs this agent."""
+        """Return whether the node offers to perform the role `agent` for the group, such as storing files or
+        running replicas.
+        """
         return agent in self.agents
 
     def label(self, name: str) -> str:
@@ -160,7 +168,11 @@ NO_CONTRIBUTION = Contribution()
 def full_contribution(
     cpus: float, memory_bytes: int, disk_bytes: int, environments: tuple[str, ...]
 ) -> Contribution:
-    """Return a contribution with all five agents and the given limits."""
+    """Return an offer of the given resources in which the node takes on every role for the group.
+
+    The roles (`AgentKind`) include storing files, scheduling services and running replicas. `environments`
+    lists the kinds of runtime that it offers, such as `container`.
+    """
     return Contribution(
         agents=ALL_AGENTS,
         cpus=cpus,
@@ -171,11 +183,11 @@ def full_contribution(
 
 
 def check_contribution(contribution: Contribution) -> Contribution:
-    """Return the contribution after validating it.
+    """Validate a node's offer of resources to the group (its contribution), and return it unchanged.
 
     Raises:
-        CollaError: `bad_contribution` if a value is out of range or the contribution is too large to
-            announce.
+        CollaError: `bad_contribution` if a value is out of range, or the encoded offer is too large to be
+            gossiped.
     """
     try:
         encoded = msgspec.msgpack.encode(contribution)
@@ -203,16 +215,20 @@ def check_policy(
     owner_name: str,
     isolation: str | None,
 ) -> PolicyRefusal | None:
-    """Return why a node's contribution policy forbids the service, or None if the service may run there.
+    """Return why the rules that a node's owner has set forbid a service on that node, or None if they allow
+    it.
 
-    The executor enforces this check, and dispatchers use it to predict the result. A member is untrusted
-    unless they own the node or are listed in `allowed_members`.
+    The rules cover members, labels, Internet access, the number of processes, and isolation, but not free
+    capacity. The node enforces them itself, and schedulers use this function to predict its answer. The
+    limits on processes and isolation apply only to members who neither own the node nor are in
+    `allowed_members`.
 
     Args:
+        contribution: The node's offer of resources, which contains the rules.
         owner: The member who owns the node.
         owner_name: The name of the service's owner. Names can change hands, so a name can deny a service, but
             only an id can allow it.
-        isolation: The isolation level of the service's environment on the node, or None if it is unknown.
+        isolation: The isolation level of the service's runtime on the node, or None to skip that check.
     """
     own = specification.owner == owner
     names = (specification.owner.hex(), owner_name)
@@ -257,10 +273,13 @@ def check_policy(
 def check_unbounded_policy(
     contribution: Contribution, owner: MemberId | None, service_owner: MemberId
 ) -> PolicyRefusal | None:
-    """Return a refusal if the service may not run in an environment without memory and process limits.
+    """Decide whether a service may run on a node whose runtime cannot limit its memory and processes.
 
-    Only the services of the node's `owner` and of listed members may, unless the node allows unsandboxed
-    programs.
+    It may if `service_owner` is the node's `owner` or is in the node's `allowed_members`, or if the node
+    allows unsandboxed programs.
+
+    Returns:
+        None if it may run, or else the reason for refusing it.
     """
     if (
         service_owner == owner
@@ -282,9 +301,11 @@ class PolicyRefusal(msgspec.Struct, frozen=True):
 
 
 def is_weaker_isolation(isolation: str, wanted: str) -> bool:
-    """Return whether `isolation` is weaker than the level `wanted`.
+    """Return whether the sandboxing level `isolation` is weaker than `wanted`, by their order in
+    `ISOLATIONS`.
 
-    An empty `wanted` accepts every level. An unknown `isolation` counts as the weakest.
+    An empty or unknown `wanted` accepts every level. Otherwise an unknown `isolation` always counts as too
+    weak.
     """
     if wanted not in ISOLATIONS:
         return False

@@ -38,8 +38,9 @@ _PRIME = 2**255 - 19
 
 
 class DecryptionError(ValueError):
-    """Decryption failed because the key or the context is wrong or the data are corrupt; these look
-    the same.
+    """Decryption failed. The key or the associated data may be wrong, or the ciphertext may be corrupt.
+
+    Authenticated encryption cannot tell these causes apart.
     """
 
 
@@ -97,7 +98,10 @@ def wrap_key(signer: bytes, secret: bytes, info: bytes, ephemeral: bytes) -> byt
 
 
 class DecryptionKey:
-    """An X25519 private key that decrypts wrapped keys. Its `repr` never shows the private key."""
+    """A node's X25519 private key, which decrypts the keys that `wrap_key` encrypted for that node.
+
+    It is derived from the node's Ed25519 signing key. Its `repr` never shows the private key.
+    """
 
     __slots__ = ("_key", "public")
 
@@ -108,9 +112,14 @@ class DecryptionKey:
         self.public: bytes = self._key.public_key().public_bytes_raw()
 
     def unwrap(self, wrapped: bytes, info: bytes) -> bytes:
-        """Decrypt the result of `wrap_key`.
+        """Decrypt a secret that `wrap_key` encrypted for this key, and return it.
 
-        Raises `DecryptionError` if the key or `info` is wrong, or it is corrupt.
+        Args:
+            info: The bytes that state the secret's purpose. They must equal those that were passed to
+                `wrap_key`.
+
+        Raises:
+            DecryptionError: It was encrypted for another key or purpose, or is corrupt.
         """
         try:
             return _SUITE.decrypt(wrapped, self._key, info=info)

@@ -39,10 +39,10 @@ class InvariantViolationError(AssertionError):
 
 
 def install_hint(extra: str) -> str:
-    """Return the instructions for installing an optional extra.
+    """Return a sentence for an error message that says how to install colla's optional dependency group
+    `extra`.
 
-    They install from the source checkout, because the name `colla` on the package index belongs to another
-    project.
+    It says to install from the source checkout, because the name `colla` on PyPI belongs to another project.
     """
     return f"Run this in the checkout that colla was installed from: pip install '.[{extra}]'"
 

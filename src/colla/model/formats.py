@@ -16,7 +16,11 @@ FORMAT_VERSION_KEY: Final = "format_version"
 
 
 class FormatHeader(msgspec.Struct, frozen=True):
-    """The only key that all versions of a TOML, JSON or MessagePack map have in common."""
+    """A minimal schema for reading only the format version of a stored TOML, JSON or MessagePack map.
+
+    A reader decodes this first, so that it can recognize data from a newer colla before it interprets the
+    rest. Data without the key is version 1.
+    """
 
     format_version: int = 1
 

@@ -10,7 +10,10 @@ from typing import Final
 
 
 class ValueNames(dict[str, str]):
-    """A mapping from old values to new values in which every other value maps to itself."""
+    """Translates old terms that remain in stored or transmitted data into the terms that users see now.
+
+    Looking up a term that is not in the dict returns that term unchanged.
+    """
 
     def __missing__(self, value: str) -> str:
         return value

@@ -26,9 +26,13 @@ One election per millisecond would take 34 years to reach it, so a higher term i
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A fencing token for the master of a service, which is the node that schedules its replicas.
 
-    The higher ballot wins. Ballots are ordered by their fields in this order: `epoch` grows each time the
-    service is activated, `term` grows with each election, `proximity` is the rendezvous hash of the node
-    for the service, and `node` is the claiming node.
+    The higher ballot wins. Ballots are compared field by field, in this order.
+
+    Attributes:
+        epoch: Grows each time a user starts (activates) the service.
+        term: Grows with each election, as in Raft.
+        proximity: A hash of the service and the node, which breaks ties within a term.
+        node: The node that wants to be, or is, the master.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -38,20 +42,28 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def is_excessive(self) -> bool:
-        """Whether the term is so high that only a Byzantine node can have claimed it.
+        """Whether the election term is so high that only a malicious or faulty node can have produced it.
 
-        No node claims above such a ballot; only a new activation outranks it.
+        Honest nodes do not try to outbid such a ballot. Only a higher epoch, which begins when the service is
+        activated again, outranks it.
         """
         return self.term > TERM_HONEST_MAX
 
     def next(self, proximity: int, node: NodeId) -> Ballot:
-        """Return the ballot of the next term for `node`. The term stops growing at `TERM_MAX`."""
+        """Return the ballot with which `node` stands for election in the next term of the same epoch.
+
+        `proximity` is the node's rendezvous hash for the service, which breaks ties. The term stops growing
+        at `TERM_MAX`.
+        """
         return Ballot(self.epoch, min(self.term + 1, TERM_MAX), proximity, node)
 
 
 def first_ballot(epoch: int) -> Ballot:
-    """Return an ownerless ballot that is below all ballots of this epoch and above those of earlier
-    epochs.
+    """Return the lowest ballot (fencing token for a service's master) of `epoch`, as the state before any
+    election.
+
+    It names no node, and outranks all ballots of earlier epochs. The epoch grows each time a user starts the
+    service.
     """
     return Ballot(epoch, 0, 0, NodeId(b""))
 

@@ -100,8 +100,12 @@ class ManifestEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class ManifestPart(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A reference to one of the manifests of a large directory, with its file count and content size in
-    bytes.
+    """A reference to one part of a directory whose list of files is too long for a single manifest.
+
+    Attributes:
+        manifest: The hash and size of the part's own manifest, which lists its files and chunks.
+        files: The number of files in the part.
+        size: Their total size in bytes.
     """
 
     manifest: Chunk
@@ -114,7 +118,10 @@ _Chunks = Annotated[tuple[Chunk, ...], Meta(max_length=CHUNKS_PER_MANIFEST_MAX)]
 
 
 class FileManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="file"):
-    """The manifest of an object that is a single unnamed file."""
+    """Describes a stored object that is a single unnamed file, by listing the chunks of its content in order.
+
+    `version` is the version of the manifest format. The hash of the encoded manifest is the object's id.
+    """
 
     version: _Version
     chunks: _Chunks
@@ -123,7 +130,13 @@ class FileManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class DirectoryManifest(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="folder"
 ):
-    """The manifest of a directory: its files, and the chunks of their concatenated content."""
+    """Describes a stored directory, or one part of a large one.
+
+    Attributes:
+        version: The version of the manifest format.
+        entries: The files, sorted by path.
+        chunks: The pieces of the files' content, concatenated in that order. Small files share a chunk.
+    """
 
     version: _Version
     entries: Annotated[tuple[ManifestEntry, ...], Meta(min_length=1, max_length=ENTRIES_PER_MANIFEST_MAX)]
@@ -131,7 +144,12 @@ class DirectoryManifest(
 
 
 class PartsManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="parts"):
-    """The manifest of a directory that is too large for one manifest. Its parts are in path order."""
+    """Describes a stored directory whose list of files is too long for one manifest, by listing several
+    manifests.
+
+    Each of `parts` covers a consecutive range of the sorted file paths. `version` is the version of the
+    manifest format.
+    """
 
     version: _Version
     parts: Annotated[tuple[ManifestPart, ...], Meta(min_length=2, max_length=PARTS_MAX)]
@@ -190,9 +208,13 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def decode_part(data: bytes, part: ManifestPart) -> DirectoryManifest:
-    """Decode one part of a large directory.
+    """Decode the manifest (list of files and chunks) of one part of a large stored directory.
 
-    Raises `BadManifestError` if it is invalid or does not match `part`.
+    Args:
+        part: The reference to it in the top-level manifest, whose file count and size it must match.
+
+    Raises:
+        BadManifestError: It is invalid or does not match `part`.
     """
     manifest = decode_manifest(data)
     if not isinstance(manifest, DirectoryManifest):
@@ -203,7 +225,13 @@ def decode_part(data: bytes, part: ManifestPart) -> DirectoryManifest:
 
 
 def check_parts(parts: Sequence[DirectoryManifest]) -> None:
-    """Validate the file count and the paths across all parts of one directory. Raises `BadManifestError`."""
+    """Validate a large stored directory as a whole, given the manifests (lists of files) of all its parts in
+    order.
+
+    Raises:
+        BadManifestError: There are too many files, or their paths are invalid, unsorted or collide across the
+            parts.
+    """
     if sum(len(part.entries) for part in parts) > FILES_MAX:
         raise BadManifestError(f"A directory can have at most {FILES_MAX} files.")
     _check_received_entries([entry for part in parts for entry in part.entries])
@@ -234,7 +262,11 @@ def file_count(manifest: Manifest) -> int:
 
 
 def direct_chunks(manifest: Manifest) -> tuple[Chunk, ...]:
-    """Return the chunks that the manifest references directly: its content, or the manifests of its parts."""
+    """Return the chunks that the manifest itself lists, without descending into other manifests.
+
+    For a file or an ordinary directory, these hold the content. For a large directory that is split into
+    parts, they hold the parts' manifests.
+    """
     match manifest:
         case FileManifest() | DirectoryManifest():
             return manifest.chunks
@@ -431,10 +463,14 @@ class DirectoryBuilder:
         return []
 
     def finish(self) -> tuple[list[ChunkData], BuiltObject]:
-        """Return the final partial chunk, if there is one, and the finished object.
+        """Complete the directory, and return the last chunk of content (if one is left) and the finished
+        object.
+
+        The caller must store that chunk and the object's manifests.
 
         Raises:
             BadPathError: Two paths collide.
+            BadManifestError: The files were not added in sorted order.
             CollaError: The directory has no files, or too many.
         """
         if not self._all_entries:
@@ -500,7 +536,10 @@ def build_directory(files: Mapping[str, tuple[bytes, bool]]) -> tuple[BuiltObjec
 
 
 def check_size(path: str, size: int) -> None:
-    """Raise `CollaError` (`file_too_large`) if a file of `size` bytes is too large for an object."""
+    """Raise `CollaError` (`file_too_large`) if a file of `size` bytes is too large to be stored in the group.
+
+    `path` only names the file in the message, and may be empty.
+    """
     if size > FILE_BYTES_MAX:
         limit = f"The maximum file size is {FILE_BYTES_MAX >> 30} GiB. Split the file or leave it out."
         named = f"The file {path!r}" if path else "The file"

@@ -30,9 +30,11 @@ def enable_memoization() -> None:
 
 
 def memoized(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a pure function to cache its results once memoization is enabled.
+    """Decorate a pure function so that its results are cached, but only after `enable_memoization` was
+    called.
 
-    Exceptions are not cached.
+    Only simulations enable it, because their many nodes repeat the same work in one process. Exceptions and
+    calls with keyword arguments are not cached.
     """
     return memoized_with_limit(RESULTS_MAX)(function)
 

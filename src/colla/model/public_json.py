@@ -27,12 +27,16 @@ _PREFIXES_ATTRIBUTE = "__public_prefixes__"
 def public_names(
     names: Mapping[str, str], prefixes: Mapping[str, tuple[str, str]] | None = None
 ) -> Callable[[StructType], StructType]:
-    """Return a class decorator that sets the public field names of a struct and its subclasses.
+    """Return a class decorator that gives a struct's fields other names for users than they have in stored
+    data.
+
+    Stored names are signed and can never change, so a renamed field gets a public name for the API and for
+    settings files. Subclasses inherit the names.
 
     Args:
         names: Stored field name -> public field name, for the fields whose two names differ.
-        prefixes: Stored field name -> (stored prefix, public prefix), for strings that start with a renamed
-        word.
+        prefixes: Stored field name -> (stored prefix, public prefix), for string values that start with a
+            renamed word.
     """
 
     def decorate(struct: StructType) -> StructType:
@@ -49,7 +53,10 @@ def public_name(struct: type[msgspec.Struct], stored_name: str) -> str:
 
 
 def to_public(value: Any) -> Any:
-    """Convert `value` to builtin types like `msgspec.to_builtins`, with public field names."""
+    """Convert `value` to builtin types like `msgspec.to_builtins`, for showing to users.
+
+    Fields that are stored under an old name get their current, public name (see `public_names`).
+    """
     if isinstance(value, list | tuple):
         return [to_public(item) for item in value]
     if isinstance(value, dict):
@@ -58,11 +65,13 @@ def to_public(value: Any) -> Any:
 
 
 def from_public(data: Any, kind: type[T]) -> T:
-    """Convert builtin types with public field names to `kind`, like `msgspec.convert`.
+    """Convert builtin types that came from a user to `kind`, like `msgspec.convert`.
+
+    Fields that are stored under an old name must be given by their current, public name (see `public_names`).
 
     Raises:
-        msgspec.ValidationError: If `data` does not fit `kind` or uses the stored name of a renamed field.
-            The message uses public names.
+        msgspec.ValidationError: If `data` does not fit `kind` or uses the old name of a renamed field. The
+            message uses public names.
     """
     seen: dict[str, str] = {}
     stored = _with_stored_names(data, _struct_to_translate(kind), seen)
@@ -79,15 +88,19 @@ def from_public(data: Any, kind: type[T]) -> T:
 
 
 def encode_public(value: Any) -> bytes:
-    """Encode `value` as JSON with public field names."""
+    """Encode `value` as JSON for users, with the current names of fields that are stored under an old
+    name.
+    """
     return msgspec.json.encode(to_public(value))
 
 
 def decode_public(raw: bytes, kind: type[T]) -> T:
-    """Decode JSON with public field names as `kind`.
+    """Decode JSON from a user as `kind`, expecting the current names of fields that are stored under an old
+    name.
 
     Raises:
-        msgspec.DecodeError: If `raw` is not JSON, or for the reasons given in `from_public`.
+        msgspec.DecodeError: If `raw` is not JSON, does not fit `kind`, or uses the old name of a renamed
+            field.
     """
     if _struct_to_translate(kind) is None:
         return msgspec.json.decode(raw, type=kind)
@@ -95,8 +108,11 @@ def decode_public(raw: bytes, kind: type[T]) -> T:
 
 
 def public_schemas(kinds: Iterable[Any], ref_template: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return JSON schemas and their shared components like `msgspec.json.schema_components`, with public
-    names.
+    """Return the JSON schema of each of `kinds` and their shared components, like
+    `msgspec.json.schema_components`.
+
+    Fields that are stored under an old name appear under the current name that users see. `ref_template` is
+    the format of references to the components.
     """
     kinds = list(kinds)
     schemas, components = msgspec.json.schema_components(kinds, ref_template=ref_template)

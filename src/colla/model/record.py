@@ -51,7 +51,12 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RecordKey(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The key of a record: a short kind, such as `spec` or `node`, and the raw id of its subject."""
+    """Says what a record (an entry of the group's replicated state) is about. Later records of a key replace
+    earlier ones.
+
+    `kind` is a short type name, such as `spec` or `node`, and `subject` is the raw id of the service, node or
+    other thing.
+    """
 
     kind: str
     subject: bytes = b""
@@ -99,14 +104,26 @@ class RecordPayload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record as it is sent and stored: the author's exact payload bytes, and their signature."""
+    """An entry of the group's replicated state as it is sent and stored.
+
+    `payload` is the `RecordPayload` exactly as its author encoded it. `signature` is the author's signature
+    over the group id and those bytes.
+    """
 
     payload: bytes
     signature: bytes
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A decoded record together with its original bytes. Only the functions of this module create it."""
+    """One signed entry of the group's replicated state, decoded and together with its original bytes.
+
+    Only the functions of this module create it.
+
+    Attributes:
+        signed: The original bytes and signature, which are what is stored and forwarded.
+        content: The decoded payload.
+        digest: The first 16 bytes of the payload's hash, which identify the record.
+    """
 
     signed: SignedRecord
     content: RecordPayload
@@ -147,12 +164,17 @@ _decoder = msgspec.msgpack.Decoder(RecordPayload)
 
 
 def encode_body(body: msgspec.Struct) -> bytes:
-    """Return the MessagePack encoding of a record body."""
+    """Encode a value as MessagePack, for use as the body of a record (an entry of the group's replicated
+    state).
+    """
     return _encoder.encode(body)
 
 
 def sign_record(group: GroupId, secret: SecretKey, content: RecordPayload) -> Record:
-    """Encode and sign a record. `secret` must be the key of the node that `content.log` names."""
+    """Encode an entry of the group's replicated state and sign it, so that it is valid only in `group`.
+
+    `secret` must be the key of its author, the node `content.log.node`.
+    """
     payload = _encoder.encode(content)
     signed = SignedRecord(payload, secret.sign(group + payload))
     return Record(signed, content, digest(payload)[:16])

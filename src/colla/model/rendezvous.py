@@ -18,21 +18,31 @@ PROXIMITY_BYTES = 7
 
 
 def proximity(subject: bytes, node: NodeId) -> int:
-    """Return the rendezvous hash of `node` for `subject`, from 0 to 2**56 - 1. Higher means nearer."""
+    """Return the rendezvous hashing score of `node` for `subject`, such as the id of a service or an object.
+
+    The score is from 0 to 2**56 - 1, and the node with the highest is preferred. It has nothing to do with
+    network distance.
+    """
     return int.from_bytes(digest(subject + node)[:PROXIMITY_BYTES])
 
 
 def rank_nodes_by_hash(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """Return the nodes in rendezvous order for `subject`, nearest first. Ties are broken by node id."""
+    """Sort the nodes by their rendezvous hashing score for `subject` (such as an object's id), highest first.
+
+    Every node computes the same order, so they agree on who is responsible without communicating. Ties are
+    broken by node id.
+    """
     return list(_ranked(subject, tuple(nodes)))
 
 
 def rank_nodes_across_members(
     subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
 ) -> list[NodeId]:
-    """Return the nodes ordered by rendezvous hash for `subject`, interleaved by the member who owns them.
+    """Rank the nodes for `subject` (such as an object's id) so that the first ones belong to different
+    members.
 
-    Each member's nearest node comes first, then each member's second nearest node, and so on.
+    Each member's node with the highest rendezvous hashing score comes first, then each member's second, and
+    so on. That spreads copies over different people. `owner_of` returns the member who owns a node.
     """
     rounds: dict[bytes | None, int] = {}
     ranked: list[tuple[int, int, NodeId]] = []

@@ -86,9 +86,10 @@ class ResourceLimits(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> dict[LimitName, float]:
-        """The limits to enforce, as a map from `memory_bytes`, `processes` and `cpus` to their values.
+        """The limits that the runtime must enforce on a replica, keyed by `memory_bytes`, `processes` and
+        `cpus`.
 
-        Zero values are omitted, and so is a CPU value below one core.
+        A value of 0 is omitted, and so is a CPU value below one core. No limit is enforced for those.
         """
         found: dict[LimitName, float] = {"memory_bytes": self.memory_bytes, "processes": self.processes}
         return {name: value for name, value in found.items() if value} | (
@@ -366,8 +367,10 @@ class Specification(msgspec.Struct, frozen=True):
     """
 
     def start_timeout_s(self, object_bytes: int) -> float:
-        """Return how many seconds a slow node may take to unpack `object_bytes` of files and start the
-        service.
+        """Return how many seconds to allow for a replica of this service to start.
+
+        That is the health check's start period, plus the time that a slow node needs to unpack the service's
+        files, whose size is `object_bytes`.
         """
         return self.healthcheck.start_period_s + object_bytes / UNPACKED_BYTES_PER_S
 
@@ -383,9 +386,13 @@ class Specification(msgspec.Struct, frozen=True):
 
 
 class SignedSpecification(Specification, frozen=True, kw_only=True):
-    """One version of a service as it is stored in a signed record.
+    """One version of a service's definition, as it is stored in the group's signed, replicated state.
 
-    `object` is the directory object with the service's files, and `version` grows with every modification.
+    Attributes:
+        owner: The member who created the service. A later transfer of the service does not change it.
+        version: Grows with every modification.
+        object: The id of the stored directory with the service's files.
+        object_bytes: The size of those files.
     """
 
     owner: MemberId
@@ -395,18 +402,20 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
 
     @property
     def unsigned(self) -> Specification:
-        """The specification as the user wrote it, without the owner, version and object."""
+        """The service's definition as the user wrote it, without the owner, the version and the reference to
+        its files.
+        """
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
 class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A user's decision on which node's data a volume starts from, at the first deploy or a forced failover.
+    """Says which node's data a volume starts from, after the first deploy or after a user forced a failover.
 
     Attributes:
-        epoch: A number that grows with each forced failover and outranks all earlier primaries.
+        epoch: Grows with each forced failover, so that the new primary outranks all earlier ones.
         bootstrap_node: The node whose data the volume starts from.
-        began_ms: When that node's process had started (Unix time in milliseconds), which reveals a later
-            restart.
+        began_ms: When that node's process had started (Unix time in milliseconds). A different start time
+            shows that the node has restarted since the decision.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
@@ -415,13 +424,20 @@ class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """An existing service in the catalog, merged from its records.
+    """The current definition and desired state of a deployed service, merged from the group's replicated
+    records.
 
-    `epoch` grows with every activation. If `has_short_name` is false, the service resolves only as
-    `name--member`. `conflicts` lists the record kinds in which a concurrent change lost and is still stored.
-    `adopted_by` is the owner after a transfer, and is empty while the creator owns the service. `delegates`
-    may change it like the owner. `secrets` are sorted by name, and each change to them also raises the
-    version in `specification`.
+    Attributes:
+        active: Whether the service is meant to be running.
+        replicas: The desired number of running instances.
+        epoch: Grows each time the service is started, and outranks all earlier elections of its scheduler.
+        has_short_name: Whether its plain name resolves to it. If not, only `name--member` does.
+        conflicts: The kinds of setting in which a concurrent change lost and is still stored.
+        adopted_by: The owner after a transfer. Empty while the creator owns the service.
+        delegates: The members who may change the service like its owner.
+        secrets: Its encrypted secrets, sorted by name. Each change also raises the version in
+            `specification`.
+        origin: Which node's data its volume starts from.
     """
 
     id: ServiceId
@@ -446,12 +462,20 @@ class Service(msgspec.Struct, frozen=True):
 
     @property
     def volume_replicas(self) -> int:
-        """The desired number of volume replicas, or 0 without a volume. With a volume, `replicas` is 1."""
+        """How many nodes should store a copy of the service's volume, or 0 if it has no volume.
+
+        This differs from `replicas`, the number of running instances, which is always 1 for a service with a
+        volume.
+        """
         return self.specification.volume.replicas if self.specification.volume else 0
 
     @property
     def consistency(self) -> Literal["consistent", "available"]:
-        """The consistency mode of the service's volume, which defaults to `consistent`."""
+        """How the service's volume behaves in a network partition.
+
+        With `consistent`, writes need a quorum. With `available`, the service keeps running on both sides.
+        The result is `consistent` if no mode is set or there is no volume.
+        """
         volume = self.specification.volume
         return volume.consistency if volume is not None and volume.consistency is not None else "consistent"
 
@@ -471,8 +495,11 @@ class Service(msgspec.Struct, frozen=True):
         return self.adopted_by or self.specification.owner
 
     def allows_caller(self, user: Service) -> bool:
-        """Return whether the programs of the service `user` may call this service under their own
+        """Return whether the programs of another service, `user`, may call this service under their own
         identity.
+
+        If this service has a `used_by` list, `user` must be on it. Otherwise `user` must have the same owner,
+        and must have been created by this service's owner or creator.
         """
         used_by = self.specification.used_by
         if used_by is not None:
@@ -483,9 +510,13 @@ class Service(msgspec.Struct, frozen=True):
 
     def allows_node(self, node: NodeId, member: MemberId | None) -> bool:
         """Return whether the service's owner lets `node` schedule and run the service and get its secrets.
-        `member` is the node's owner, or None if it has none.
 
-        The member's role may impose further restrictions (`core/contract/roles.py`).
+        Every node may if the service has no `runs_on` restriction. Otherwise the node must belong to the
+        owner or to a listed member, or be listed itself. The member's role in the group may impose further
+        restrictions, which are not checked here.
+
+        Args:
+            member: The member who owns `node`, or None if it is not in the group.
         """
         runs_on = self.specification.runs_on
         if runs_on.allows_any:
@@ -495,12 +526,14 @@ class Service(msgspec.Struct, frozen=True):
 
 
 def is_disputed(rivals: Sequence[Service]) -> bool:
-    """Return whether a name or domain that all `rivals` claim must go to none of them.
+    """Return whether a name or domain that several services want must be given to none of them.
 
-    This is the case if the first rival would take it from another member's service that is restricted to
-    specific nodes.
+    Normally the service that asked first gets it, but that time can be forged. So nobody gets it if one of
+    the later services was created by another member and is restricted to specific nodes, since an impostor
+    could otherwise intercept that service's requests.
 
-    Each of `rivals` is a service that claims it, earliest claim first. Claim times can be forged.
+    Args:
+        rivals: The services that want the name, in the order in which they asked for it.
     """
     others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
     return any(not one.specification.runs_on.allows_any for one in others)
@@ -555,18 +588,25 @@ class SecretText(msgspec.Struct, frozen=True):
 
 
 class WrappedKey(msgspec.Struct, frozen=True, array_like=True):
-    """A content key that is encrypted for one node (see `model/encryption.py`)."""
+    """A symmetric key, encrypted with the public key of `node` so that only that node can use it.
+
+    The symmetric key decrypts a secret, a message or a stored object. `wrapped` is the result of
+    `encryption.wrap_key`.
+    """
 
     node: Annotated[NodeId, KEY]
     wrapped: Annotated[bytes, Meta(min_length=WRAPPED_KEY_BYTES, max_length=WRAPPED_KEY_BYTES)]
 
 
 class EncryptedSecret(msgspec.Struct, frozen=True):
-    """One secret in the catalog. `id` is the digest of its record, so it changes with every new value.
+    """One secret of a service, such as a password, in the encrypted form that all nodes store.
 
-    `keys` holds the content key, wrapped for the nodes that could read the secret from the start. The node
-    `author` set it at `set_ms` (Unix time), and `membership_heads` are the latest membership operations that
-    this node knew.
+    Attributes:
+        id: The hash of the record that set it, so it changes with every new value.
+        keys: The key of `ciphertext`, encrypted separately for each node that could read it from the start.
+        set_ms: When it was set, as Unix time in milliseconds.
+        author: The node that set it.
+        membership_heads: The ids of the latest changes to the group's membership that this node knew then.
     """
 
     name: str

@@ -49,11 +49,13 @@ NO_VOLUME_BALLOT = VolumeBallot()
 
 
 class VolumePosition(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Identifies one state of a volume. Equal positions imply equal contents.
+    """Identifies one state of a volume in its history of writes. Equal positions imply equal contents.
 
-    A primary numbers its log segments, each of which ends at a consistency point, continuing from the number
-    that it took over. Number 0, under any ballot, means that nothing has been written, so the directories
-    start with the service's own files.
+    Attributes:
+        ballot: The election under which the primary wrote the state.
+        number: The sequence number of the last batch of writes (log segment). A new primary continues from
+            the number that it took over. 0, under any ballot, means that nothing has been written, so the
+            directories start with the service's own files.
     """
 
     ballot: VolumeBallot = NO_VOLUME_BALLOT
@@ -88,9 +90,13 @@ class VolumeBranch(msgspec.Struct, frozen=True):
 class VolumeContents(msgspec.Struct, frozen=True):
     """A summary of what one node stores of a volume.
 
-    `position` is the last segment that is logged and synced, whether or not it is confirmed, and `written_ms`
-    is when it arrived (Unix time). `size_bytes` is the size of that state. `disk_bytes` is the total disk
-    use, including the log and branches.
+    Attributes:
+        position: The last batch of writes that is safely on this node's disk, whether or not other nodes have
+            it.
+        size_bytes: The size of the volume's content at that position.
+        disk_bytes: The total disk use, including the write log and the branches.
+        written_ms: When that batch arrived, as Unix time in milliseconds.
+        branches: Diverged states of the volume that lost to another and were saved here, newest first.
     """
 
     position: VolumePosition = NO_POSITION
@@ -101,19 +107,20 @@ class VolumeContents(msgspec.Struct, frozen=True):
 
 
 class GateState(msgspec.Struct, frozen=True):
-    """The state of the output gate, which holds a program's responses until its writes are replicated.
+    """The state of the output gate, which holds back a program's responses until its earlier writes are
+    replicated.
 
-    Output that depends on log segment n of `ballot` may be sent when `closed_reason` returns "" and n <=
-    `confirmed`.
+    Writes are replicated in numbered batches (log segments). A response that depends on segment n of `ballot`
+    may be sent when `closed_reason` returns "" and n <= `confirmed`.
 
     Attributes:
-        ballot: The ballot under which this node is the volume's primary.
-        confirmed: The highest log segment number that is safely replicated, or -1 for none.
-        closed: Why the gate is closed, as text for users, or "" if it is open until `until_s`.
-        lost: Whether waiting output must be discarded. Otherwise it may keep waiting, even for a later
-            ballot.
-        alone: Whether the local log alone confirms writes, because the volume is in `available` mode and
-            no standby is caught up.
+        ballot: Identifies the election that made this node the volume's primary.
+        confirmed: The highest segment number that is safely replicated, or -1 for none.
+        closed: Why no response may be sent, as text for users, or "" if the gate is open until `until_s`.
+        lost: Whether the held responses must be discarded. If false, they may keep waiting, even for a later
+            election.
+        alone: Whether writes count as safe once they are on the local disk, because the volume is in
+            `available` mode and no standby is caught up.
     """
 
     ballot: VolumeBallot = NO_VOLUME_BALLOT
@@ -125,8 +132,11 @@ class GateState(msgspec.Struct, frozen=True):
     alone: bool = False
 
     def closed_reason(self, boot_s: float) -> str:
-        """Return why the gate is closed at the boot clock time `boot_s`, as text for users, or "" if it is
-        open.
+        """Return why the program's responses must be held back at the boot clock time `boot_s`, or "" if they
+        need not be.
+
+        The reason is text for users. It is the one in `closed` or, if that is empty, that the primary's lease
+        has expired.
         """
         if not self.closed and boot_s >= self.until_s:
             return "the other volume replicas are not responding"
@@ -134,13 +144,15 @@ class GateState(msgspec.Struct, frozen=True):
 
 
 class VolumeReplicaStatus(msgspec.Struct, frozen=True):
-    """The status of one node that stores or votes on a volume.
+    """The status of one node that stores a volume or votes on its primary.
 
-    The role `copy` is a non-voter, a `witness` stores no data, and a `former` volume replica is no longer
-    updated. `contents` is None if the node did not respond. `behind_s` is its replication lag in seconds.
-
-    `behind_segments` is the same lag in log segments, and `trouble` describes a problem on the node, or is
-    "".
+    Attributes:
+        role: A `voter` stores data and votes, a `copy` only stores data, and a `witness` only votes. A
+            `former` one no longer receives writes.
+        contents: What the node stores, or None if it did not respond.
+        behind_segments: Its replication lag, in batches of writes.
+        behind_s: The same lag in seconds.
+        trouble: A problem on the node, as text for users, or "".
     """
 
     node: NodeId
@@ -152,11 +164,15 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
 
 
 class VolumeStatus(msgspec.Struct, frozen=True):
-    """The status of a volume, as reported by the online nodes. The first of `replicas` is the tie-breaker.
+    """The status of a service's volume, as reported by the online nodes.
 
-    `primary` is empty if no online node is primary. `trouble` explains why the volume is not writable, and
-    `advice` holds other warnings for users, such as that the data are on only one disk. `deleted_ms` is when
-    the data of a removed service will be deleted (Unix time in milliseconds).
+    Attributes:
+        primary: The node that may write. Empty if no online node is the primary.
+        confirmed: The latest state that the primary knows to be safely replicated.
+        replicas: The nodes that store the volume or vote on it. The first one decides an evenly split vote.
+        trouble: Why the volume is not writable, or "".
+        advice: Other warnings for users, such as that the data are on only one disk.
+        deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
     """
 
     service: ServiceId
