@@ -22,10 +22,10 @@ class PeerMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Timer(msgspec.Struct, frozen=True, tag=True):
-    """The base class of timers, which are delivered in a `TimerDue` event.
+    """The base class of the values that the core schedules for itself and gets back in a `TimerDue` event.
 
-    Timers cannot be canceled, so each carries a value (a session number, epoch or ballot) that shows whether
-    it is stale.
+    The subclass determines which handler runs. Timers cannot be canceled, so a timer that can become obsolete
+    carries a value, such as a session number, by which its handler recognizes that and ignores it.
     """
 
 
@@ -72,12 +72,25 @@ class MessageCodec:
         self._kinds = frozenset(str(kind.__struct_config__.tag) for kind in types)
 
     def frame(self, message: PeerMessage, proof: LivenessProof) -> bytes:
-        """Return the frame to send over a link. Raises `ValueError` if it exceeds the frame size limit."""
+        """Return the bytes to send over a link: a four-byte header with the two nonces in `proof`, then the
+        message.
+
+        The nonces let both nodes verify that messages get through in both directions.
+
+        Raises:
+            ValueError: If the result exceeds the frame size limit.
+        """
         frame = _ENVELOPE.pack(proof.nonce, proof.echo) + self._encoder.encode(message)
         return self._check_length(frame, message)
 
     def decode_frame(self, frame: bytes) -> tuple[PeerMessage, LivenessProof]:
-        """Decode a frame received over a link into its message and its liveness proof."""
+        """Decode bytes received over a link into the message and the header's nonces, which verify two-way
+        connectivity.
+
+        Raises:
+            ValueError: If the frame is malformed or too long, or as `UnknownMessageError` if its type is
+                unknown.
+        """
         if len(frame) < _ENVELOPE.size:
             raise ValueError(f"a frame of {len(frame)} bytes has no envelope")
         return self.decode(frame[_ENVELOPE.size :]), LivenessProof(*_ENVELOPE.unpack_from(frame))

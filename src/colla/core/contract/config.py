@@ -11,11 +11,15 @@ import msgspec
 
 
 class IterationConfig(msgspec.Struct, frozen=True):
-    """Settings for running all periodic tasks, such as failure detection, in lockstep rounds ("iterations").
+    """Settings for running all periodic tasks, such as failure detection, in fixed rounds called iterations.
 
-    Production does not use iterations: `length_s` is 0. If `aligned` is true, iterations follow the wall
-    clock and each mechanism runs at its `..._at_s` offset from the start of the iteration. Otherwise each
-    mechanism on each node gets a random offset. See `core/contract/time.py`.
+    Production does not use iterations: `length_s`, the length of a round, is 0. If `aligned` is true, rounds
+    follow the wall clock and each task runs at its offset. Otherwise each task on each node gets a random
+    offset.
+
+    The offsets, in seconds from the start of a round, are `presence_at_s` for failure detection,
+    `sessions_at_s` for syncing records, `supervision_at_s` for checking replicas, `orphans_at_s` for
+    reporting replicas that no scheduler manages, and `access_at_s` for refreshing where services run.
     """
 
     length_s: float = 0.0
@@ -48,14 +52,19 @@ class IterationConfig(msgspec.Struct, frozen=True):
 
 
 class RecordConfig(msgspec.Struct, frozen=True):
-    """Settings for replicating the group's metadata (signed records) by gossip and pairwise sync sessions."""
+    """Limits and timeouts for replicating the group's metadata, which consists of signed records.
+
+    A new record is multicast to the online nodes (`multicast_...`), and its author waits until a few have
+    stored it (`copies_...`). Pairs of nodes also sync periodically to repair losses (`session_...`). A log is
+    one node's numbered sequence of records in one category. Each field has its own description.
+    """
 
     body_bytes_max: int = 48 * 1024
     """The largest record body, in bytes."""
     seen_entries_max: int = 64
     """The most entries in a record's version vector."""
     ahead_numbers_max: int = 4096
-    """How far a received record's sequence number may be beyond the complete part of its log."""
+    """How many sequence numbers that were received after a gap are remembered per log."""
     delta_bytes_max: int = 96 * 1024
     """The most bytes of records in one anti-entropy message."""
     delta_records_max: int = 128
@@ -121,9 +130,13 @@ class RecordConfig(msgspec.Struct, frozen=True):
 
 
 class QuotaConfig(msgspec.Struct, frozen=True):
-    """Limits on how much other nodes store of one log written by a member's node (decision 0021).
+    """Limits on how much replicated metadata one node or member may write, so that nobody can fill the
+    others' disks.
 
-    A node may have `logs_per_node_max` logs in each topic.
+    Every node enforces them on the records that it stores (decision 0021). Counts such as `services` and
+    `names` apply to each authoring node, and `member_bytes` to all nodes of a member together. For
+    `newcomer_s` seconds, a new member's use is counted against the inviter. Each field has its own
+    description.
     """
 
     membership_records: int = 8192
@@ -169,7 +182,13 @@ class QuotaConfig(msgspec.Struct, frozen=True):
 
 
 class MembershipConfig(msgspec.Struct, frozen=True):
-    """Settings for the handshake, membership proofs and join tokens."""
+    """Limits and timeouts for checking that a peer belongs to the group, and for joining a group with an
+    invite.
+
+    `greeting_...` concerns the handshake on a new link, `proof_...` the chain of signed records with which an
+    unknown peer proves its membership, and `untrusted_...` the rate limit on such peers. Each field has its
+    own description.
+    """
 
     proof_bytes_max: int = 256 * 1024
     """The largest membership proof, in bytes."""
@@ -215,13 +234,15 @@ class MembershipConfig(msgspec.Struct, frozen=True):
 
 
 class PresenceConfig(msgspec.Struct, frozen=True):
-    """Settings for heartbeats, failure detection and reconnecting.
+    """Settings for heartbeats, for detecting that nodes have gone offline, and for reconnecting to them.
 
-    The timeline for a silent node, counted from the last contact: after `SupervisionConfig.spare_after_s`,
-    requests go elsewhere and a spare replica may start. After `ElectionConfig.master_timeout_s`, other
-    dispatchers begin to take over the services that it masters. After `silence_s`, it is suspected if its
-    other watchers cannot reach it either. Another `refutation_s` later it is declared offline, and its
-    replicas are replaced.
+    Each node is monitored by a few others, its `watchers`. After `silence_s` seconds without contact, a node
+    is suspected if its other watchers cannot reach it either. Unless it objects within `refutation_s`, it is
+    declared offline, and its replicas are replaced. Such changes (`news_...`) are spread to all nodes.
+
+    Two reactions come sooner. After `SupervisionConfig.spare_after_s`, requests go elsewhere and a spare
+    replica may start. After `ElectionConfig.master_timeout_s`, other nodes begin to take over the services
+    that it schedules.
     """
 
     watchers: int = 4
@@ -342,7 +363,12 @@ class PresenceConfig(msgspec.Struct, frozen=True):
 
 
 class ElectionConfig(msgspec.Struct, frozen=True):
-    """Timeouts and limits for electing a service's master, the node that schedules its replicas."""
+    """Timeouts and limits for electing a service's master, the node that schedules its replicas.
+
+    The candidates are the nodes that run a scheduler (dispatchers). One becomes master by announcing that it
+    is (a claim), after asking other nodes (witnesses) whether the old master is still alive. `secondaries` is
+    the number of dispatchers that mirror a master's state to succeed it. Each field has its own description.
+    """
 
     secondaries: int = 2
     """How many secondaries each master has.
@@ -419,7 +445,12 @@ class ElectionConfig(msgspec.Struct, frozen=True):
 
 
 class SupervisionConfig(msgspec.Struct, frozen=True):
-    """Settings for placing, starting, replacing and stopping replicas."""
+    """Timeouts and limits for placing, starting, checking, replacing and stopping the replicas of services.
+
+    A service's master (its scheduler) asks a node to run a replica (an offer) or to stop one (an order). A
+    spare is an extra replica that starts while another's node is silent, and an orphan is a replica that no
+    master manages. A survey lists what actually runs on a node. Each field has its own description.
+    """
 
     inventory_s: float = 2.0
     """How long, in seconds, a new master waits for executors to report their replicas before it
@@ -610,7 +641,12 @@ class MessagingConfig(msgspec.Struct, frozen=True):
 
 
 class GroupEventsConfig(msgspec.Struct, frozen=True):
-    """Settings for group events and application events."""
+    """Size, retention and rate limits for the events that are replicated to all nodes.
+
+    Group events (`group_...`) are colla's own notifications about members and services. Application events
+    (`events_...`) are published by programs and users. The limits on queries and on each node's audit log are
+    also here.
+    """
 
     publish_group_events: bool = True
     """Whether changes to members and services are published as group events."""
@@ -687,7 +723,9 @@ class AccessConfig(msgspec.Struct, frozen=True):
 
 
 class SecretsConfig(msgspec.Struct, frozen=True):
-    """Settings for the secrets of services."""
+    """Size limits for the encrypted secrets of services, and timeouts for getting their keys to the nodes
+    that run them.
+    """
 
     value_bytes_max: int = 32 * 1024
     """The largest secret value, in bytes. It fits in one record together with its wrapped keys."""
@@ -712,7 +750,12 @@ class SecretsConfig(msgspec.Struct, frozen=True):
 
 
 class VolumeConfig(msgspec.Struct, frozen=True):
-    """Settings for volumes: primary election, leases and the placement of volume replicas."""
+    """Timeouts and limits for replicating the persistent volumes of services.
+
+    One copy of a volume, the primary, may write while it holds a lease that a quorum of the voting copies
+    renews. The settings cover that lease, the election of a new primary, the replacement of lagging or
+    offline copies, and how long discarded data are kept. Each field has its own description.
+    """
 
     renew_interval_s: float = 1.0
     """The interval, in seconds, at which the primary renews its lease.

@@ -47,15 +47,18 @@ class LocalNodeState:
 
     @property
     def contribution(self) -> Contribution:
-        """The configured contribution, restricted to what the owner's role allows."""
+        """The resources and functions that this node offers to the group: those configured, less what its
+        owner's role forbids.
+        """
         return self.configured if self.role is None else self.role.restrict_contribution(self.configured)
 
     @property
     def announced(self) -> Contribution:
-        """The contribution that this node advertises to the group.
+        """The resources and functions that this node currently tells the other nodes that it offers.
 
-        A leaving node is draining and has no dispatcher. A node with a full disk has neither dispatcher nor
-        executor, because both must persist ballots.
+        This is `contribution`, with two exceptions. A node that is about to stop or sleep is marked as
+        draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
+        nor to run services, because both need disk writes.
         """
         contribution = self.contribution
         if self.leaving:
@@ -71,7 +74,9 @@ class LocalNodeState:
 
     @property
     def environments(self) -> tuple[str, ...]:
-        """The kinds of environment that are both attached and contributed by the owner."""
+        """The kinds of service, such as containers, for which this node has a working driver that its owner
+        has enabled.
+        """
         return tuple(kind for kind in self._attached if kind in self.contribution.environments)
 
     def attach(
@@ -91,17 +96,36 @@ class LocalNodeState:
 
 
 class HeartbeatPartners(Protocol):
-    """Lets subsystems request heartbeats with specific nodes. Each pair of nodes shares one heartbeat."""
+    """Lets subsystems ask the failure detector to exchange heartbeats with specific nodes, to notice failures
+    sooner.
+
+    If several subsystems ask for the same node, they share one heartbeat.
+    """
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Replace the nodes with which to exchange heartbeats for `purpose`, such as "master" or
-        "executor".
+        """Set the nodes with which this node exchanges heartbeats for one `purpose`, replacing that purpose's
+        last list.
+
+        `purpose` is a label for the caller, such as "master" or "executor". The lists of other purposes are
+        unaffected.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The dependencies shared by all subsystems. All but `outbox`, `rng` and `partners` are read-only."""
+    """The dependencies that all subsystems of a node's core share. All but `outbox`, `rng` and `partners` are
+    read-only.
+
+    Attributes:
+        outbox: Collects the messages, disk writes and timers for the runtime to perform.
+        durable: The disk state as loaded at start.
+        membership: The group's members and nodes.
+        presence: Which nodes are online.
+        records: The group's replicated metadata.
+        catalog: The group's services.
+        own: What this node offers to the group, and its owner's role.
+        partners: Requests heartbeats with specific nodes.
+    """
 
     identity: NodeIdentity
     config: CoreConfig
@@ -134,7 +158,8 @@ class Context:
         return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
 
     def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the service's owner allows the node to master, run and locate it, and get its keys.
+        """Return whether the service's `runs_on` setting lets the node schedule it, run it and receive its
+        secrets.
 
         Returns True if the service is not known here yet; callers check again when it becomes known.
         """
@@ -142,17 +167,30 @@ class Context:
         return known is None or known.allows_node(node, self.membership.owner_of(node))
 
     def may_master(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the node, online or not, is authorized to act as the service's master."""
+        """Return whether the node, online or not, is authorized to be the service's master, which schedules
+        its replicas.
+
+        The node's owner must be a member and not a guest, and the service's `runs_on` setting must allow the
+        node.
+        """
         role = self.membership.role_of(node)
         role_allows = role is not None and role.allows_agent(AgentKind.DISPATCHER)
         return role_allows and self.is_allowed_node(service, node)
 
     def dispatchers_for(self, service: ServiceId) -> tuple[NodeId, ...]:
-        """Return the online dispatchers that may master the service, sorted by id."""
+        """Return the online nodes that could schedule the service's replicas, sorted by id.
+
+        These run a dispatcher (a scheduler) and are allowed by the service's `runs_on` setting. If the
+        service is unknown, all dispatchers are returned.
+        """
         return self._filter_allowed(self.dispatchers(), service)
 
     def executors_for(self, service: ServiceId) -> tuple[NodeId, ...]:
-        """Return the online executors that the service's owner allows to run it, sorted by id."""
+        """Return the online nodes that could run the service's replicas, sorted by id.
+
+        These offer to run services and are allowed by the service's `runs_on` setting. If the service is
+        unknown, that setting is not checked.
+        """
         return self._filter_allowed(self.executors(), service)
 
     def _filter_allowed(self, nodes: tuple[NodeId, ...], service: ServiceId) -> tuple[NodeId, ...]:
@@ -162,10 +200,15 @@ class Context:
         return tuple(node for node in nodes if known.allows_node(node, self.membership.owner_of(node)))
 
     def may_run(self, node: NodeId, service: ServiceId | None = None, *, stranded: bool = False) -> bool:
-        """Return whether the node is online and may run replicas (of `service`, if given).
+        """Return whether the node is online and is permitted to run replicas. Replicas on any other node
+        count as lost.
 
-        Replicas on any other node count as lost. Nodes with a full disk are excluded; with `stranded`, only
-        those nodes are included.
+        A guest's node is not permitted, and neither is one that the `runs_on` setting of `service`, if given,
+        excludes.
+
+        Args:
+            stranded: If false, the node's disk must not be full. If true, it must be full, which finds the
+                nodes that may still run replicas but can no longer be managed.
         """
         if self.disk_full(node) != stranded:
             return False
@@ -180,20 +223,21 @@ class Context:
         return entry is not None and entry.announcement.disk_full
 
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
-        """Return the online nodes that store objects, in the order in which they should hold this one.
+        """Return the online nodes that offer storage, best first, for holding a copy of this object (a file
+        or directory).
 
-        The order is by rendezvous hash, with the nodes of distinct members first.
+        The ranking is by rendezvous hash, so all nodes agree on it. Nodes of distinct members come first, so
+        that the copies do not all depend on one person.
         """
         present = self.presence.nodes_with_agent(AgentKind.REPOSITORY)
         return rank_nodes_across_members(object_id, present, self.membership.owner_of)
 
     def quota_member(self, member: MemberId) -> MemberId | None:
-        """Return the member whose share of this node is charged for the resources that `member` uses.
+        """Return the member against whose quota on this node the resources that `member` uses are counted.
 
-        Returns None for the node's owner, who has no share limit.
-
-        A member who joined recently is charged to their inviter, so that invitations cannot multiply a
-        share.
+        Normally that is `member` itself. For a member who joined recently, it is the inviter, so that
+        invitations cannot multiply a quota, unless the inviter owns this node. Returns None if `member` owns
+        this node, because the owner has no quota.
         """
         owner = self.membership.owner_of(self.me)
         return None if member == owner else self.membership.charged_member(member, owner)
@@ -204,9 +248,12 @@ class Context:
         return entry.announcement.start if entry is not None else 0
 
     def has_liveness_proof(self, node: NodeId, now: Instant) -> bool:
-        """Return whether the node recently proved that it receives this node's messages.
+        """Return whether the node recently proved that it receives this node's messages, by sending back a
+        nonce.
 
-        Without that proof, the node's mastership claims and orders are ignored.
+        Without that proof, this node does not accept it as the scheduler of a service and ignores its
+        instructions to start or stop replicas. That keeps a node that can send but not receive from staying
+        in charge.
         """
         return self.presence.echo_age_s(node, now.boot_s) <= self.config.presence.echo_s
 

@@ -23,13 +23,15 @@ class Effect(msgspec.Struct, frozen=True, tag=True):
 
 
 class SendToPeer(Effect, frozen=True):
-    """Send a message to a node. Delivery is not guaranteed.
+    """Asks the runtime to send a message to the node `to`. Delivery is not guaranteed.
 
-    A message to this node itself is handled within the same step. The message is sent only after all earlier
-    `Persist` effects are durable, unless it is `unbarriered`, which is for messages that depend on no write
-    (presence, lookups). A `datagram` may be reordered. The core fills in `proof` as the last step.
+    A message to this node itself is handled within the same step.
 
-    `proof` is the pair of nonces by which the two nodes verify two-way connectivity.
+    Attributes:
+        datagram: Whether the message may be delivered out of order.
+        unbarriered: Whether to send it at once. Normally it waits until all earlier disk writes are durable,
+            so that no peer learns of state that a crash could undo.
+        proof: The nonces by which the two nodes verify two-way connectivity. The core fills it in last.
     """
 
     to: NodeId
@@ -91,12 +93,14 @@ class Persist(Effect, frozen=True):
 
 
 class LaunchReplica(Effect, frozen=True):
-    """Prepare and start a replica. Idempotent per replica id. Ends in `ReplicaLaunched` or `LaunchFailed`.
+    """Asks the runtime to start a replica (one running instance) of a service whose files are already on this
+    node.
 
-    The service's files are already on this node's disk. Readiness, failed health checks and exit are reported
-    later, as events without an id. `secrets` are passed in the program's environment and never written to
-    disk. A service with a volume is launched only after `BecomePrimary`, and its directories are first
-    materialized from the local volume replica.
+    Repeating it for the same `replica` id has no further effect. The outcome is a `ReplicaLaunched` or
+    `LaunchFailed` event with the same `id`; readiness, failed health checks and exit are reported later.
+    `secrets` are (name, value) pairs for the program's environment, and are never written to disk. A service
+    with a volume is launched only after `BecomePrimary`, and its directories are first filled from this
+    node's copy of the volume.
     """
 
     id: int
@@ -107,12 +111,11 @@ class LaunchReplica(Effect, frozen=True):
 
 
 class StopReplica(Effect, frozen=True):
-    """Stop a replica and delete its scratch files. Ends in `ReplicaStopped` or `StopFailed`.
+    """Asks the runtime to stop a replica (one running instance of a service) and delete its temporary files.
 
-    An unknown replica counts as stopped. While this node is primary, the program's last writes reach the
-    local volume replica (`SegmentStored`) before the outcome or `ReplicaExited` is reported.
-
-    `grace_s` is how many seconds the program gets to exit before it is killed.
+    The program gets `grace_s` seconds to exit before it is killed. The outcome is a `ReplicaStopped` or
+    `StopFailed` event with the same `id`, and an unknown replica counts as stopped. If the program writes to
+    a volume, its last writes are stored in this node's copy of the volume before its end is reported.
     """
 
     id: int
@@ -121,15 +124,21 @@ class StopReplica(Effect, frozen=True):
 
 
 class SurveyReplicas(Effect, frozen=True):
-    """List the replicas that the execution environments run. Ends in `ReplicasSurveyed` or `SurveyFailed`."""
+    """Asks the runtime to list the service instances that actually run on this node, such as containers and
+    processes.
+
+    The core compares the list with what it expects. The outcome is a `ReplicasSurveyed` or `SurveyFailed`
+    event with the same `id`.
+    """
 
     id: int
 
 
 class FetchObject(Effect, frozen=True):
-    """Download an object to this node's disk from any of `holders`.
+    """Asks the runtime to download an object (an immutable file or directory) to this node's disk.
 
-    Ends in `ObjectFetched` or `FetchFailed`.
+    `holders` are the nodes to download it from. The outcome is an `ObjectFetched` or `FetchFailed` event with
+    the same `id`.
     """
 
     id: int
@@ -138,36 +147,40 @@ class FetchObject(Effect, frozen=True):
 
 
 class ForgetObject(Effect, frozen=True):
-    """Delete an object from this node's disk. Ends in `ObjectForgotten`, or `ObjectKept` if it is in use."""
+    """Asks the runtime to delete this node's copy of an object (an immutable file or directory).
+
+    The outcome is an `ObjectForgotten` event with the same `id`, or `ObjectKept` if the object is in use.
+    """
 
     id: int
     object: ObjectId
 
 
 class VolumeEffect(Effect, frozen=True):
-    """The base class of effects on this node's volume replica of a service: its log, warm cache and branches.
+    """The base class of the core's instructions for this node's copy of the persistent volume of `service`.
 
-    Only ballots and positions pass through the core, never the data. A volume replica is fenced (the state
-    after a node start), replicating, or primary. Its own storage holds only its state, position and branches;
-    the core stores its promises.
+    The core decides about roles and never sees the data; the runtime stores and transfers them. The copy is
+    either fenced (accepting no changes, as after a node start), a standby that replicates, or the primary.
 
-    Effects with an id end in `VolumeOperationSucceeded` or `VolumeOperationFailed`. The core has at most one
-    of them in flight per service, except that `FenceVolume` may come at any time (after the core restarts, or
-    when a fetch is no longer needed).
+    An effect with an `id` ends in `VolumeOperationSucceeded` or `VolumeOperationFailed`. The core has at most
+    one of them in flight per service, except that `FenceVolume` may come at any time (after the core
+    restarts, or when a fetch is no longer needed).
 
-    State and position change atomically, even if the power fails while catching up. A position is reported
-    only after it is synced to disk.
+    The data and their position in the write history change atomically, even if the power fails while catching
+    up. A position is reported only after it is synced to disk.
     """
 
     service: ServiceId
 
 
 class FenceVolume(VolumeEffect, frozen=True):
-    """Stop all replication, writing and fetching for the local volume replica, then report its contents.
+    """Asks the runtime to stop all changes to this node's copy of a volume, and then to report what the copy
+    holds.
 
-    A fetch in progress fails. No segment beyond the reported position was or will be acknowledged. From now
-    on the node `reader`, unless it is empty, may fetch the state. If there is no volume replica, none is
-    created and the reported contents are empty.
+    Replication and writing stop, and a download in progress fails. No write beyond the reported position was
+    or will be acknowledged, so an election can rely on it. From then on the node `reader`, unless it is
+    empty, may download the data. If this node has no copy, none is created and the reported contents are
+    empty.
     """
 
     id: int
@@ -175,9 +188,11 @@ class FenceVolume(VolumeEffect, frozen=True):
 
 
 class FetchVolumeState(VolumeEffect, frozen=True):
-    """Copy the state and position of the node `source` into the fenced local volume replica.
+    """Asks the runtime to replace this node's copy of a volume with that of the node `source`, to catch up
+    with it.
 
-    Fails if `source` is not at `position` or stops responding.
+    The local copy must have been stopped with `FenceVolume`. The operation fails if `source` stops
+    responding, or is not at `position`, the expected point in the volume's write history.
     """
 
     id: int
@@ -186,11 +201,13 @@ class FetchVolumeState(VolumeEffect, frozen=True):
 
 
 class ReplicateFromPrimary(VolumeEffect, frozen=True):
-    """Accept segments of exactly this ballot from its primary, and from no other node.
+    """Asks the runtime to make this node's copy of a volume a standby of the primary that was elected with
+    `ballot`.
 
-    The effect ends at once, and creates the volume replica if there is none. The first transfer moves the
-    volume replica atomically from its current state to a position of this ballot. Any newer or diverging data
-    are discarded; the core has already saved them as a branch if they are worth keeping.
+    A ballot identifies one primary's term of office; changes from any other term or node are refused. The
+    effect ends at once, and creates the copy if there is none. The first transfer atomically brings the copy
+    to a state of that primary. Any newer or diverging local data are discarded; the core has already saved
+    them with `SaveBranch` if they are worth keeping.
     """
 
     id: int
@@ -198,15 +215,16 @@ class ReplicateFromPrimary(VolumeEffect, frozen=True):
 
 
 class BecomePrimary(VolumeEffect, frozen=True):
-    """Make the local volume replica the primary for `ballot`, creating it if there is none.
+    """Asks the runtime to make this node's copy of a volume the primary, creating the copy if there is none.
 
-    The state at position (any ballot, n) is durably relabeled (`ballot`, n), and then the effect ends. From
-    then on, the program's commits are logged as segments n + 1, n + 2, and so on, each reported by
-    `SegmentStored`. If the program is already running because the core restarted, change capture resumes with
-    a full comparison; the core has stopped the program first if another node wrote in the meantime.
+    `ballot` identifies the term of office that this node has won. The effect ends once the current data, at
+    sequence number n, are durably labeled with that ballot. The program's writes are then logged in batches n
+    + 1, n + 2, and so on, each reported by `SegmentStored`. If the program is already running because the
+    core restarted, its files are first compared in full; the core has stopped it if another node wrote in the
+    meantime.
 
-    `ancestors` only avoids comparisons: a volume replica at (b, m) has the state that this log had at m if an
-    ancestor is (b, m or higher).
+    `ancestors` lists, for earlier ballots, the last sequence number that this copy's history includes. A
+    standby at or before such a position can catch up without a full comparison.
     """
 
     id: int
@@ -215,12 +233,13 @@ class BecomePrimary(VolumeEffect, frozen=True):
 
 
 class ReplicateToStandbys(VolumeEffect, frozen=True):
-    """Replace the set of standbys to which the primary of `ballot` replicates.
+    """Tells the runtime to which nodes this node, as a volume's primary, must replicate. It replaces the
+    previous list.
 
-    The runtime brings each standby up to date and keeps it so, retrying for as long as it is listed, even if
-    it refuses. It reports `SegmentStored` for every acknowledgment, and also after each (re)connection with
-    nothing to send. The effect has no outcome, and is ignored unless the local volume replica is primary for
-    this ballot.
+    The runtime brings each of the `standbys` up to date and keeps it so, retrying for as long as it is
+    listed. It reports `SegmentStored` for every acknowledgment, and also after each connection with nothing
+    to send. The effect has no outcome event, and is ignored unless this node is primary for `ballot`, which
+    identifies its term of office.
     """
 
     ballot: VolumeBallot
@@ -228,24 +247,28 @@ class ReplicateToStandbys(VolumeEffect, frozen=True):
 
 
 class SetOutputGate(VolumeEffect, frozen=True):
-    """Set the state of the program's output gate. The initial state is `GateState()`.
+    """Tells the runtime which responses of a program with a volume may be released to clients.
 
-    Segments that the gate marks as confirmed may be applied to the warm cache, both here and on the standbys,
-    which receive the confirmed number with the segments. The effect has no outcome and never waits for a
-    `Persist`.
+    The output gate holds each response back until the writes before it are replicated, so that a failover
+    loses nothing that a client saw. `gate` is its new state; the initial one is `GateState()`. Writes that it
+    marks as confirmed may also be applied to the plain-file copies that this node and the standbys keep for a
+    fast failover. The effect has no outcome event and never waits for disk writes.
     """
 
     gate: GateState
 
 
 class SaveBranch(VolumeEffect, frozen=True):
-    """Save the state of the fenced volume replica, including its whole log, as a branch.
+    """Asks the runtime to keep a backup (a branch) of this node's copy of a volume before diverged data are
+    discarded.
 
-    Nothing happens if a branch at that position exists. The volume replica itself does not change. The
-    runtime deletes the branch on its own at `until_ms` (Unix time in milliseconds; 0 means never).
+    The copy must have been stopped with `FenceVolume`, and does not change. Nothing happens if that state is
+    already saved.
 
-    `why` is the reason for users, and `answers` counts the responses to clients that acknowledged writes
-    which only this state has.
+    Attributes:
+        why: The reason, for users.
+        answers: How many responses to clients acknowledged writes that only this state has.
+        until_ms: When the runtime deletes the backup, as Unix time in milliseconds. 0 means never.
     """
 
     id: int
@@ -255,16 +278,21 @@ class SaveBranch(VolumeEffect, frozen=True):
 
 
 class DropVolumeReplica(VolumeEffect, frozen=True):
-    """Delete the log and warm cache of the fenced volume replica, and its branches if `branches` is true."""
+    """Asks the runtime to delete this node's copy of a volume, which must have been stopped with
+    `FenceVolume`.
+
+    If `branches` is true, the saved backups of diverged states are deleted too.
+    """
 
     id: int
     branches: bool
 
 
 class DialPeer(Effect, frozen=True):
-    """Open a link to a node at any of the addresses.
+    """Asks the runtime to connect to `node` at any of the addresses.
 
-    Ends in `Dialed` or `DialFailed`, besides `LinkOpened`.
+    The outcome is a `Dialed` or `DialFailed` event with the same `id`. A new link also causes a `LinkOpened`
+    event.
     """
 
     id: int
@@ -299,9 +327,10 @@ class KeepLinks(Effect, frozen=True):
 
 
 class Respond(Effect, frozen=True):
-    """Respond to the API request `id` with a result or a `RequestRefusal`.
+    """Asks the runtime to answer the API request `id` with `result`, which is a `RequestRefusal` for an
+    error.
 
-    `unbarriered` has the same meaning as in `SendToPeer`.
+    The response waits until all earlier disk writes are durable, unless `unbarriered` is set.
     """
 
     id: int
@@ -318,11 +347,13 @@ class RequestRefusal(msgspec.Struct, frozen=True, tag=True):
 
 
 class LocalEvent(msgspec.Struct, frozen=True):
-    """A node event for users and logs.
+    """A notification about something that happened on this node, for its log and for `colla node events`.
 
-    `kind` is a stable identifier such as `replica_ready` or `took_over`.
-
-    `text` is the description for users. `service` and `node` say what it concerns, and may be empty.
+    Attributes:
+        kind: A stable identifier, such as `replica_ready` or `took_over`.
+        text: The description for users.
+        service: The service that it concerns, or empty.
+        node: The node that it concerns, or empty.
     """
 
     kind: str
@@ -332,23 +363,30 @@ class LocalEvent(msgspec.Struct, frozen=True):
 
 
 class Notify(Effect, frozen=True):
-    """Publish a node event to the local subscribers: the log, the API's event stream and the demo."""
+    """Asks the runtime to show a notification in this node's log and its API's event stream.
+
+    It is not replicated.
+    """
 
     notice: LocalEvent
 
 
 class DurableState(msgspec.Struct):
-    """The state that a node loads from disk at start, which is all that survives a crash.
+    """The core's state as a node loads it from disk at start, which is all of it that survives a crash.
 
-    It holds records by (topic, slot) and local entries by name. `apply` is the reference model for every
-    store implementation.
+    `records` holds the group's replicated, signed records by (category, storage key). `local_entries` is the
+    node's own key-value store, which is not replicated.
     """
 
     records: dict[tuple[str, bytes], SignedRecord] = {}
     local_entries: dict[str, bytes] = {}
 
     def apply(self, writes: Iterable[DiskWrite]) -> None:
-        """Apply the writes in order."""
+        """Apply the disk writes, in order, to this in-memory state. Deleting something that is absent does
+        nothing.
+
+        Nothing is written to disk. Every real store must behave like this method.
+        """
         for write in writes:
             match write:
                 case StoreRecord(topic=topic, slot=slot, record=record):

@@ -46,7 +46,10 @@ class WriteRequest(CoreRequest, frozen=True):
 
 
 class MessageReceived(CoreEvent, frozen=True):
-    """A message arrived over the authenticated link to `peer`."""
+    """A message arrived over the authenticated link to `peer`.
+
+    `proof` holds the nonces from the message's header, by which the nodes verify two-way connectivity.
+    """
 
     peer: NodeId
     message: PeerMessage
@@ -54,14 +57,18 @@ class MessageReceived(CoreEvent, frozen=True):
 
 
 class TimerDue(CoreEvent, frozen=True):
-    """A timer set with `WakeAt` has fired. `late_s` is the event loop's delay, in seconds."""
+    """A timer that the core set with `WakeAt` has fired, `late_s` seconds after it was due."""
 
     timer: Timer
     late_s: float = 0.0
 
 
 class NodeResumed(CoreEvent, frozen=True):
-    """The computer slept, or the process was suspended, for `gap_s` seconds, so all soft state is stale."""
+    """The computer slept, or the process was suspended, for `gap_s` seconds.
+
+    What the node knew about its peers, such as who is online and who schedules which service, may be
+    outdated.
+    """
 
     gap_s: float
 
@@ -117,22 +124,26 @@ class Persisted(EffectOutcome, frozen=True):
 
 
 class PersistFailed(EffectOutcome, frozen=True):
-    """The writes failed, and all effects behind them were dropped.
+    """The disk writes of the `Persist` effect `id` failed, for the reason `why`.
 
-    The runtime restarts the core from disk.
+    All messages and other effects that were waiting for them are dropped, and the runtime restarts the core
+    from what is on disk.
     """
 
     why: str
 
 
 class ReplicaLaunched(EffectOutcome, frozen=True):
-    """The environment started the replica. The replica may not be ready yet."""
+    """The service instance that `LaunchReplica` asked for has started.
+
+    `ReplicaReady` follows once it can serve.
+    """
 
     replica: ReplicaId
 
 
 class LaunchFailed(EffectOutcome, frozen=True):
-    """The environment could not start the replica, or the replica exited before it was ready."""
+    """The service instance that `LaunchReplica` asked for could not start, or exited before it was ready."""
 
     replica: ReplicaId
     why: str
@@ -152,7 +163,9 @@ class ReplicaUnhealthy(CoreEvent, frozen=True):
 
 
 class ReplicaWroteOutsideVolume(CoreEvent, frozen=True):
-    """The replica's program appears to store data in a directory that is lost when the replica ends."""
+    """A service's program appears to store data in `directory`, which is not persistent and is lost when it
+    stops.
+    """
 
     replica: ReplicaId
     directory: str
@@ -179,7 +192,11 @@ class StopFailed(EffectOutcome, frozen=True):
 
 
 class SurveyedReplica(msgspec.Struct, frozen=True):
-    """A replica that an execution environment reported as running."""
+    """One service instance that was found running on this node when the container and process drivers were
+    queried.
+
+    `version` is the version of the service that it runs, and `ready` says whether it can serve requests.
+    """
 
     replica: ReplicaId
     service: ServiceId
@@ -188,21 +205,30 @@ class SurveyedReplica(msgspec.Struct, frozen=True):
 
 
 class ReplicasSurveyed(EffectOutcome, frozen=True):
-    """The execution environments listed all replicas that they run."""
+    """The answer to `SurveyReplicas`: all service instances, such as containers and processes, that run on
+    this node.
+    """
 
     replicas: tuple[SurveyedReplica, ...]
 
 
 class SurveyFailed(EffectOutcome, frozen=True):
-    """The execution environments could not be queried."""
+    """The runtime could not list the service instances that run on this node, as `SurveyReplicas` asked it
+    to.
+    """
 
     why: str
 
 
 class EnvironmentsChanged(CoreEvent, frozen=True):
-    """The set of attached, healthy execution environments changed.
+    """The set of working drivers that run services on this node, such as for containers or processes, has
+    changed.
 
-    `isolation` holds (kind, isolation level) pairs for the environments that report a level.
+    Attributes:
+        kinds: All kinds of driver that are available now.
+        isolation: (kind, level) pairs that say how strongly each isolates programs, where the driver reports
+            it.
+        unbounded: The kinds that cannot limit a program's memory or number of processes.
     """
 
     kinds: tuple[str, ...]
@@ -212,7 +238,9 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
 
 
 class ObjectFetched(EffectOutcome, frozen=True):
-    """The object is on this node's disk, verified and durable."""
+    """The object (an immutable file or directory) that `FetchObject` asked for is verified and on this node's
+    disk.
+    """
 
     object: ObjectId
     size_bytes: int = 0
@@ -226,20 +254,26 @@ class FetchProgressed(EffectOutcome, frozen=True):
 
 
 class FetchFailed(EffectOutcome, frozen=True):
-    """The object could not be fetched from any of the holders."""
+    """The object (an immutable file or directory) could not be downloaded from any node that `FetchObject`
+    listed.
+    """
 
     object: ObjectId
     why: str
 
 
 class ObjectForgotten(EffectOutcome, frozen=True):
-    """The object was deleted from this node's disk."""
+    """This node's copy of the object (an immutable file or directory) was deleted, as `ForgetObject`
+    asked.
+    """
 
     object: ObjectId
 
 
 class ObjectKept(EffectOutcome, frozen=True):
-    """The object was not deleted, because it is being read or fetched on this node."""
+    """The object (a stored file or directory) was not deleted as `ForgetObject` asked, since it is being read
+    or fetched.
+    """
 
     object: ObjectId
 
@@ -251,35 +285,49 @@ class PartialObjectLeft(CoreEvent, frozen=True):
 
 
 class ObjectStored(CoreEvent, frozen=True):
-    """A local user stored an object, which is now durable on this node's disk."""
+    """A user of this node added an object (an immutable file or directory), which is now durable on this
+    node's disk.
+    """
 
     object: ObjectId
     size_bytes: int
 
 
 class ObjectCorrupted(CoreEvent, frozen=True):
-    """A read found the object's data corrupt. The corrupt data were quarantined."""
+    """A read found that this node's copy of an object (a stored file or directory) no longer matches its
+    hash.
+
+    The corrupt data were set aside, so the copy has to be fetched again from another node.
+    """
 
     object: ObjectId
     why: str
 
 
 class VolumeOperationSucceeded(EffectOutcome, frozen=True):
-    """An operation on the local volume replica is done and durable. `contents` is the resulting state."""
+    """The `VolumeEffect` with this `id` has been carried out on this node's copy of a volume, and is durable.
+
+    `contents` describes what the copy holds now, such as its position in the write history.
+    """
 
     contents: VolumeContents
 
 
 class VolumeOperationFailed(EffectOutcome, frozen=True):
-    """An operation on the local volume replica failed. The volume replica is fenced and unchanged."""
+    """The `VolumeEffect` with this `id` failed for the reason `why`.
+
+    The data in this node's copy of the volume are unchanged, and the copy is fenced: it accepts no changes
+    until the core gives it a role again.
+    """
 
     why: str
 
 
 class SegmentStored(CoreEvent, frozen=True):
-    """The volume replica on `node` has logged and synced all segments up to `position`.
+    """The copy of a service's volume on `node` has all writes up to `position` on disk.
 
-    Only the primary receives this event. `node` may be the primary itself.
+    A segment is one numbered batch of writes. Only the volume's primary receives this event, and uses it to
+    find which writes a quorum stores. `node` may be the primary itself.
     """
 
     service: ServiceId
@@ -288,10 +336,10 @@ class SegmentStored(CoreEvent, frozen=True):
 
 
 class VolumeContentsChanged(CoreEvent, frozen=True):
-    """The contents of the local volume replica changed, as primary or as standby.
+    """The data in this node's copy of a service's volume have changed, and `contents` describes them now.
 
-    The event serves status output and disk accounting only, and confirms no write. One event per second is
-    enough, provided that the last change is reported.
+    The event is only for status output and disk accounting, and does not mean that a write is replicated. The
+    runtime may report just one change per second, provided that it reports the last one.
     """
 
     service: ServiceId
@@ -299,10 +347,11 @@ class VolumeContentsChanged(CoreEvent, frozen=True):
 
 
 class VolumeReplicaFailed(CoreEvent, frozen=True):
-    """The local volume replica fenced itself because its disk is full or failing.
+    """This node's copy of a service's volume has stopped accepting changes, because the disk is full or
+    failing.
 
-    If its data are `corrupted`, its position is now `NO_POSITION`, and it does not vote until it has caught
-    up.
+    If `corrupted` is true, the copy counts as empty, and the node does not vote in elections of the volume's
+    primary until it has caught up from another node.
     """
 
     service: ServiceId
@@ -311,11 +360,10 @@ class VolumeReplicaFailed(CoreEvent, frozen=True):
 
 
 class WriteAcknowledged(CoreEvent, frozen=True):
-    """The primary of a service's volume sent responses to clients that acknowledged new writes. `answers` is
-    their number.
+    """A service on this node sent clients `answers` responses that acknowledged new writes to its volume.
 
-    A response counts if it is the first after a write made since the program became ready. When two histories
-    diverge, the one with more such responses wins.
+    A response counts if it is the first after a write made since the program became ready. If two copies of
+    the volume diverge, the one with more such responses wins, because more users rely on its data.
     """
 
     service: ServiceId
@@ -351,11 +399,10 @@ class InternalEvent(msgspec.Struct, frozen=True):
 
 
 class PeerAccepted(InternalEvent, frozen=True):
-    """The peer was verified as a member's node, so its messages are accepted.
+    """The handshake has shown that `peer` belongs to the group, so its messages are accepted from now on.
 
-    The event repeats if the peer restarts on the same link. `start` is the peer's start number.
-
-    A start number counts a node's starts, so a new value reveals a restart.
+    `start` counts the peer's starts, so a new value reveals a restart. The event is repeated if the peer
+    restarts while the link stays open.
     """
 
     peer: NodeId
@@ -387,22 +434,29 @@ class MembershipChanged(InternalEvent, frozen=True):
 
 
 class PresenceChanged(InternalEvent, frozen=True):
-    """Nodes came online, went offline or changed their announcements."""
+    """Nodes came online, went offline or changed their description of themselves, such as the resources they
+    offer.
+    """
 
     changes: tuple[PresenceChange, ...]
 
 
 class RecordsMerged(InternalEvent, frozen=True):
-    """An anti-entropy session delivered new live records for these keys. The records may be old."""
+    """A sync with a peer changed the stored records of these keys.
+
+    The records are new here, but may be old.
+    """
 
     changes: tuple[RecordChange, ...]
 
 
 class SessionEnded(InternalEvent, frozen=True):
-    """The anti-entropy session with `peer` ended.
+    """A sync with `peer`, in which the two nodes exchange the records that either one lacks, has ended.
 
-    `complete` is true if each side received everything that the other had advertised. `equal` is true if the
-    fingerprints of `topics` matched at the end.
+    Attributes:
+        topics: The categories of metadata that it covered.
+        equal: Whether both nodes had the same records at the end.
+        complete: Whether it ran to its end, and was not refused, aborted or timed out.
     """
 
     peer: NodeId
@@ -412,8 +466,10 @@ class SessionEnded(InternalEvent, frozen=True):
 
 
 class RecordSetWritable(InternalEvent, frozen=True):
-    """This node may now be allowed to write records, because it synced with a peer or gave up waiting for
-    one.
+    """Tells subsystems that wait to write replicated records to check again whether they may.
+
+    After a start, a node may not write until it has synced with a peer or has found none in time. The event
+    is only a hint: writing may still be blocked.
     """
 
 
@@ -428,18 +484,27 @@ class RecordsChanged(InternalEvent, frozen=True):
 
 
 class CatalogChanged(InternalEvent, frozen=True):
-    """These services were created, changed or removed."""
+    """This node's list of the group's services has changed: these `services` were created, modified or
+    removed.
+    """
 
     services: tuple[ServiceId, ...]
 
 
 class VolumeStatusReceived(InternalEvent, frozen=True):
-    """A round of status queries to a service's volume replicas has finished."""
+    """This node has finished asking the nodes that store a service's volume for their status.
+
+    The event carries no data. It prompts subsystems that were waiting for the answers to look again.
+    """
 
 
 class NamesChanged(InternalEvent, frozen=True):
-    """Object names now resolve to different objects."""
+    """At least one name under which users store files or directories now refers to different content."""
 
 
 class ContributionChanged(InternalEvent, frozen=True):
-    """The node's owner changed its contribution, or execution environments were attached or detached."""
+    """What this node offers to the group may have changed, so subsystems must read it again.
+
+    The causes are that its owner changed the settings, that a driver for running services became available or
+    failed, or that the node joined or left the group.
+    """

@@ -60,7 +60,11 @@ class Outbox:
         self._callbacks: dict[int, OutcomeCallback] = {}
 
     def new_id(self, then: OutcomeCallback | None = None) -> int:
-        """Return a new effect id, and register `then` as the only callback for that effect's outcome."""
+        """Return a unique id for an effect (an action for the runtime), which the event that reports its
+        outcome repeats.
+
+        If `then` is given, it is called with that event. Ids stay unique across restarts.
+        """
         self._counter += 1
         request = (self.start_number << START_SHIFT) | self._counter
         if then is not None:
@@ -68,9 +72,11 @@ class Outbox:
         return request
 
     def take_callback(self, outcome: EffectOutcome) -> OutcomeCallback | None:
-        """Return the callback registered for the outcome's effect, or None if there is none.
+        """Return the callback that waits for this outcome of an action, such as a disk write, or None if
+        there is none.
 
-        The callback is unregistered unless the outcome only reports progress.
+        The callback is unregistered, unless the outcome only reports a download's progress. A successful disk
+        write is also counted in `persists_done`.
         """
         if isinstance(outcome, FetchProgressed):
             return self._callbacks.get(outcome.id)
@@ -78,7 +84,9 @@ class Outbox:
         return self._callbacks.pop(outcome.id, None)
 
     def put(self, effect: Effect) -> None:
-        """Append an effect to the outbox."""
+        """Queue an effect (an action such as a message or a dial) for the runtime to perform after the
+        current event.
+        """
         self._effects.append(effect)
 
     def send(
@@ -96,9 +104,10 @@ class Outbox:
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
 
     def persist(self, *writes: DiskWrite, then: OutcomeCallback | None = None) -> int:
-        """Emit a `Persist` effect for the writes, and return its id.
+        """Queue one atomic disk write that contains all `writes`, and return its id.
 
-        `then` is called with the outcome. If the disk is full, nothing is written and `then` is never called.
+        Messages and responses that are queued later wait until it is durable. `then` is called with the
+        outcome. If the node's disk is marked as full, nothing is written and `then` is never called.
         """
         if self.disk_full:
             return self.new_id()
@@ -115,7 +124,9 @@ class Outbox:
         self._effects.append(Notify(LocalEvent(kind, text, ServiceId(service), NodeId(node))))
 
     def drain(self) -> list[Effect]:
-        """Remove and return all effects emitted since the last call, in order."""
+        """Remove and return, in order, all actions for the runtime (messages, disk writes, timers) queued
+        since the last call.
+        """
         effects, self._effects = self._effects, []
         return effects
 
@@ -124,10 +135,11 @@ WriteOutcome = Persisted | PersistFailed
 
 
 class PersistBarrier:
-    """Holds effects back until the disk writes before them are durable. Timers bypass it.
+    """Holds the core's messages and other actions back until the disk writes queued before them are durable.
 
-    Every runtime that drives a core, real or simulated, has one barrier. The runtime immediately performs
-    each effect that `hold_if_needed` does not hold, and each effect that `release_ready` yields.
+    No peer or client thus learns of state that a crash could undo. Every runtime that drives a core, real or
+    simulated, has one barrier. It immediately performs each action that `hold_if_needed` does not hold, and
+    each one that `release_ready` yields. Timers bypass the barrier.
     """
 
     def __init__(self) -> None:
@@ -136,11 +148,20 @@ class PersistBarrier:
 
     @property
     def is_persisting(self) -> bool:
-        """Whether the outcome of any disk write has not been released yet."""
+        """Whether a disk write is still running, or has finished but was not yet yielded by
+        `release_ready`.
+        """
         return bool(self._outcomes)
 
     def hold_if_needed(self, effect: Effect) -> bool:
-        """Queue the effect and return True if it must wait. A `Persist` always waits for its own outcome."""
+        """Queue an action of the core if it must wait for earlier disk writes, and return whether it was
+        queued.
+
+        If the result is False, the caller performs the action now. That is so if nothing is waiting, and
+        always for `SetOutputGate` and for messages and responses marked `unbarriered`. A disk write
+        (`Persist`) is always queued, to block what follows it; the caller still starts that write and reports
+        its end to `record_outcome`.
+        """
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
         elif (
@@ -153,14 +174,19 @@ class PersistBarrier:
         return True
 
     def record_outcome(self, outcome: WriteOutcome) -> None:
-        """Record that a `Persist` has succeeded or failed."""
+        """Note that a disk write has succeeded or failed, so that `release_ready` can go past it.
+
+        The outcome of a write that is not in the queue is ignored.
+        """
         if outcome.id in self._outcomes:
             self._outcomes[outcome.id] = outcome
 
     def release_ready(self) -> Iterator[Effect | WriteOutcome]:
-        """Yield, in order, the effects and write outcomes that no longer have to wait.
+        """Remove and yield the queued actions in order, up to the first disk write that has not finished.
 
-        After a `PersistFailed`, the caller must call `clear`.
+        A finished disk write is yielded as its outcome, `Persisted` or `PersistFailed`. After a
+        `PersistFailed`, the caller must stop and call `clear`, because the later actions depend on the failed
+        write.
         """
         while self._waiting:
             effect = self._waiting[0]
@@ -183,7 +209,9 @@ class PersistBarrier:
 class DeadlineTimer:
     """A timer that fires once, at the earliest deadline that was set since it last fired.
 
-    Core timers cannot be canceled, so each carries an epoch, and only the latest epoch is valid.
+    The core's timers cannot be canceled, so each new deadline gets a serial number. `make_timer` builds the
+    timer value that carries the number, and the timer's handler passes it to `consume` to learn whether to
+    act.
     """
 
     def __init__(self, outbox: Outbox, make_timer: Callable[[int], Timer]) -> None:
@@ -193,7 +221,9 @@ class DeadlineTimer:
         self._at_s = inf
 
     def set(self, at_s: float, now: Instant) -> None:
-        """Make the timer fire no later than `at_s`, in seconds of the boot clock."""
+        """Make the timer fire at `at_s`, in seconds of the monotonic clock, unless it is already set to fire
+        by then.
+        """
         if at_s >= self._at_s:
             return
         self._at_s = at_s

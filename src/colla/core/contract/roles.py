@@ -39,11 +39,20 @@ class Role(enum.StrEnum):
         return permission in PERMISSIONS[self]
 
     def allows_agent(self, agent: AgentKind) -> bool:
-        """Return whether the nodes of a member with this role may run the agent."""
+        """Return whether the nodes of a member with this role may perform the function `agent`, such as
+        running services.
+
+        A guest's nodes may only use services. The nodes of other members may perform all functions.
+        """
         return agent in ALLOWED_AGENTS[self]
 
     def restrict_contribution(self, contribution: Contribution) -> Contribution:
-        """Return the contribution without the agents and the relay that this role may not run."""
+        """Return what a node is configured to offer to the group, without what an owner with this role may
+        not offer.
+
+        For a guest, that removes every function except using services, and also the relaying of traffic. For
+        other roles, `contribution` is returned unchanged.
+        """
         agents = tuple(agent for agent in contribution.agents if self.allows_agent(agent))
         if contribution.relay and not self.allows_agent(AgentKind.GROUP):
             contribution = replace(contribution, relay="")

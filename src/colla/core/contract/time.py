@@ -39,14 +39,13 @@ class Instant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IterationSchedule:
-    """Schedules one periodic mechanism of one node to run once per iteration, if iterations are enabled.
+    """Times one periodic task, such as failure detection, if all such tasks are configured to run in fixed
+    rounds.
 
-    Production has no iterations: each mechanism uses its own interval, and events drive most of the work.
-    With aligned iterations, an iteration begins whenever the wall clock is a multiple of its length, and each
-    mechanism has a fixed offset, so that it can use the results of the mechanism before it. Without
-    alignment, each mechanism on each node has a random offset.
-
-    Correctness does not depend on the wall clock: a wrong clock only shifts when a node's mechanisms run.
+    A round is called an iteration, and the task runs once in each. Production does not use this: each task
+    has its own interval. With aligned iterations, a round begins whenever the wall clock is a multiple of its
+    length, and each task has a fixed offset in it, so that it can use the results of the task before.
+    Otherwise each task on each node has a random offset. A wrong clock only shifts when tasks run.
     """
 
     def __init__(self, config: IterationConfig, offset_s: float, rng: Random) -> None:
@@ -60,11 +59,18 @@ class IterationSchedule:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether iterations are enabled. If not, the mechanism uses its own interval."""
+        """Whether periodic tasks run in fixed rounds of a common length.
+
+        If not, as in production, each has its own interval.
+        """
         return self._config.is_enabled
 
     def wait_s(self, now: Instant) -> float:
-        """Return the seconds until the next run, which is never 0. Call it only if `is_enabled` is true."""
+        """Return the seconds until this periodic task's turn in the current or next round. The result is
+        never 0.
+
+        Call it only if tasks are configured to run in fixed rounds (`is_enabled`).
+        """
         length_s = self._config.length_s
         clock_s = now.wall_s if self._config.aligned else now.boot_s
         wait_s = (self._offset_s - clock_s) % length_s

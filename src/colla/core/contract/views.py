@@ -66,7 +66,7 @@ class NodeInfo(msgspec.Struct, frozen=True):
 
 
 class RecordAuthor(msgspec.Struct, frozen=True):
-    """The member who wrote a record, and the role that the member had at that point in the log."""
+    """The member whose node wrote a record, and the role that the member had when the record was written."""
 
     member: MemberId
     role: Role
@@ -88,34 +88,42 @@ class MembershipView(Protocol):
         """Return the role of the node's owner, or None if the node belongs to no member."""
 
     def heads(self) -> tuple[bytes, ...]:
-        """Return the digests of the latest known membership operations (removals, role changes,
-        revocations).
+        """Return the digests of the latest known role changes, removals and invite revocations, like branch
+        tips in Git.
+
+        A new record lists them to state which of those changes its author knew.
         """
 
     def charged_member(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
-        """Return the member who is charged for the resources that `member` uses.
+        """Return the member against whose quota the resources that `member` uses are counted.
 
-        A new member's use is charged to their inviter, unless the inviter is one of `trusted`.
+        Normally that is `member` itself. For a member who joined recently, it is the inviter, and so on up
+        the chain while the inviter is new too, so that invitations cannot multiply a quota. The chain stops
+        before any inviter who is one of `trusted`.
         """
 
     def author_of(self, record: Record) -> RecordAuthor | None:
-        """Return the member and role behind a record of any topic, or None if the record is not authorized.
+        """Return the member whose node wrote `record`, and the role that the member had when it was written.
 
-        A record is not authorized if its node never belonged to the group, or wrote it after the last record
-        that the remover of that node had seen.
+        Returns None if the record must be ignored, because its node was never validly admitted, or was
+        removed by someone who had not seen the record.
         """
 
 
 class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """A node's description of itself, signed with its key over the group id and these bytes.
+    """A node's description of itself, which it signs and spreads to the other nodes.
 
-    `start` is the node's persisted start number, which grows by one at each start, and `revision` counts
-    changes within that start. The pair (start, revision) orders a node's announcements.
-
-    `addresses` are where the node can be reached, and `reachable` is true if peers can connect without NAT
-    traversal. `disk_full` means that the node is read-only until its next start. `began_ms` (Unix time)
-    distinguishes two runs that have the same start number. `stable` means that the node is online nearly all
-    the time.
+    Attributes:
+        start: How many times the node has started.
+        revision: Counts the changes since that start. The highest (start, revision) is the current
+            description.
+        contribution: The resources and functions that the node offers to the group.
+        environments: The kinds of service that it can run, such as containers or processes.
+        version: Its version of colla.
+        reachable: Whether peers can connect to its `addresses` without NAT traversal.
+        disk_full: Whether it is read-only until its next start.
+        began_ms: The Unix time of the start, which distinguishes two runs with the same `start`.
+        stable: Whether it is online nearly all the time.
     """
 
     node: NodeId
@@ -144,13 +152,14 @@ class PresencePhase(enum.StrEnum):
 
 
 class PresenceEntry(msgspec.Struct, frozen=True):
-    """The presence table's entry for one node.
+    """What the failure detector knows about one node.
 
-    `since_s` (boot clock) is when the node came online if it is present or suspected, and otherwise when
-    `phase` began.
-
-    `announcement` is the node's latest description of itself, and `absences` holds the boot clock times of
-    its recent outages.
+    Attributes:
+        phase: Whether the node is online, suspected, unresponsive or shut down.
+        since_s: When the node came online if it is online or suspected, and otherwise when `phase` began, in
+            seconds of this node's monotonic clock.
+        announcement: The node's latest description of itself.
+        absences: The times of its recent outages, on the same clock.
     """
 
     node: NodeId
@@ -161,7 +170,10 @@ class PresenceEntry(msgspec.Struct, frozen=True):
 
 
 class PresenceChange(msgspec.Struct, frozen=True):
-    """A change in a node's presence. `phase` is the new state; `appeared` is true if it just came online."""
+    """Reports that a node came online, went offline, became suspected or changed its description of itself.
+
+    `phase` is its liveness state now, and `appeared` is true if it has just come online.
+    """
 
     node: NodeId
     phase: PresencePhase
@@ -176,57 +188,86 @@ class PresenceView(Protocol):
     def entry(self, node: NodeId) -> PresenceEntry | None: ...
     def is_present(self, node: NodeId) -> bool: ...
     def is_neighbor(self, node: NodeId) -> bool:
-        """Return whether the node monitors this node or is monitored by it."""
+        """Return whether `node` and this node watch each other for failures, in either direction.
+
+        Each node is monitored by only a few others, its neighbors.
+        """
 
     def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
-        """Return the seconds since the last message from a monitored node or heartbeat partner, else None."""
+        """Return the seconds since this node last heard from `node`, or None if it does not track that.
+
+        It tracks only the nodes that it monitors for failures or exchanges heartbeats with. `now_s` is the
+        monotonic clock.
+        """
 
     def echo_age_s(self, node: NodeId, now_s: float) -> float:
-        """Return the seconds since the node last proved that it receives this node's messages, or
-        infinity.
+        """Return the seconds since `node` last proved that it receives this node's messages, or infinity if
+        it has not.
+
+        A node proves that by sending back a recent nonce, which detects links that work in only one
+        direction. `now_s` is the monotonic clock.
         """
 
     def suspects_share(self, now_s: float) -> float:
-        """Return the fraction (0 to 1) of monitored nodes and heartbeat partners that are late or
+        """Return the fraction (0 to 1) of the nodes that this node expects heartbeats from that are late or
         suspected.
+
+        A high value suggests that the fault is in this node's own network, and not in the other nodes.
         """
 
     def loop_was_late(self, now_s: float) -> bool:
-        """Return whether this node's event loop stalled within the last silence period.
+        """Return whether this node's own event loop stalled recently, within the failure detector's timeout.
 
-        Source: local health awareness in Lifeguard.
+        If so, silence from other nodes is no evidence that they have failed. Source: local health awareness
+        in Lifeguard.
         """
 
 
 class RecordChange(msgspec.Struct, frozen=True):
-    """A key in a topic whose live records changed. Read the records through `RecordsView`."""
+    """Identifies an entry of the group's replicated metadata whose records were added, replaced or deleted.
+
+    `topic` is the category of metadata, and `key` is the entry in it. Read the new value through
+    `RecordsView`.
+    """
 
     topic: str
     key: RecordKey
 
 
 class RecordsView(Protocol):
-    """A read-only view of the replicated records.
+    """A read-only view of the group's replicated metadata: signed records, organized by topic (category) and
+    key.
 
-    Among concurrent records of a key, `winner` returns the one with the latest stamp, then the highest log
-    id.
+    Nodes may write the same key concurrently. `winner` then returns the record with the latest timestamp, and
+    all nodes break ties alike. This view does not check whether an author was authorized.
     """
 
     def winner(self, topic: str, key: RecordKey) -> Record | None: ...
     def concurrent(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
-        """Return the key's records that no other record supersedes, with the winner first."""
+        """Return the current versions of a key: its records that no other record has overwritten.
+
+        There are several if nodes wrote without seeing each other's change. The first, with the latest
+        timestamp, wins.
+        """
 
     def versions(self, topic: str, key: RecordKey) -> tuple[Record, ...]:
-        """Return all stored records of the key, including superseded ones, sorted by (log, number).
+        """Return all stored records of a key, including those that another node has overwritten.
 
-        This is for views that check authorization before they choose a winner (see `core/records/topic.py`).
+        They are sorted by author and sequence number. Callers use this to discard unauthorized writes before
+        they choose the current value.
         """
 
     def keys(self, topic: str, kind: str) -> tuple[RecordKey, ...]:
-        """Return all keys of the given kind that have a live record, sorted."""
+        """Return the sorted keys of all stored records in `topic` of one type, such as `spec` for service
+        specifications.
+
+        The result is always empty in a topic that keeps only its newest records, such as messages.
+        """
 
     def all_records(self, topic: str) -> tuple[Record, ...]:
-        """Return all stored records of the topic, sorted by (log, number)."""
+        """Return all stored records of `topic`, a category of metadata, sorted by author and sequence
+        number.
+        """
 
     def content_hash(self, topic: str) -> bytes:
         """Return a hash of all stored records of the topic, which is cached until one of them changes."""
@@ -238,9 +279,14 @@ class CatalogView(Protocol):
     def services(self) -> tuple[Service, ...]: ...
     def service(self, service: ServiceId) -> Service | None: ...
     def by_name(self, name: str) -> Service | None:
-        """Return the service called `name` or `name--member`, or None if there is none."""
+        """Return the service with this name, or None if there is none.
+
+        The name may be plain, or qualified with the owner's name in the form `service--member`.
+        """
 
     def is_removed(self, service: ServiceId) -> bool: ...
     def previous_specification(self, service: ServiceId) -> SignedSpecification | None: ...
     def fingerprint(self) -> bytes:
-        """Return a hash of the catalog's live records, which is equal on nodes with equal catalogs."""
+        """Return a hash of the records that define the group's services, to check whether two nodes know the
+        same ones.
+        """

@@ -73,8 +73,13 @@ SESSION_BITS = 48
 
 
 class SessionOpen(PeerMessage, frozen=True, tag="s+"):
-    """Starts a sync of the records in `topics`, with a random `session` id and a hash of the sender's
-    records.
+    """Asks a peer to start a sync in which the two nodes exchange the records that either one lacks.
+
+    Attributes:
+        session: A random id that all messages of this sync carry.
+        topics: The categories of metadata to sync.
+        fingerprint: A hash of the sender's records in them. If the receiver's is equal, the sync ends at
+            once.
     """
 
     session: int
@@ -83,9 +88,14 @@ class SessionOpen(PeerMessage, frozen=True, tag="s+"):
 
 
 class SessionSummary(PeerMessage, frozen=True, tag="s="):
-    """Tells a sync peer how far the sender has received each log of `topics` without gaps (`frontiers`).
+    """Tells a sync peer which records the sender has, so that the peer can request those that it lacks.
 
-    `round` is 1 or 2. In the second round, each entry also has a hash of the log's content.
+    Attributes:
+        session: The id of the sync.
+        round: 1, or 2 if the nodes still differed after the first exchange.
+        topics: The categories of metadata that are synced.
+        frontiers: For each author's sequence of records, the number up to which the sender has no gaps. In
+            round 2, each entry also has a hash of the records.
     """
 
     session: int
@@ -95,16 +105,23 @@ class SessionSummary(PeerMessage, frozen=True, tag="s="):
 
 
 class SegmentsRequest(PeerMessage, frozen=True, tag="s?"):
-    """Requests the live records in these log ranges. The response is `RecordsDelta`."""
+    """Asks the peer in the sync `session` for all records that it still stores in these ranges of sequence
+    numbers.
+
+    Each range is in one author's sequence of records. The response is `RecordsDelta`.
+    """
 
     session: int
     segments: tuple[LogSegment, ...]
 
 
 class InventoryRequest(PeerMessage, frozen=True, tag="si?"):
-    """Requests the numbers and digests of a log's records after number `after`.
+    """Asks the peer in the sync `session` to list the records that it stores from one author, to find missing
+    ones.
 
-    The response is `InventoryResponse`.
+    It is sent if the nodes still differ after they have exchanged ranges of records. `log` identifies the
+    author's sequence of records, and the list starts after the sequence number `after`. The response is
+    `InventoryResponse`.
     """
 
     session: int
@@ -113,7 +130,11 @@ class InventoryRequest(PeerMessage, frozen=True, tag="si?"):
 
 
 class RecordsRequest(PeerMessage, frozen=True, tag="sr?"):
-    """Requests the records of one log that have these digests. The response is `RecordsDelta`."""
+    """Asks the peer in the sync `session` for the records with these digests, which it listed and the sender
+    lacks.
+
+    `log` identifies the author's sequence of records that they belong to. The response is `RecordsDelta`.
+    """
 
     session: int
     log: bytes
@@ -121,11 +142,13 @@ class RecordsRequest(PeerMessage, frozen=True, tag="sr?"):
 
 
 class RecordsDelta(PeerMessage, frozen=True, tag="s!"):
-    """The records sent in response to a request.
+    """Delivers the records that the peer in the sync `session` requested, as many as fit in one message.
 
-    For a `SegmentsRequest`, they are all live records of `segments`, a prefix of the requested ranges whose
-    last one may be shortened. For a `RecordsRequest`, they are the records still stored among the first
-    `served` digests.
+    Attributes:
+        segments: For a `SegmentsRequest`, the requested ranges of sequence numbers that `records` cover
+            completely. The last may be shortened. Otherwise empty.
+        served: For a `RecordsRequest`, how many of the requested digests were looked up. Records that no
+            longer exist are omitted. Otherwise 0.
     """
 
     session: int
@@ -135,9 +158,14 @@ class RecordsDelta(PeerMessage, frozen=True, tag="s!"):
 
 
 class InventoryResponse(PeerMessage, frozen=True, tag="si!"):
-    """The sender's records of a log with `after` < number ≤ `through`, as 24-byte (number, digest) entries.
+    """Lists the records that the sender stores from one author, so that its sync peer can request those it
+    lacks.
 
-    `more` says that the log continues after this page.
+    Attributes:
+        log: Identifies the author's sequence of records.
+        after: The page covers the sequence numbers above this one, up to and including `through`.
+        entries: The concatenated entries, each an 8-byte sequence number and a 16-byte record digest.
+        more: Whether further records follow after this page.
     """
 
     session: int
@@ -149,7 +177,11 @@ class InventoryResponse(PeerMessage, frozen=True, tag="si!"):
 
 
 class PullFinished(PeerMessage, frozen=True, tag="s."):
-    """Reports that the sender has pulled everything it lacked in this round, with its new fingerprint."""
+    """Tells a sync peer that the sender has finished fetching missing records in this `round` (1 or 2).
+
+    `fingerprint` is a hash of the sender's records now. If the two nodes' hashes still differ after round 1,
+    a more detailed second round follows.
+    """
 
     session: int
     round: int
@@ -157,8 +189,10 @@ class PullFinished(PeerMessage, frozen=True, tag="s."):
 
 
 class SessionClose(PeerMessage, frozen=True, tag="s-"):
-    """Ends a sync session. If both sides are in sync, it echoes the initiator's hash of the records in
-    `fingerprint`; otherwise it has a `reason`.
+    """Ends a sync of records early, because there is nothing to exchange or because it is refused or aborted.
+
+    If the two nodes already have the same records, `fingerprint` repeats the hash from `SessionOpen`.
+    Otherwise `reason` says why the sync ends.
     """
 
     session: int
@@ -167,7 +201,11 @@ class SessionClose(PeerMessage, frozen=True, tag="s-"):
 
 
 class SessionStalled(Timer, frozen=True):
-    """Timer that ends a session if no message has arrived since the session had `message_count` messages."""
+    """A timer that aborts the sync `session` with `peer` if the peer has gone silent.
+
+    `message_count` is how many messages the sync had received when the timer was set. If more have arrived
+    since, the timer is set again.
+    """
 
     peer: NodeId
     session: int
@@ -178,7 +216,11 @@ PullRequest: TypeAlias = SegmentsRequest | InventoryRequest | RecordsRequest
 
 
 class AntiEntropySessions:
-    """Runs this node's anti-entropy sessions, both those that it starts and those that peers start."""
+    """Runs the syncs (sessions) in which this node and one peer exchange the records that either one lacks.
+
+    It handles both those that this node starts and those that peers start, with at most one per peer at a
+    time.
+    """
 
     MESSAGES: ClassVar[tuple[type[PeerMessage], ...]] = (
         SessionOpen,
@@ -205,8 +247,10 @@ class AntiEntropySessions:
         """The topics that may be shared, or None for all registered topics."""
 
     def open(self, peer: NodeId, topics: tuple[str, ...], now: Instant) -> None:
-        """Start a session with `peer` for `topics`, unless one with that peer or too many in total
-        are open.
+        """Start a sync in which this node and `peer` exchange the records in `topics` that either one lacks.
+
+        Nothing happens if `peer` is this node, if a sync with it is already running, or if too many are
+        running.
         """
         if (
             peer == self._node
@@ -219,12 +263,17 @@ class AntiEntropySessions:
         self._send_opening(session)
 
     def is_open(self, peer: NodeId) -> bool:
-        """Return whether a session with `peer` is in progress."""
+        """Return whether this node is currently syncing records with `peer`."""
         return peer in self._sessions
 
     @handles(*MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[InternalEvent]:
-        """Handle a session message. If the peer violates the protocol, end the session and log a warning."""
+        """Handle one message of a record sync with `peer`: start the sync, answer a request, or merge
+        received records.
+
+        Messages of an unknown or finished sync are ignored. If the peer violates the protocol, the sync is
+        aborted with a warning. Returns the resulting `RecordsMerged` and `SessionEnded` events.
+        """
         topics_allowed = self._record_set.topics if self.topics is None else self.topics
         if isinstance(message, SessionOpen):
             return self._on_open(peer, message, now, topics_allowed)
@@ -246,8 +295,10 @@ class AntiEntropySessions:
 
     @handles(SessionStalled)
     def on_stalled(self, timer: SessionStalled, late_s: float, now: Instant) -> list[InternalEvent]:
-        """End the session if no message has arrived since the timer was set, and otherwise set the timer
-        again.
+        """Abort a record sync whose peer has sent nothing since the timer was set, and return a
+        `SessionEnded` event.
+
+        If the peer has sent something, the timer is set again. If the sync is already over, nothing happens.
         """
         session = self._sessions.get(timer.peer)
         if session is None or session.number != timer.session:
@@ -259,7 +310,12 @@ class AntiEntropySessions:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
-        """End all sessions after a system sleep, since the peers no longer wait for them."""
+        """Abort all running record syncs after this computer has slept, since the peers have given up on
+        them.
+
+        Each peer is told, and a `SessionEnded` event is returned for each. `gap_s`, the length of the sleep,
+        is not used.
+        """
         ended: list[InternalEvent] = []
         for session in list(self._sessions.values()):
             ended += self._end(session, equal=False, complete=False, reason="slept")
@@ -462,11 +518,12 @@ class _Session:
 
 
 class RecordPull:
-    """One direction of an anti-entropy session: it tracks what this node lacks and produces the next request.
+    """Fetches from one sync peer the records that this node lacks, by producing one request at a time.
 
-    It first requests the gaps between the frontiers. If the peer's summary has hashes, it then requests an
-    inventory of each log that still differs, because of a fork or of records beyond a gap. Only one request
-    is outstanding. A response that makes no progress is a protocol violation, so a pull always ends.
+    `peer_frontiers` says up to which sequence number the peer has each author's records. This class first
+    requests the ranges that this node is behind on. If the peer also sent hashes, it then requests a list of
+    the records of each author whose hash still differs, and fetches the missing ones. A response that makes
+    no progress is a protocol violation, so the process always ends.
     """
 
     def __init__(
@@ -490,7 +547,12 @@ class RecordPull:
         self._request: PullRequest | None = None
 
     def next_request(self) -> PullRequest | None:
-        """Return the next request to send, or None if nothing is missing."""
+        """Return the next request to send to the sync peer, or None if there is nothing more to fetch from
+        it.
+
+        The request is remembered, so that the response can be checked against it. If all records on the last
+        page that the peer listed are now stored, that range is first marked as received.
+        """
         if self._page is not None and not self._missing_digests:
             self._record_set.receive((), (self._page,), self._topics)
             self._page = None
@@ -498,7 +560,10 @@ class RecordPull:
         return self._request
 
     def on_delta(self, message: RecordsDelta) -> RecordMergeResult:
-        """Merge the records that answer the outstanding request.
+        """Verify and store the records that the sync peer sent for the last request, and note what is left to
+        fetch.
+
+        Returns the keys that changed and the number of rejected records.
 
         Raises:
             SessionProtocolError: If the response does not match the request.
@@ -521,7 +586,8 @@ class RecordPull:
         return received
 
     def on_inventory(self, message: InventoryResponse) -> None:
-        """Note which records of the peer's inventory page this node lacks.
+        """Compare one page of the sync peer's list of records with the local store, and queue the missing
+        ones to fetch.
 
         Raises:
             SessionProtocolError: If the page was not requested, is too long, or makes no progress.
@@ -595,18 +661,25 @@ FORWARDED_TOPICS = (TOPIC_MEMBERSHIP, TOPIC_CATALOG)
 
 
 class FirstSessionTimeout(Timer, frozen=True):
-    """Timer after which a node that has found no peer may write without a first session."""
+    """A timer that ends a starting node's wait for its first sync with a peer, before which it may not write
+    records.
+
+    If no peer is online when it fires, the node may write anyway.
+    """
 
 
 class AntiEntropyDue(Timer, frozen=True):
-    """Timer for the next periodic round of anti-entropy."""
+    """A timer for the next periodic sync, in which this node and random peers exchange the records that they
+    lack.
+    """
 
 
 class AntiEntropyScheduler:
-    """Starts anti-entropy sessions: on a new link, when a ring neighbor returns, and periodically.
+    """Decides when and with whom this node syncs its records, to repair whatever multicast did not deliver.
 
-    Sessions cover all topics. Invariant: after a start, the node writes nothing until it has synchronized
-    with a peer or has found none in time.
+    It starts a sync periodically, on a new link, and when a node that this node monitors, or is monitored by,
+    comes online. After a start, it lets the node write records only once it has synced with a peer or has
+    found none in time, so that a node restored from an old disk does not reuse sequence numbers.
     """
 
     def __init__(
@@ -625,7 +698,12 @@ class AntiEntropyScheduler:
         self._recent_peers: dict[NodeId, None] = {}
 
     def start(self, now: Instant) -> None:
-        """Set the timers for periodic syncs, and for allowing writes if no peer is found after the start."""
+        """Set the timers that a starting node needs: one for periodic record syncs, and one to end its wait
+        for a peer.
+
+        A starting node may not write records until it has synced with a peer or that second timer finds none
+        online. If it is the group's only node, that timer fires at once.
+        """
         alone = len(self._context.membership.nodes()) <= 1
         self._outbox.wake_in(0.0 if alone else self._config.first_session_wait_s, FirstSessionTimeout(), now)
         self._schedule_round(now)
@@ -634,9 +712,12 @@ class AntiEntropyScheduler:
     def on_first_session_timeout(
         self, timer: FirstSessionTimeout, late_s: float, now: Instant
     ) -> list[InternalEvent]:
-        """Allow writes, unless a peer is online and no session has completed yet.
+        """Let a starting node write its own records, unless it should first sync with a peer that is online.
 
-        In that case, start one and wait.
+        The node waits for a sync so that it does not reuse sequence numbers if its disk was restored from an
+        old copy. If a peer is online and the node still cannot write, this starts a sync with a random peer
+        and sets the timer again. Either way, it returns a `RecordSetWritable` event, so that waiting writers
+        check again.
         """
         others = self._context.online_peers()
         if others and not self._record_set.is_writable(TOPIC_CATALOG):
@@ -650,17 +731,22 @@ class AntiEntropyScheduler:
 
     @handles(AntiEntropyDue)
     def on_anti_entropy_due(self, timer: AntiEntropyDue, late_s: float, now: Instant) -> list[InternalEvent]:
-        """Start sessions with the chosen peers, schedule the next round, and emit the round's event."""
+        """Start the periodic record sync with randomly chosen peers, and set the timer for the next one.
+
+        Returns a `RoundBegan` event, which other subsystems use to run their own periodic maintenance.
+        """
         self._schedule_round(now)
         for node in self.choose_peers():
             self._open_session(node, now)
         return [RoundBegan()]
 
     def choose_peers(self) -> list[NodeId]:
-        """Choose random peers for this round, preferring those that just returned.
+        """Choose random online peers for the periodic record sync, preferring those that came online since
+        the last one.
 
-        The candidates are the other dispatchers, or all online nodes if there is none. Only a dispatcher
-        chooses more than one.
+        The candidates are the other nodes that run a dispatcher (the scheduler of services), or all online
+        peers if there is none. A node that is not a dispatcher chooses at most one. The call also resets the
+        list of peers that recently came online.
         """
         dispatchers = [node for node in self._context.dispatchers() if node != self._context.me]
         candidates = dispatchers or self._context.online_peers()
@@ -676,20 +762,33 @@ class AntiEntropyScheduler:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Synchronize with ring neighbors that have come online."""
+        """Sync records with each node that has just come online, if it monitors this node or is monitored by
+        it.
+
+        Depending on the configuration, the sync starts now or that node is preferred in the next periodic
+        sync. Other changes are ignored.
+        """
         for change in changes:
             if change.appeared and self._context.presence.is_neighbor(change.node):
                 self._on_peer_returned(change.node, now)
 
     @handles(PeerAccepted)
     def on_peer_accepted(self, peer: NodeId, start: int, now: Instant) -> None:
-        """Synchronize on a new link, since the peer dropped whatever was sent before it accepted the link."""
+        """Sync records with a peer that has just passed the handshake, since either side may have missed
+        messages.
+
+        Depending on the configuration, the sync starts now or the peer is preferred in the next periodic
+        sync. `start`, the peer's start counter, is not used.
+        """
         self._on_peer_returned(peer, now)
 
     @handles(RecordsMerged)
     def on_records_merged(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Forward membership and catalog records from a session to long-online peers, which probably lack
-        them too.
+        """Pass membership and service records that a sync has just delivered on to online peers, which may
+        lack them too.
+
+        This happens only if `forward_learned_records` is configured, which is off by default. Peers that were
+        noted as recently returned are skipped, because they get a sync of their own.
         """
         if not self._config.forward_learned_records:
             return

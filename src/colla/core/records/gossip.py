@@ -27,9 +27,12 @@ from colla.model.rendezvous import rank_nodes_by_hash
 
 
 class MulticastEnvelope(PeerMessage, frozen=True, tag="mc"):
-    """Wraps a multicast message from `origin`. The receiver handles it and forwards it to `recipients`.
+    """Wraps a message for many nodes. The receiver handles it and also forwards it to `recipients`.
 
-    `payload` is the encoded message. With `unbarriered`, forwarding does not wait for pending disk writes.
+    Attributes:
+        origin: The node that first sent the message. This is not verified.
+        payload: The encoded message.
+        unbarriered: Whether to forward it at once, without waiting for the forwarder's pending disk writes.
     """
 
     origin: NodeId
@@ -76,7 +79,11 @@ class Multicast:
 
     @handles(MulticastEnvelope)
     def on_envelope(self, peer: NodeId, envelope: MulticastEnvelope, now: Instant) -> list[InternalEvent]:
-        """Forward a multicast to its remaining recipients, and deliver its payload locally."""
+        """Forward a multicast message to its remaining recipients, and return it as a `MulticastReceived`
+        event.
+
+        If the message or its list of recipients is malformed, it is dropped with a warning about `peer`.
+        """
         try:
             inner = self._codec.decode(envelope.payload)
         except ValueError as error:
@@ -105,9 +112,11 @@ class Multicast:
 
 
 class RecordsPush(PeerMessage, frozen=True, tag="rn"):
-    """Multicasts new records, usually the sender's own.
+    """Delivers newly written records of the group's metadata to an online node, without waiting for the next
+    sync.
 
-    `ack_wanted` requests a `RecordsAck` to their author.
+    They are usually the sender's own. With `ack_wanted`, the receiver sends their author a `RecordsAck` once
+    they are on its disk.
     """
 
     records: tuple[SignedRecord, ...]
@@ -115,15 +124,20 @@ class RecordsPush(PeerMessage, frozen=True, tag="rn"):
 
 
 class RecordsAck(PeerMessage, frozen=True, tag="rh"):
-    """Tells an author that the sender durably stores the records with these sequence numbers in its `log`."""
+    """Tells the author of records that the sender has them on disk, so that the author's write can complete.
+
+    `log` is the id of the author's sequence of records, and `numbers` are their sequence numbers in it.
+    """
 
     log: LogId
     numbers: tuple[int, ...]
 
 
 class RecordsAckPending(PeerMessage, frozen=True, tag="rh.."):
-    """Tells an author that these records arrived, and that `RecordsAck` will follow after a slow disk
-    write.
+    """Asks the author of records to keep waiting for `RecordsAck`, because the sender is still writing them
+    to disk.
+
+    `log` is the id of the author's sequence of records, and `numbers` are their sequence numbers in it.
     """
 
     log: LogId
@@ -131,10 +145,13 @@ class RecordsAckPending(PeerMessage, frozen=True, tag="rh.."):
 
 
 class AckPendingDue(Timer, frozen=True):
-    """A timer for telling `author` that its records have arrived but are still being written to disk.
+    """A timer for telling `author` that its records have arrived but are still being written to this node's
+    disk.
 
-    `message` is sent unless this node has completed `persists` disk writes in total, or the boot clock has
-    passed `until_s`.
+    Attributes:
+        message: What to send if the disk write is unfinished.
+        persists: The count of completed disk writes that this node will have reached when that write is done.
+        until_s: When to stop sending, in seconds of the monotonic clock.
     """
 
     author: NodeId
@@ -144,9 +161,10 @@ class AckPendingDue(Timer, frozen=True):
 
 
 class WriteAckTimeout(Timer, frozen=True):
-    """Timer that completes a write with the acknowledgments received so far.
+    """A timer that ends the wait for other nodes to acknowledge records that this node wrote.
 
-    It is stale if the write is complete.
+    `persist_id` identifies the write by the id of its local disk write. The timer is ignored if the write has
+    already completed.
     """
 
     persist_id: int
@@ -220,12 +238,16 @@ class RecordWriter:
         on_done: WriteCallback | None = None,
         reissued: Sequence[Record] = (),
     ) -> None:
-        """Write one record per (key, body) item, and multicast the records to all online nodes.
+        """Write one record of the group's metadata per (key, body) item, and send the records to all online
+        nodes.
+
+        The write completes later, when it is on this node's disk and enough peers have acknowledged it or the
+        wait has timed out.
 
         Args:
-            on_done: Called with the number of durable copies. If there are no items, it is called at once
-                with 1.
-            reissued: See `RecordSet.write`.
+            on_done: Called on completion with the number of nodes that have the records on disk, including
+                this one. If there are no items, it is called at once with 1.
+            reissued: Existing records that the first items republish with their original timestamps.
         Raises:
             CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
@@ -261,14 +283,22 @@ class RecordWriter:
         result: Callable[[int], Any],
         now: Instant,
     ) -> None:
-        """Write `items` as `submit` does, and then respond to the API request with `result(number of
-        copies)`.
+        """Write and replicate one record per (key, body) item, and answer the API request `request_id` when
+        that is done.
+
+        `result` builds the response from the number of nodes that have the records on disk. Errors are raised
+        at once, as in `submit`.
         """
         self.submit(topic, items, now, lambda copies: self._outbox.put(Respond(request_id, result(copies))))
 
     @handles(RecordsPush)
     def on_records_push(self, peer: NodeId, push: RecordsPush, now: Instant) -> None:
-        """Merge pushed records, and acknowledge them if requested. `peer` is only the claimed origin."""
+        """Verify and store records that another node has multicast, and acknowledge them to their author if
+        asked to.
+
+        No acknowledgment is sent if this node's disk is full. A message with too many records is dropped with
+        a warning. `peer` is the alleged origin of the multicast, and is not verified.
+        """
         if len(push.records) > self._config.multicast_batch_records_max:
             text = "A gossip message with too many records was dropped."
             self._outbox.notify("peer_misbehaved", text, node=peer)
@@ -279,14 +309,22 @@ class RecordWriter:
 
     @handles(AckPendingDue)
     def on_ack_pending_due(self, timer: AckPendingDue, late_s: float, now: Instant) -> None:
-        """Tell the author to keep waiting if the acknowledgment is still blocked by this node's disk."""
+        """Tell the author of received records to keep waiting, if this node is still writing them to disk.
+
+        The timer is then set again. Nothing happens once the write has finished or the timer's deadline has
+        passed.
+        """
         if self._outbox.persists_done < timer.persists and now.boot_s < timer.until_s:
             self._outbox.send(timer.author, timer.message, unbarriered=True)
             self._outbox.wake_in(self._config.copies_timeout_s / 4, timer, now)
 
     @handles(RecordsAckPending)
     def on_ack_pending(self, peer: NodeId, message: RecordsAckPending, now: Instant) -> None:
-        """Extend the wait for the writes that `peer` is still persisting."""
+        """Note that `peer` has received records of this node but is still writing them to its disk.
+
+        The affected writes then wait for one more timeout period, up to a fixed deadline. This has no effect
+        if the peer was not asked to acknowledge them.
+        """
         numbers = message.numbers[: self._config.multicast_batch_records_max]
         for pending in self._pending.values():
             if pending.log == message.log and peer in pending.ack_nodes:
@@ -294,7 +332,12 @@ class RecordWriter:
 
     @handles(RecordsAck)
     def on_ack(self, peer: NodeId, ack: RecordsAck, now: Instant) -> None:
-        """Count the acknowledgment of `peer`, and complete the writes that now have enough copies."""
+        """Note that `peer` has records of this node on disk, and complete the waiting writes that now have
+        enough copies.
+
+        The peer counts as a copy of a write only if it was asked to acknowledge it and has all of its
+        records.
+        """
         for number in ack.numbers[: self._config.multicast_batch_records_max]:
             self._record_set.record_ack(ack.log, number)
         for persist_id, pending in list(self._pending.items()):
@@ -305,7 +348,12 @@ class RecordWriter:
 
     @handles(WriteAckTimeout)
     def on_ack_timeout(self, timer: WriteAckTimeout, late_s: float, now: Instant) -> None:
-        """Complete a write with the copies that it has, unless a peer is still persisting it."""
+        """Stop waiting for peers to acknowledge a write, and complete it with the number of copies reached so
+        far.
+
+        If a peer has reported that it is still writing the records to disk, the timer is set again instead,
+        up to a fixed deadline. Nothing happens if the write is already complete.
+        """
         pending = self._pending.get(timer.persist_id)
         if pending is not None and pending.ack_pending and now.boot_s < pending.until_s:
             pending.ack_pending = False

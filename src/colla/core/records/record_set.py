@@ -70,10 +70,11 @@ T = TypeVar("T")
 
 
 class RecordSet:
-    """This node's store of the group's replicated metadata, which consists of signed records. It signs this
-    node's writes, verifies and merges those of other nodes, and serves sync queries.
+    """This node's store of the group's replicated metadata, which consists of signed records.
 
-    It implements `views.RecordsView`. A topic must be registered before it is used.
+    It signs this node's writes, verifies and merges those of other nodes, saves both to disk, and answers the
+    queries of peers that sync with it. It implements `views.RecordsView`. Each topic (a category of metadata,
+    such as membership) must be registered before it is used.
     """
 
     def __init__(
@@ -111,12 +112,17 @@ class RecordSet:
         retention: StreamRetention | None = None,
         quota: RecordQuota = NO_QUOTA,
     ) -> None:
-        """Start storing records of `topic`, and load those that are on disk.
+        """Start storing the records of `topic`, a category of metadata, and load those that are on disk.
+
+        Call it once per topic at startup. Records on disk that are corrupt or beyond the limits are deleted.
+        A later sync fetches corrupt ones again.
 
         Args:
             validate: Raises `ValueError` for an invalid body. It must be pure and accept unknown kinds.
-            tombstone: The record kind that supersedes all earlier records of its subject in the same log.
-            retention: If given, the topic is a stream, of which only each log's newest records are retained.
+            tombstone: The record kind that deletes the same author's earlier records about the same id, or
+                "".
+            retention: If given, only each author's newest records are kept, within these limits.
+            quota: The limits on each author's records.
         """
         if topic in self._topics:
             raise InvariantViolationError(f"the topic {topic} is registered twice")
@@ -180,7 +186,12 @@ class RecordSet:
                 held.advance(0, int.from_bytes(value))
 
     def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, limit the total size of the records whose author `known` returns False for."""
+        """From now on, make the records of all nodes for which `known` returns False share one small size
+        limit.
+
+        A node's records can arrive before the record that admits it to the group. The limit allows that,
+        without letting outsiders fill the disk.
+        """
         self._byte_quotas.limit_unknown_authors(known)
 
     def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
@@ -192,22 +203,27 @@ class RecordSet:
         self._byte_quotas.limit_members(nodes_of_member, bytes_max)
 
     def recheck_quotas(self) -> None:
-        """Request records of over-quota authors again, because quotas were regrouped or space was freed."""
+        """Forget which authors were over their storage quota, so that later syncs request their records
+        again.
+
+        Call it when space was freed, or when the set of nodes that share a quota has changed.
+        """
         self._over_quota.clear()
 
     def allow_writes(self, topics: Sequence[str] | None = None) -> None:
-        """Let this node write records to `topics`, or to all topics if None.
+        """Let this node write its own records to `topics` (categories of metadata), or to all topics if None.
 
-        Writes are blocked after a start until the first sync with a peer has finished or timed out.
+        After a start, the node may not write until it has synced with a peer or has found none in time. Its
+        disk may have been restored from an old copy, and it would then reuse sequence numbers.
         """
         for topic in self._topics if topics is None else topics:
             self._writable[topic] = None
 
     def is_writable(self, topic: str) -> bool:
-        """Return whether this node may write to `topic`.
+        """Return whether this node may now write its own records to `topic`, a category of metadata.
 
-        It may not while its disk is full, or after a start until it has synchronized, which avoids forking
-        its own log.
+        It may not while its disk is full. Nor may it after a start, until it has synced with a peer or has
+        found none in time, because a node restored from an old disk would otherwise reuse sequence numbers.
         """
         return topic in self._writable and not self._outbox.disk_full
 
@@ -244,10 +260,15 @@ class RecordSet:
     def contiguous_after(
         self, topic: str, after: Mapping[LogName, int]
     ) -> list[tuple[LogName, int, list[Record]]]:
-        """Return the topic's records that follow a reader's position in each log without a gap.
+        """Return the topic's records that a reader has not read yet, stopping at the first gap in each
+        author's log.
 
-        `after` maps each log to the last sequence number read, 0 by default. Each result is (log, last
-        gapless sequence number, new records in order). Logs that have not advanced are omitted.
+        A log is one node's numbered sequence of records. Logs with nothing new are omitted.
+
+        Args:
+            after: The last sequence number that the reader has read in each log. The default is 0.
+        Returns:
+            For each log: the log, the number to pass in `after` next time, and the new records in order.
         """
         return [
             (held.log, held.frontier, held.records_between(after.get(held.log, 0), held.frontier))
@@ -256,7 +277,12 @@ class RecordSet:
         ]
 
     def log_positions(self, nodes: Sequence[NodeId]) -> tuple[tuple[bytes, int], ...]:
-        """Return (log name, highest stored record number) for all logs of `nodes` in all topics."""
+        """Return how far this node has seen the records written by `nodes`, in all topics.
+
+        The result has (identifying hash, highest stored sequence number) for each log, which is one node's
+        sequence of records in one topic. A removal or role change includes it to mark from where on it
+        applies.
+        """
         return tuple(
             (held.name, held.highest)
             for topic in self._topics.values()
@@ -265,8 +291,11 @@ class RecordSet:
         )
 
     def family_sizes(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
-        """Return the bytes of the records that `nodes` wrote in `topic`, by subject prefix, such as a service
-        id.
+        """Return the total bytes of the records that `nodes` wrote in `topic`, for each prefix of the
+        records' ids.
+
+        The prefix is typically a service id, so this shows how much each service uses. Deletion markers are
+        not counted. The result is empty if the topic's quota does not group ids by prefix.
         """
         found: Counter[bytes] = Counter()
         for held in self._topic(topic).logs():
@@ -275,9 +304,11 @@ class RecordSet:
         return found
 
     def families_without_tombstone(self, topic: str) -> list[bytes]:
-        """Return the sorted subject prefixes, such as service ids, with live records in this node's log.
+        """Return the sorted id prefixes, such as service ids, under which this node has undeleted records of
+        its own.
 
-        This node can delete all its records of such a prefix in `topic` by writing one tombstone.
+        The caller uses this to clean up `topic`: writing one deletion marker (a tombstone) for a prefix
+        deletes all of this node's records under it.
         """
         own = [held for held in self._topic(topic).logs() if self._own.is_current(held.log)]
         return sorted(family for held in own for family in held.family_sizes)
@@ -292,12 +323,17 @@ class RecordSet:
         on_persisted: OutcomeCallback | None = None,
         reissued: Sequence[Record] = (),
     ) -> tuple[list[Record], int]:
-        """Sign, store and persist one record for each (key, body) item.
+        """Sign and store one new record for each (key, body) item, and queue one atomic disk write for all of
+        them.
+
+        Each record overwrites the known versions of its key. Nothing is sent to other nodes; `RecordWriter`
+        does that.
 
         Args:
             on_persisted: Called with the outcome of the disk write.
-            reissued: Records that the first items repeat. Each such item takes its original's timestamp and
-                causal position, so it wins no conflict that the original lost.
+            reissued: Existing records that the first items republish under this node's name. Each such item
+                keeps its original's timestamp and overwrites only what that did, so it wins no conflict that
+                the original lost.
         Returns:
             The new records, and the id of their `Persist` effect.
         Raises:
@@ -396,12 +432,19 @@ class RecordSet:
             )
 
     def record_ack(self, log: LogId, number: int) -> None:
-        """Record that another node durably stores record `number` of this node's log `log`."""
+        """Note that a peer has on disk the record that this node wrote with sequence number `number` in its
+        log `log`.
+
+        If this node later finds that it has reused sequence numbers after a restore from backup, it writes
+        again only the records that were not acknowledged. An unknown log or number is ignored.
+        """
         self._own.record_ack(log, number)
 
     def confirm_own_logs(self, topics: Sequence[str]) -> None:
-        """Mark this node's logs in `topics` as fully replicated, after a session found a peer's records
-        equal.
+        """Note that a peer stores all records that this node has written in `topics`, and save that if it is
+        new.
+
+        This is called when a sync ends with both nodes holding the same records.
         """
         changed_topics = [topic for topic in topics if self._own.confirm_all(topic)]
         if changed_topics:
@@ -415,12 +458,15 @@ class RecordSet:
         segments: Sequence[LogSegment] = (),
         topics: Sequence[str] | None = None,
     ) -> RecordMergeResult:
-        """Verify, merge and persist records from another node. Invalid records are counted and raise no
-        error.
+        """Verify records from another node, merge them into the store, and queue the disk write.
+
+        Duplicates and obsolete records are skipped, and invalid ones are counted without raising an error. If
+        the records show that this node has reused its own sequence numbers, because its disk was restored
+        from an old copy, it starts a new sequence and writes its unreplicated records again.
 
         Args:
-            segments: Log ranges whose live records are all in `signed`. The frontiers advance over them,
-                unless a record fails verification.
+            segments: Ranges of sequence numbers for which `signed` has all records that still exist. They are
+                marked as received, unless a record in them fails verification.
             topics: The only topics to accept, or None for all.
         """
         merge = _PendingChanges()
@@ -629,7 +675,9 @@ class RecordSet:
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The registered topics, in registration order."""
+        """The names of the categories of metadata that this node stores, in the order of their
+        registration.
+        """
         return tuple(self._topics)
 
     def fingerprint(self, topics: Sequence[str]) -> bytes:
@@ -640,10 +688,11 @@ class RecordSet:
         return digest(b"".join(self._topic(topic).fingerprint() for topic in sorted(topics)))
 
     def summary(self, topics: Sequence[str], *, hashes: bool = False) -> tuple[LogFrontier, ...]:
-        """Return the sequence number up to which each log in `topics` has been received without gaps.
+        """Return what to tell a sync peer so that it can work out which records it lacks.
 
-        The result is sorted by log name within each topic. With `hashes`, it includes each log's content
-        hash.
+        For each log (one node's sequence of records) in `topics`, that is the sequence number up to which
+        this node has received it without gaps. With `hashes`, each entry also has a hash of the log's stored
+        records.
         """
         return tuple(
             LogFrontier(held.name, held.frontier, held.hash if hashes else b"")
@@ -652,15 +701,21 @@ class RecordSet:
         )
 
     def hash_of(self, log: bytes) -> bytes:
-        """Return the content hash of the log named `log`, or b"" if the log is unknown."""
+        """Return a hash of the records stored from one log (one node's sequence of records), or b"" if it is
+        unknown.
+
+        `log` is the log's 16-byte identifier. A sync compares the result with the peer's to find logs that
+        differ.
+        """
         held = self._by_name.get(log)
         return b"" if held is None else held.hash
 
     def missing_segments(self, peer_frontiers: Sequence[LogFrontier]) -> list[LogSegment]:
-        """Return the ranges of sequence numbers that a peer has and this node lacks.
+        """Return the ranges of sequence numbers to request from a peer, because it has them and this node
+        does not.
 
-        `peer_frontiers` says how far the peer has received each log. Authors that are over quota are
-        skipped.
+        `peer_frontiers` says how far the peer has received each log (one node's sequence of records) without
+        gaps. Logs whose authors are over their storage quota are skipped.
         """
         found = []
         for frontier in peer_frontiers:
@@ -675,10 +730,12 @@ class RecordSet:
     def read_segments(
         self, wanted: Sequence[LogSegment], topics: Sequence[str], bytes_max: int, records_max: int
     ) -> SegmentBatch:
-        """Return the live records for as many of the `wanted` ranges, in order, as fit in the limits.
+        """Read the records that a sync peer asked for by ranges of sequence numbers, as many as fit in one
+        response.
 
-        The last range may be shortened. A range is empty if its log is unknown or not in `topics`. At least
-        one record is returned if any exists.
+        The `wanted` ranges are served in order until `bytes_max` or `records_max` is reached, but at least
+        one record is returned if any exists. The result says which ranges it covers. A range is cut short
+        where this node has a gap itself, and is empty if its author's log is unknown or not in `topics`.
         """
         segments: list[LogSegment] = []
         records: list[SignedRecord] = []
@@ -696,10 +753,10 @@ class RecordSet:
         return SegmentBatch(tuple(segments), tuple(records))
 
     def inventory_page(self, log: bytes, after: int, topics: Sequence[str]) -> InventoryPage:
-        """List one page of the (sequence number, digest) pairs of the log named `log`, after the number
-        `after`.
+        """List one page of the records stored from one author, so that a sync peer can find which it lacks.
 
-        The page is empty if the log is unknown or not in `topics`.
+        The page has the (sequence number, digest) pairs of the records with numbers above `after`. `log`
+        identifies the author's sequence of records. The page is empty if that is unknown or not in `topics`.
         """
         held = self._find_log(log, topics)
         return (
@@ -709,9 +766,11 @@ class RecordSet:
         )
 
     def missing_digests(self, log: bytes, digests: Sequence[bytes]) -> list[bytes]:
-        """Return those of `digests` that this node lacks in the log named `log`.
+        """Return those of the record `digests`, listed by a sync peer, that this node lacks and should
+        request.
 
-        Empty if its author is over quota.
+        `log` identifies the author's sequence of records that they belong to. The result is empty if that
+        author is over its storage quota.
         """
         held = self._by_name.get(log)
         if held is not None and (held.log.node, held.log.topic) in self._over_quota:
@@ -721,10 +780,13 @@ class RecordSet:
     def read_by_digests(
         self, log: bytes, digests: Sequence[bytes], topics: Sequence[str], bytes_max: int
     ) -> tuple[int, tuple[SignedRecord, ...]]:
-        """Look up records of the log named `log` by digest, in order, up to about `bytes_max`.
+        """Read the records that a sync peer asked for by digest, in order, until `bytes_max` is reached.
+
+        `log` identifies the author's sequence of records to search, which must be in one of `topics`. Unknown
+        digests are skipped, and the first record found is returned whatever its size.
 
         Returns:
-            The number of digests processed, at least 1, and the stored records among them.
+            How many of `digests` were processed, and the records that were found among them.
         """
         held = self._find_log(log, topics)
         records: list[SignedRecord] = []
@@ -784,9 +846,11 @@ def _validity(topic: TopicRecords, record: Record) -> str:
 
 
 def is_log_position_entry(entry_name: str) -> bool:
-    """Return whether a key of the node's local store holds a sequence number of a record log.
+    """Return whether `entry_name`, a key in the node's local store, says how far records were written or
+    received.
 
-    Such entries must be discarded if records may have been lost, because they would claim too much.
+    Such entries hold the last sequence number of an author. They must be discarded if records may have been
+    lost from the disk, or the node would believe that it has records that it lacks.
     """
     return entry_name.startswith((OWN_LOG_ENTRY_PREFIX, FRONTIER_ENTRY_PREFIX))
 
@@ -814,17 +878,19 @@ class OwnLogState(msgspec.Struct, array_like=True):
     confirmed: int = 0
 
     def to_write(self, topic: str) -> StoreLocalEntry:
-        """Return the disk write that saves this state as that of this node's current log in `topic`."""
+        """Return the disk write that saves this node's log id and sequence numbers for `topic`, so they
+        survive a restart.
+        """
         return StoreLocalEntry(OWN_LOG_ENTRY_PREFIX + topic, msgspec.msgpack.encode(self))
 
 
 class OwnLogs:
-    """This node's current log in each topic, with its sequence numbers and their replication state.
+    """Allocates sequence numbers for the records that this node writes, and tracks which of them peers store.
 
-    If the record set receives records of an own log that this node did not write, its disk was restored from
-    an old copy and the log has forked. The node then starts a new log and reissues its unconfirmed records
-    there, so that both branches survive as concurrent changes. The caller persists each change with
-    `to_write`.
+    The node appends to one log (a numbered sequence of records with a random id) per topic. If its disk was
+    restored from an old copy, it may have used numbers twice. The record set then starts a new log and writes
+    the unreplicated records again there, so that both histories survive. The caller saves each change to disk
+    with `to_write`.
     """
 
     def __init__(self, node: NodeId, rng: Random, durable: DurableState) -> None:
@@ -848,37 +914,58 @@ class OwnLogs:
             self._confirmed_on_disk[topic] = own.confirmed
 
     def current(self, topic: str) -> OwnLogState | None:
-        """Return the state of this node's current log in `topic`, or None if it has none."""
+        """Return the id and sequence numbers of the log to which this node appends its records in `topic`.
+
+        Returns None if it has no log in that topic yet.
+        """
         return self._logs.get(topic)
 
     def log(self, topic: str) -> LogName:
-        """Return this node's current log in `topic`, creating one if necessary."""
+        """Return the identifier of the log (sequence of records) to which this node appends its records in
+        `topic`.
+
+        If there is none yet, a new one is created in memory.
+        """
         own = self._logs.get(topic)
         if own is None:
             own = self.start_new_log(topic)
         return LogName(self._node, own.id, topic)
 
     def next_number(self, topic: str) -> int:
-        """Allocate the next record number in this node's log in `topic`, which must exist."""
+        """Allocate and return the sequence number for the next record that this node writes in `topic`.
+
+        `log` must have been called for the topic first. The caller saves the new count with `to_write`.
+        """
         own = self._logs[topic]
         own.number += 1
         return own.number
 
     def start_new_log(self, topic: str) -> OwnLogState:
-        """Replace this node's current log in `topic` with a new, empty one."""
+        """Make this node number its future records in `topic` from 1 again, under a new random log id.
+
+        This happens for the first write, and when the old numbering cannot be trusted after disk corruption
+        or a restore from backup. Existing records are not affected. Returns the new state, which is not saved
+        yet.
+        """
         own = self._logs[topic] = OwnLogState(LogId(random_id(self._rng)))
         self._confirmed_ahead[topic] = {}
         return own
 
     def is_current(self, log: LogName) -> bool:
-        """Return whether `log` is the one that this node currently writes in its topic."""
+        """Return whether `log` is the sequence of records to which this node currently appends in the log's
+        topic.
+
+        It is False for the logs of other nodes, and for logs that this node has abandoned.
+        """
         own = self._logs.get(log.topic)
         return own is not None and log.node == self._node and own.id == log.id
 
     def record_ack(self, log: LogId, number: int) -> None:
-        """Record that a peer stores record `number` of `log`.
+        """Note that a peer stores the record that this node wrote with sequence number `number` in its log
+        `log`.
 
-        `confirmed` advances only over contiguous numbers.
+        The number up to which the log counts as replicated advances only when all earlier records are
+        acknowledged too. Logs that this node no longer writes, and numbers that it never used, are ignored.
         """
         for topic, own in self._logs.items():
             if own.id == log and own.confirmed < number <= own.number:
@@ -927,25 +1014,38 @@ class RecordByteQuotas:
         self._member_bytes_max = UNLIMITED
 
     def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, limit the total size of the records whose author `known` returns False for."""
+        """From now on, make the records of all nodes for which `known` returns False share one small size
+        limit.
+
+        Records that are already stored count against the limit, but are not deleted.
+        """
         self._knows_author = known
         for topic in self._topics.values():
             for record in topic.records():
                 self.charge_unknown_author(record)
 
     def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
-        """From now on, limit the records of all nodes of one member to `bytes_max` in total."""
+        """From now on, limit the records written by all nodes of one member to `bytes_max` in total.
+
+        `nodes_of_member` returns all nodes that share a quota with the given node.
+        """
         self._nodes_of_member, self._member_bytes_max = nodes_of_member, bytes_max
 
     @property
     def reserve_bytes(self) -> int:
-        """The bytes of a member's quota that only updates may use, so that a full quota still
-        allows changes.
+        """The last 1/64 of a member's storage quota, in bytes, which may not be used to create new items.
+
+        It ensures that a member who has filled the quota can still update or delete existing items.
         """
         return self._member_bytes_max // RESERVE_DIVISOR
 
     def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:
-        """Return whether the member who owns `node` may store `size` more bytes in the topic `target`."""
+        """Return whether the owner of `node` stays within its storage quota with `size` more bytes in the
+        topic `target`.
+
+        The records of all nodes that share the quota are added up over all topics. Topics that group their
+        records by id prefix, which hold what programs write, are counted separately from the others.
+        """
         topics = [one for one in self._topics.values() if one.quota.family_bytes == target.quota.family_bytes]
         if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
             return True
@@ -954,9 +1054,11 @@ class RecordByteQuotas:
         return held + size <= self._member_bytes_max
 
     def charge_unknown_author(self, record: Record) -> bool:
-        """Charge the record to the limit for unknown authors if its author is unknown.
+        """Count a record by a node that is not known to belong to the group against the size limit that such
+        nodes share.
 
-        Return False if it does not fit.
+        Returns False, and counts nothing, if the record does not fit and must be rejected. A record by a
+        known node is not counted, and the result is True.
         """
         known = self._knows_author
         if known is None or known(record.log.node):
@@ -972,16 +1074,15 @@ class RecordByteQuotas:
 
 
 class RecordQuarantine:
-    """Isolates exceptions from reading records, so that a poison record cannot crash the node (decision
-    0021).
+    """Catches exceptions from interpreting replicated records, so that one bad record cannot crash every
+    node.
 
-    Views read one item at a time through this class: a service, a path, a message or a membership fact. An
-    exception is always a bug in colla, whatever the record contains. The item is then skipped as if its
-    records were of an unknown kind. They are still stored and forwarded, and are read again after a change or
-    an upgrade.
+    Subsystems read one item at a time through this class, such as a service, an object name, a message or a
+    membership record. An exception is always a bug in colla. The item is then skipped, but its records are
+    still stored and forwarded, and are read again after a change or an upgrade (decision 0021).
 
-    The user is notified once, and the simulator treats that as an invariant violation. Without an outbox,
-    exceptions propagate.
+    The user is notified once per item through `outbox`, and the simulator treats that as a failure. Without
+    an outbox, exceptions propagate.
     """
 
     def __init__(self, outbox: Outbox | None = None) -> None:
@@ -989,7 +1090,11 @@ class RecordQuarantine:
         self._reported: dict[tuple[str, bytes], None] = {}
 
     def try_read(self, description: str, subject: bytes, read: Callable[[], T], default: T) -> T:
-        """Return the result of `read`, or report the exception and return `default` if it raises.
+        """Call `read`, which interprets the records of one item, and return its result, or `default` if it
+        raises.
+
+        The exception is reported to the user once per item. If this object has no outbox, it propagates
+        instead.
 
         Args:
             description: The kind of item, such as "the name", for the report.

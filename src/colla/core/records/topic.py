@@ -47,9 +47,17 @@ RecordValidator = Callable[[Record], None]
 
 
 class TopicRecords:
-    """All records that this node stores in one topic (a category of metadata), by author's log and by key.
+    """All signed records that this node stores in one topic, which is a category of metadata such as
+    membership.
 
-    `validate` raises `ValueError` for a record whose body is invalid in this topic.
+    The records are indexed by key and by log (the numbered sequence of records that one node wrote).
+
+    Args:
+        validate: Raises `ValueError` for a record whose body is invalid in this topic.
+        tombstone: The record kind that deletes the author's earlier records about the same id, or "" for
+            none.
+        retention: If given, only the newest records of each log are kept, within these limits.
+        quota: The limits on each author's records.
     """
 
     def __init__(
@@ -81,17 +89,25 @@ class TopicRecords:
         self._contents: bytes | None = None
 
     def find(self, log: LogName) -> StoredLog | None:
-        """Return the stored log, or None if it is unknown."""
+        """Return what this node stores of `log` (one node's sequence of records), or None if the log is
+        unknown.
+        """
         return self._logs.get(log)
 
     def logs(self) -> Sequence[StoredLog]:
-        """Return all stored logs, sorted by name."""
+        """Return the topic's logs, each of which is one node's sequence of records, sorted by their
+        identifying hash.
+        """
         if len(self._sorted) != len(self._logs):
             self._sorted = tuple(sorted(self._logs.values(), key=lambda held: held.name))
         return self._sorted
 
     def get_or_create_log(self, log: LogName) -> StoredLog:
-        """Return the stored log, creating an empty one if it is new."""
+        """Return what this node stores of `log` (one node's sequence of records), adding an empty one if it
+        is new.
+
+        The limit on logs per author is not checked here; see `accepts_log`.
+        """
         held = self._logs.get(log)
         if held is None:
             held = self._logs[log] = StoredLog(
@@ -101,14 +117,20 @@ class TopicRecords:
         return held
 
     def is_at_log_limit(self, node: NodeId) -> bool:
-        """Return whether `node` already has the maximum number of logs in this topic."""
+        """Return whether this topic already holds as many logs (sequences of records) by `node` as are
+        allowed.
+
+        A node normally has one log per topic, and starts another only after a disk fault or a restore from
+        backup.
+        """
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
     def count_subjects(self, node: NodeId, sample_subject: bytes) -> int:
-        """Return how many distinct subjects, such as service ids, `node` has written records about.
+        """Return how many distinct ids, such as service ids, `node` has records about, for checking its
+        quota.
 
-        If the topic's quota groups subjects by prefix, only those with the prefix of `sample_subject`
-        count.
+        If the topic's quota applies separately to each id prefix, only the ids with the same prefix as
+        `sample_subject` count. Otherwise that argument has no effect.
         """
         logs = self._logs_of.get(node, ())
         if len(logs) == 1:
@@ -116,29 +138,44 @@ class TopicRecords:
         return len({subject for held in logs for subject in held.subjects(sample_subject)})
 
     def count_new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
-        """Return how many of the distinct `subjects`, such as service ids, `node` has no record about yet."""
+        """Return how many distinct ids in `subjects`, such as service ids, `node` has no record about yet.
+
+        This is how much a write about them would use of the node's quota of distinct ids.
+        """
         logs = self._logs_of.get(node, ())
         return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
 
     def is_family_tombstone(self, log: LogName, key: RecordKey) -> bool:
-        """Return whether a record with `key` would delete all of the log's subjects with a common prefix.
+        """Return whether a record with `key` is a deletion marker for a whole group of records that `log`
+        still holds.
 
-        Such a tombstone frees space, so it is exempt from quotas.
+        Such a group (a family) consists of the author's records whose ids share a prefix, such as all object
+        names of one service. Deleting it frees space, so the marker is accepted even if the author is over
+        its quota.
         """
         held = self._logs.get(log)
         return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
 
     def accepts_log(self, log: LogName) -> bool:
-        """Return whether the limit on logs per author allows storing `log`, possibly by evicting another."""
+        """Return whether records of `log` (one node's sequence of records) may be stored, given the limit on
+        logs per node.
+
+        That is so if the log is already stored or its author is below the limit. At the limit, a new log may
+        displace one with a higher identifying hash, unless the topic keeps the logs that arrived first.
+        """
         if log in self._logs or not self.is_at_log_limit(log.node):
             return True
         return not self.quota.earliest_logs and log_name(log) < self._lowest_priority_log(log.node).name
 
     def evict_log_for(self, log: LogName) -> tuple[StoredLog, list[Record]] | None:
-        """Evict another log of the same author if `log`, which `accepts_log` allowed, needs its slot.
+        """Make space for the new `log` (one node's sequence of records) if its author already has the most
+        logs allowed.
+
+        The author's log with the highest identifying hash is removed from memory. Call this only if
+        `accepts_log` returned True.
 
         Returns:
-            The evicted log and its records, or None if no eviction was needed.
+            The removed log and its records, which the caller deletes from disk, or None if nothing had to go.
         """
         if log in self._logs or not self.is_at_log_limit(log.node):
             return None
@@ -157,14 +194,17 @@ class TopicRecords:
         return max(self._logs_of[node], key=lambda held: held.name)
 
     def highest(self, log: LogId) -> int:
-        """Return the highest record number that was stored in a log with this id, or 0 if there is none."""
+        """Return the highest sequence number ever stored from the log (one node's records) with this id, or 0
+        if none.
+        """
         return self._highest.get(log, 0)
 
     def add(self, record: Record) -> list[Record] | None:
-        """Store a record, and return the records that are dropped as a result.
+        """Store a verified, new record in memory, and return the records that are dropped as a result.
 
-        The result includes the record itself if it is over quota. It is None if the record is already
-        superseded, in which case only its number is noted.
+        Those are the same author's older versions, and records beyond the quota or the retention limits,
+        which may include the new record itself. If the record is already obsolete, it is only marked as
+        received, and the result is None.
         """
         held = self.get_or_create_log(record.log)
         if held.is_superseded(record):
@@ -186,19 +226,23 @@ class TopicRecords:
         return replaced
 
     def versions(self, key: RecordKey) -> list[Record]:
-        """Return all stored records of `key`, sorted by (log, number)."""
+        """Return all stored records with this key, sorted by author's log and then by sequence number.
+
+        They include versions that another node has since overwritten.
+        """
         return sorted(self._by_key.get(key, ()), key=_sort_key)
 
     def keys(self, kind: str) -> tuple[RecordKey, ...]:
-        """Return all record keys of the given kind, such as `spec`, sorted.
+        """Return the sorted keys of all stored records of one type, such as `spec` for service
+        specifications.
 
-        The result is empty in a topic with retention limits (a stream), whose keys are not indexed by
-        kind.
+        The result is always empty in a topic that keeps only its newest records, such as messages, because
+        its keys are not indexed.
         """
         return tuple(sorted(self._by_kind.get(kind, ())))
 
     def records(self) -> list[Record]:
-        """Return all stored records, sorted by (log, number)."""
+        """Return all stored records of the topic, sorted by author's log and then by sequence number."""
         return [record for log in sorted(self._logs) for record in self._logs[log].records()]
 
     def contents(self) -> bytes:
@@ -208,7 +252,11 @@ class TopicRecords:
         return self._contents
 
     def fingerprint(self) -> bytes:
-        """Return a hash of all stored records and of how far each log has been received without gaps."""
+        """Return a hash that two nodes compare to find out whether they need to sync this topic.
+
+        It covers all stored records and, for each author's log, the sequence number up to which nothing is
+        missing.
+        """
         parts = [held.name + held.frontier.to_bytes(8) + held.hash for held in self.logs()]
         return digest(self.name.encode() + b"".join(parts))
 
@@ -227,21 +275,19 @@ class TopicRecords:
 
 
 class StoredLog:
-    """The live records of one author's log, with its frontier and the numbers received beyond the frontier.
+    """What this node stores of one log, which is the numbered sequence of records that one node wrote in one
+    topic.
 
-    `tombstone` is the record kind that deletes its subject, or "". With `retention`, the log belongs to a
-    stream.
+    Records that a later one in the same log replaces or deletes are dropped, and so are those over quota. The
+    class also tracks the *frontier*: the sequence number up to which the log has been received without gaps.
+    A record that arrives after a gap is stored at once, but does not move the frontier. The last record is
+    always kept, so the frontier never exceeds the highest stored number.
 
-    Invariants:
-    - Exactly the received records that no other record of the log supersedes are stored, except for those
-      over quota.
-    - Every live record at or below the frontier is stored, if the peers were honest. A record beyond a gap is
-      applied at once but does not move the frontier.
-    - The last record of a log is always stored, so the frontier never exceeds the highest stored number.
-    - In a stream, no record at or below the floor is stored, and the frontier is never below the floor.
-
-    The frontier is the sequence number up to which the log has been received without gaps. A stream is a
-    topic that keeps only the newest records, and its floor is the number up to which they were dropped.
+    Args:
+        tombstone: The record kind that deletes the log's earlier records about the same id, or "" for none.
+        ahead_numbers_max: How many sequence numbers received after a gap are remembered.
+        retention: If given, only the newest records are kept. All up to the number `floor` are dropped and
+            count as received.
     """
 
     def __init__(
@@ -284,7 +330,10 @@ class StoredLog:
 
     @property
     def frontier(self) -> int:
-        """The record number up to which the log has been received without gaps."""
+        """The sequence number up to which this node has received the author's records without gaps.
+
+        Records that were replaced or dropped count as received. A sync asks peers only for later records.
+        """
         # Records dropped as over quota count as received, except at the end, where no peer could verify them.
         return min(self._contiguous, self.highest) if self._dropped_any else self._contiguous
 
@@ -301,8 +350,10 @@ class StoredLog:
         return self._hash
 
     def is_superseded(self, record: Record) -> bool:
-        """Return whether `record` is obsolete, because a stored record replaces it or it is too old to
-        retain.
+        """Return whether `record` is already obsolete, so that it need not be stored.
+
+        It is if a stored later record of the same author replaces or deletes it. In a topic that keeps only
+        the newest records, it is if it is older than those.
         """
         if self._retention is not None:
             return record.number <= self.floor
@@ -315,16 +366,20 @@ class StoredLog:
         return any(seen_number(later, self.log.id) >= record.number for later in held)
 
     def has_conflicting_number(self, record: Record) -> bool:
-        """Return whether a different record with the same number is stored, which means that the log has
-        forked.
+        """Return whether a different record with the same sequence number as `record` is stored.
+
+        That means that the author used a number twice, typically because its disk was restored from an old
+        copy.
         """
         same_number = self.records_between(record.number - 1, record.number)
         return any(other.digest != record.digest for other in same_number)
 
     def add(self, record: Record) -> list[Record]:
-        """Store a record that is neither stored nor superseded, and return the records that are dropped.
+        """Store a record that is neither stored nor obsolete, and return the records that are dropped as a
+        result.
 
-        Those are the records that it supersedes and those now over quota, possibly including itself.
+        Those are the author's earlier records that it replaces or deletes, and any that now exceed the quota
+        or the retention limits, which may include the new record itself.
         """
         self.mark_applied(record.number)
         if self._retention is not None:
@@ -349,10 +404,10 @@ class StoredLog:
         return dropped + self._enforce_quota(record.key.subject)
 
     def subjects(self, sample_subject: bytes) -> Collection[bytes]:
-        """Return the subjects, such as service ids, that this log has records about.
+        """Return the ids, such as service ids, that this author's stored records are about.
 
-        If the quota groups subjects by prefix, only those with the prefix of `sample_subject` are
-        returned.
+        If the topic's quota applies separately to each id prefix, only the ids with the same prefix as
+        `sample_subject` are returned. Otherwise that argument has no effect.
         """
         return self._families.get(self._family(sample_subject), {})
 
@@ -403,7 +458,11 @@ class StoredLog:
         return dropped
 
     def mark_applied(self, number: int) -> None:
-        """Note that the record with this sequence number was applied, and extend the log's gapless prefix."""
+        """Note that the record with this sequence number was received, whether or not it is kept.
+
+        If it is the next expected number, the range received without gaps grows. A number after a gap is
+        remembered until the gap closes, unless too many are remembered already.
+        """
         if number == self._contiguous + 1:
             self._contiguous = number
             self._absorb_ahead()
@@ -411,9 +470,12 @@ class StoredLog:
             self._ahead[number] = None
 
     def advance(self, after: int, through: int) -> None:
-        """Extend the log's gapless prefix, given that all live records in (`after`, `through`] were applied.
+        """Mark the sequence numbers in (`after`, `through`] as received, including those of records that no
+        longer exist.
 
-        It moves at most to the highest stored record, so an unsigned claim of a peer cannot move it further.
+        Call it once all remaining records in that range are stored, so that the range is not requested again.
+        Nothing happens if there is still a gap before the range. The mark never passes the highest stored
+        record, so a peer cannot make this node skip future records.
         """
         through = min(through, self.highest)
         if after <= self._contiguous:
@@ -430,9 +492,11 @@ class StoredLog:
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
     def inventory_page(self, after: int, entries_max: int) -> InventoryPage:
-        """List the (sequence number, digest) pairs of at most `entries_max` records after the number `after`.
+        """List the (sequence number, digest) pairs of at most `entries_max` stored records with numbers above
+        `after`.
 
-        Entries with the same number stay on one page, unless they alone overflow it.
+        A peer uses the list to find exactly which records it lacks. Records with the same number stay on one
+        page, unless they alone overflow it.
         """
         first = bisect_left(self._entries, encode_entry(after + 1, b""))
         entries = self._entries[first : first + entries_max]
@@ -481,38 +545,43 @@ def _sort_key(record: Record) -> tuple[LogName, int, bytes]:
 
 
 class StreamRetention(msgspec.Struct, frozen=True):
-    """The retention limits for each log of a *stream*, a topic whose records never supersede each other by
-    key.
+    """The limits on how many of each author's records are kept in a topic that is a history, such as
+    messages.
 
-    A log retains at most `records_max` records and, if its author is honest, at most `bytes_max` bytes. Its
-    *floor* is the number up to which records are dropped. The floor is derived from the log's own records and
-    only rises:
+    In such a topic (a stream), records do not overwrite each other by key. Instead, the oldest are dropped:
 
-    - Every node drops the records that are `records_max` or more behind the highest number.
-    - An author whose records exceed `bytes_max` drops earlier and signals that in `seen`. In a stream, a
-      record supersedes all records of its own log that it claims to have seen, whatever their keys.
+    - Every node drops the records that are `records_max` or more behind the author's highest sequence number.
+    - An author whose records exceed `bytes_max` states in its next record (in the `seen` field) up to which
+      number all nodes should drop them.
 
-    A dropped record cannot claim anything beyond its own number, and the record with the highest claim is
-    always retained, so the result is independent of arrival order. A byte limit applied by each node would
-    not converge, because a node with gaps would retain records that others dropped.
+    Both rules depend only on the records themselves, so all nodes keep the same ones in any order of arrival.
+    A byte limit applied by each node would not converge, because a node with gaps would keep records that
+    others dropped.
     """
 
     records_max: int
     bytes_max: int
 
     def floor(self, newest: Record, highest: int) -> int:
-        """Return the sequence number up to which a log's records are dropped once `newest` is stored.
+        """Return the sequence number up to which an author's old records are dropped when `newest` is stored.
 
-        `highest` is the log's highest sequence number, including `newest`. A result of 0 drops nothing.
+        That is whichever is higher: the number that leaves `records_max` records, or the one that the author
+        stated in `newest` to stay within `bytes_max`. A result of 0 drops nothing.
+
+        Args:
+            highest: The author's highest stored sequence number, including that of `newest`.
         """
         return max(highest - self.records_max, seen_number(newest, newest.log.id))
 
     def truncation_marker(self, held: Sequence[Record], body_bytes: int) -> tuple[SeenEntry, ...]:
-        """Return the version vector by which this node's next record tells all nodes to drop older ones. The
-        vector names the newest record that no longer fits in `bytes_max`, and is `()` if all records fit.
+        """Return the `seen` field for this node's next record, by which it tells all nodes to drop its oldest
+        records.
+
+        The result names the newest record that would no longer fit in `bytes_max`; that record and all before
+        it are dropped. It is `()` if all records fit.
 
         Args:
-            held: The log's stored records in sequence order.
+            held: This node's own stored records in the topic, oldest first.
             body_bytes: The size of the next record's body.
         """
         size = body_bytes
@@ -524,22 +593,21 @@ class StreamRetention(msgspec.Struct, frozen=True):
 
 
 class RecordQuota(msgspec.Struct, frozen=True):
-    """The limits on one author's records in a topic, which every node enforces alike (decision 0021).
+    """The limits on one log (one node's sequence of records in a topic), which every node enforces alike.
 
-    Which records exceed the quota depends only on the set of records, so all nodes drop the same ones and
-    anti-entropy converges. The rules ensure that a dropped record never qualifies again:
+    Which records exceed the quota depends only on the set of records, and a dropped record never qualifies
+    again, so all nodes drop the same ones and syncing converges. An honest node refuses to write
+    (`quota_reached`) before it reaches a limit, so only a malicious author loses records. See decision 0021,
+    and `RecordByteQuotas` for limits on total size.
 
-    - Of a log's subjects, the lowest `subjects_max` are retained. A subject always keeps one record, so their
-      number only grows.
-    - Of a subject's records in a log, the newest `subject_records_max` are retained. A record supersedes all
-      older ones of its key, so the dropped ones would have been superseded first.
-    - Of a node's logs, those with the lowest names are retained. With `earliest_logs`, those that arrived
-      first are retained instead, which may differ between nodes. That suits topics in which other records
-      depend on them.
-    - A log has no record beyond `numbers_max`, which limits topics whose records are never superseded.
-
-    An honest node refuses to write (`quota_reached`) before it reaches a limit, so only a malicious author
-    loses records. Byte limits cannot be made independent of order; see `RecordByteQuotas`.
+    Attributes:
+        numbers_max: The highest sequence number, which limits topics whose records are never replaced.
+        subjects_max: The most distinct subjects (the ids that records are about). The lowest ids are kept.
+        subject_records_max: The most records about one subject. The newest are kept.
+        body_bytes_max: The largest record body.
+        earliest_logs: If a node has too many logs, whether to keep those that arrived first instead of those
+            with the lowest hashes. That may differ between nodes, but suits records that others depend on.
+        family_bytes: If not 0, `subjects_max` applies separately to each subject prefix of this length.
     """
 
     numbers_max: int = NUMBER_MAX
@@ -555,7 +623,10 @@ class RecordQuota(msgspec.Struct, frozen=True):
     """
 
     def excess_records(self, records: Sequence[Record]) -> list[Record]:
-        """Return the oldest of one subject's `records` in one log that exceed `subject_records_max`."""
+        """Return the records to drop so that only the newest `subject_records_max` remain, or [] if all fit.
+
+        `records` are one author's records about one id, such as a service id.
+        """
         if len(records) <= self.subject_records_max:
             return []
         newest_first = sorted(records, key=lambda record: (record.number, record.digest), reverse=True)
@@ -566,7 +637,11 @@ NO_QUOTA = RecordQuota()
 
 
 def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
-    """Return a quota that lets one author's log hold records about at most `subjects_max` distinct ids."""
+    """Return a topic's quota that lets each node write records about at most `subjects_max` ids, such as
+    services.
+
+    The number of records about each id is limited by `config.subject_records`.
+    """
     return RecordQuota(subjects_max=subjects_max, subject_records_max=config.subject_records)
 
 
@@ -574,9 +649,10 @@ def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
 
 
 def undominated(records: Sequence[Record]) -> list[Record]:
-    """Return the records of one key that none of the others overwrites, with the latest timestamp first.
+    """Return the current versions among the records of one key: those that no other record overwrites.
 
-    Several results are concurrent writes. If malicious authors make all records overwrite each other in a
+    A record overwrites those that its author had seen. Several results are thus concurrent writes, and the
+    first, with the latest timestamp, wins. If malicious authors make all records overwrite each other in a
     cycle, all are returned.
     """
     if len(records) > 1:
@@ -593,7 +669,11 @@ def dominates(later: Record, earlier: Record) -> bool:
 
 
 def seen_number(record: Record, log: LogId) -> int:
-    """Return the highest sequence number in `log` that the record's author had seen for its key, or 0."""
+    """Return the sequence number up to which `record` overwrites the versions of its key in the log `log`.
+
+    A log is one node's sequence of records. The number comes from the record's version vector, and is 0 if
+    its author had seen no version from that log.
+    """
     for entry in record.seen:
         if entry.log == log:
             return entry.number
@@ -618,11 +698,16 @@ def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
 def build_version_vector(
     records: Sequence[Record], highest: Callable[[LogId], int], entries_max: int
 ) -> tuple[SeenEntry, ...]:
-    """Return the version vector for a new record that overwrites `records`, all stored versions of one key.
+    """Return the version vector that marks a new record as overwriting `records`, all stored versions of its
+    key.
 
-    Each inherited entry is capped at the `highest` known number of its log, so that honest authors do not
-    propagate a forged claim about the future. If the vector would exceed `entries_max`, the undominated
-    records take priority, since they still dominate the rest.
+    The vector has, for each log (one node's sequence of records), the highest sequence number that the new
+    record overwrites. It includes what `records` themselves overwrote.
+
+    Args:
+        highest: Returns the highest number known of a log. Inherited entries are capped at it, so that a
+            forged reference to future records does not spread.
+        entries_max: The most entries. If there are more, those for the current versions take priority.
     """
     vector: dict[LogId, int] = {}
 
@@ -686,14 +771,21 @@ def _check_seen(record: Record, entries_max: int) -> None:
 
 
 def log_name(log: LogName) -> bytes:
-    """Return a log's short name: 16 bytes of the BLAKE3 hash of its node, id and topic."""
+    """Return the 16-byte hash by which messages refer to a log, which is one node's sequence of records in a
+    topic.
+
+    It is computed from the node id, the log's random id and the topic.
+    """
     return digest(_encoder.encode(log))[:NAME_BYTES]
 
 
 class LogFrontier(msgspec.Struct, frozen=True, array_like=True):
-    """States that a node stores all live records up to `number` of the log named `log`.
+    """Tells a sync peer how far this node has received one log (one node's sequence of records in a topic).
 
-    `hash` covers all stored records of the log, or is empty if it was not requested.
+    Attributes:
+        log: The 16-byte hash that identifies the log.
+        number: The sequence number up to which no record is missing.
+        hash: A hash of all stored records of the log. It is empty except in the second round of a sync.
     """
 
     log: bytes
@@ -702,7 +794,11 @@ class LogFrontier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogSegment(msgspec.Struct, frozen=True, array_like=True):
-    """The range of the log named `log` with `after` < record number ≤ `through`."""
+    """A range of one node's records in a topic, as requested or sent in a sync: `after` < sequence number ≤
+    `through`.
+
+    `log` is the 16-byte hash that identifies that sequence of records.
+    """
 
     log: bytes
     after: int
@@ -710,16 +806,24 @@ class LogSegment(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentBatch(msgspec.Struct, frozen=True):
-    """Log ranges together with all their live records, in sequence order within each log."""
+    """The records read for a sync peer that asked for ranges of sequence numbers.
+
+    `segments` are the ranges that the batch covers completely. `records` are all records that still exist in
+    those ranges, in order; replaced and deleted ones are missing.
+    """
 
     segments: tuple[LogSegment, ...]
     records: tuple[SignedRecord, ...]
 
 
 class InventoryPage(msgspec.Struct, frozen=True):
-    """One page of a log's inventory up to number `through`, as concatenated 24-byte (number, digest) entries.
+    """One page of the list of records that a node stores from one author, from which a peer finds what it
+    lacks.
 
-    `more` says that the log continues after this page.
+    Attributes:
+        through: The last sequence number that this page covers.
+        entries: The concatenated entries, each an 8-byte sequence number and a 16-byte record digest.
+        more: Whether another page follows.
     """
 
     through: int
@@ -728,10 +832,14 @@ class InventoryPage(msgspec.Struct, frozen=True):
 
 
 def encode_entry(number: int, record_digest: bytes) -> bytes:
-    """Encode an inventory entry: the record number as 8 big-endian bytes, followed by the digest."""
+    """Encode one entry of a list of stored records: the sequence number as 8 big-endian bytes, then the
+    digest.
+
+    Entries therefore sort by sequence number. Nodes exchange such lists to find the records that they lack.
+    """
     return number.to_bytes(NUMBER_BYTES) + record_digest
 
 
 def entry_number(entry: bytes) -> int:
-    """Return the record number of an encoded inventory entry."""
+    """Return the sequence number from a (sequence number, record digest) pair that `encode_entry` encoded."""
     return int.from_bytes(entry[:NUMBER_BYTES])
