@@ -104,9 +104,11 @@ class FreezeWindow:
 
 
 class CaptureEngine:
-    """Detects changes to a volume's files and sends them to the node, over one connection.
+    """Detects a running service's changes to its volume's files, and sends them to the node for replication.
 
-    All methods raise `OSError` on disk errors, and propagate what `send` raises.
+    It reads SQLite commits from the write-ahead log, and compares other files by block hashes, suspending the
+    service briefly to get a consistent state. One instance serves one connection to the node. Methods raise
+    `OSError` on disk errors, and pass on errors from sending.
     """
 
     def __init__(
@@ -147,7 +149,7 @@ class CaptureEngine:
         self._untailed_reasons: dict[bytes, str] = {}
 
     def close(self) -> None:
-        """Close all tailed databases, the inotify watcher and the staging file."""
+        """Release the open SQLite databases and their locks, the inotify watches and the temporary file."""
         for database in self.databases.values():
             database.close()
         self.watcher.close()
@@ -157,9 +159,10 @@ class CaptureEngine:
 
     @property
     def error(self) -> str:
-        """A user-facing message that says why no consistency point can be reached, or "" if one can.
+        """A message for users that says why the service's new writes cannot be saved, or "" if they can.
 
-        A consistency point is a moment at which the changes sent so far form a crash-consistent file tree.
+        The cause is either that the volume exceeds its size limit, or that repeated attempts to copy its
+        changing files during a brief suspension of the service have failed.
         """
         if self._over_quota:
             return (
@@ -181,7 +184,12 @@ class CaptureEngine:
 
     @property
     def status(self) -> CaptureStatus:
-        """How changes are being captured (SQLite WAL tailing or short freezes), why, and any error."""
+        """A summary for users of how the volume's changes are being captured, why, and what is wrong, if
+        anything.
+
+        The mode is `sqlite` if commits are being read from at least one SQLite write-ahead log, and otherwise
+        `cuts`, in which the service is suspended briefly to read its files.
+        """
         others = [
             f"{format_path(path)} {why}"
             for path, why in self._untailed_reasons.items()
@@ -228,16 +236,19 @@ class CaptureEngine:
     # --- consistency points ---
 
     def capture_batch(self, pause_from: float = 0.0, *, workload_exited: bool = False) -> bool:
-        """Send everything written so far, and try to end the batch with a consistency point.
+        """Send the node everything that the service has written so far, and try to end with a consistency
+        point.
 
         A consistency point tells the node that the changes sent so far form a crash-consistent file tree.
-        Reaching one may require freezing (briefly suspending) the workload.
+        Reaching one may require suspending the service's processes briefly.
 
         Args:
-            pause_from: The earliest `time.monotonic()` at which the workload may be frozen.
-            workload_exited: Whether all processes have exited, so that no freeze is needed.
+            pause_from: The earliest `time.monotonic()` at which they may be suspended.
+            workload_exited: Whether they have all exited, so that the files can no longer change.
+
         Returns:
-            True if a consistency point was reached or nothing had changed.
+            True if a consistency point was reached or nothing had changed. False if the caller must try
+            again, because a suspension was not allowed yet or failed, or the volume is over its size limit.
         """
         self._detect_all_writes()
         for number in range(PASSES_MAX):
@@ -562,7 +573,10 @@ class CaptureEngine:
             self.poll_databases()
 
     def poll_databases(self) -> bool:
-        """Send the new commits in each tailed SQLite write-ahead log, and let its checkpoints proceed.
+        """Send the node the new commits in the SQLite write-ahead logs that are being followed.
+
+        This also lets SQLite checkpoint those logs, and notes which other files inotify reports as changed. A
+        database whose log can no longer be followed is treated as an ordinary file for the time being.
 
         Returns:
             Whether anything was sent.

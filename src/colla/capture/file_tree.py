@@ -124,7 +124,11 @@ class FileTree:
         return None
 
     def make_entry(self, path: bytes, stat_result: os.stat_result | None) -> FileEntry | None:
-        """Convert a stat result to a `FileEntry`. Return None for a missing path, socket, pipe or device."""
+        """Return the protocol message that describes `path` (its kind, mode, size and so on), given its stat.
+
+        For a symlink, this reads the target. The result is None if `stat_result` is None or describes a
+        socket, pipe or device, which are not replicated.
+        """
         if stat_result is None or (kind := KINDS.get(stat.S_IFMT(stat_result.st_mode))) is None:
             return None
         uid, gid = (stat_result.st_uid, stat_result.st_gid) if self.preserve_owners else (0, 0)
@@ -158,9 +162,11 @@ class FileTree:
     def walk(
         self, path: bytes = b"", enter: Callable[[bytes], bool] = is_valid_path
     ) -> Iterator[tuple[bytes, os.stat_result]]:
-        """Yield `path` and everything below it with its status, depth first and sorted by name.
+        """Yield `path` and everything below it, each with its stat result, depth first and sorted by name.
 
-        A directory is listed only after it was yielded, and only if it still exists and `enter` accepts it.
+        Paths are relative to the tree's root, which is itself never yielded. Symlinks are not followed. The
+        walk descends into a directory only if `enter` returns True for it, and only after yielding it, so the
+        caller may change or delete it first.
         """
         pending = [path]
         while pending:
@@ -186,7 +192,9 @@ class FileTree:
 
 
 class VolumeScope:
-    """Decides which paths of a file tree belong to the volume."""
+    """Decides which files are replicated, from a service's persistent directories and its exclude
+    patterns.
+    """
 
     def __init__(self, directories: Sequence[str], ignore: Sequence[str]) -> None:
         """Create the scope from the persistent directories and the exclude patterns.
@@ -211,17 +219,19 @@ class VolumeScope:
         self._ignored = re.compile(os.fsencode("|".join(patterns) or "(?!)"))
 
     def covers(self, path: bytes) -> bool:
-        """Return whether `path` is in one of the volume's directories, regardless of exclude patterns.
+        """Return whether `path` is in one of the service's persistent directories, even if it is excluded.
 
-        Other paths stay unchanged in the node's state, because another version of the service may persist
-        them.
+        Those directories themselves, their ancestors and colla's metadata directory count too. Other paths
+        are left alone in the stored volume, because another version of the service may persist them.
         """
         return path in self.mount_paths or (path + b"/").startswith(self._prefixes)
 
     def includes(self, path: bytes) -> bool:
-        """Return whether `path` is in one of the volume's directories and matches no exclude pattern.
+        """Return whether `path` is replicated: it is in a persistent directory and matches no exclude
+        pattern.
 
-        A SQLite journal is treated like its database.
+        The persistent directories and their ancestors always are. A SQLite `-wal`, `-shm` or `-journal` file
+        is excluded exactly if its database is.
         """
         return path in self.mount_paths or (
             self.covers(path) and not self._ignored.match(strip_sqlite_suffix(path))
@@ -230,10 +240,17 @@ class VolumeScope:
 
 @dataclass(slots=True)
 class LedgerEntry:
-    """The metadata and block hashes of one path, as the capture sidecar last reported them to the node.
+    """What the node is known to have stored for one file, directory or symlink of a volume.
 
-    `stamp` is the local file's inode, size, mtime and ctime at that time. It lets a scan skip unchanged
-    files.
+    The file on disk is compared with it to find changes to replicate.
+
+    Attributes:
+        entry: The path, kind, mode, size and other metadata.
+        hashes: The concatenated hashes of the file's 64 KiB blocks.
+        stamp: The local file's inode, size, mtime and ctime when it last matched, or None if unknown. It lets
+            a scan skip unchanged files.
+        racy: Whether the file had changed so recently then that another write might not change `stamp`.
+        synced: Whether the file was synced to disk then, so that a later write through mmap changes `stamp`.
     """
 
     entry: FileEntry
@@ -247,7 +264,10 @@ class LedgerEntry:
 
 
 class CaptureLedger:
-    """The sidecar's record of the files that the node has, against which changes are computed."""
+    """An in-memory index of the metadata and block hashes of the volume's files, as the node has stored them.
+
+    The files on disk are compared with it to find the changes that must be sent to the node.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[bytes, LedgerEntry] = {}
@@ -257,7 +277,9 @@ class CaptureLedger:
         self.size_bytes = 0
 
     def put(self, ledger_entry: LedgerEntry) -> None:
-        """Add or replace the entry for a path."""
+        """Record the metadata and hashes that the node now has for one file path, replacing any
+        earlier ones.
+        """
         path = ledger_entry.entry.path
         self._forget(path)
         self.entries[path] = ledger_entry
@@ -267,7 +289,10 @@ class CaptureLedger:
             self.paths_by_inode.setdefault(ledger_entry.stamp[0], []).append(path)
 
     def drop(self, path: bytes) -> None:
-        """Remove a path and everything below it from the ledger."""
+        """Forget a file path and everything below it in this in-memory index.
+
+        Nothing is deleted from disk.
+        """
         self.children.get(parent_path(path), set()).discard(path)
         pending = [path]
         while pending:
@@ -275,9 +300,9 @@ class CaptureLedger:
             pending += self.children.pop(path, ())
 
     def get_kind(self, path: bytes) -> int | None:
-        """Return `FILE`, `DIRECTORY` or `SYMLINK` for `path`, or None if the ledger has no such path.
+        """Return whether the node has `path` as a `FILE`, `DIRECTORY` or `SYMLINK`, or None if it lacks it.
 
-        The root (the empty path) is always a directory.
+        The volume's root (the empty path) is always a directory.
         """
         ledger_entry = self.entries.get(path)
         return ledger_entry.entry.kind if ledger_entry else None if path else DIRECTORY

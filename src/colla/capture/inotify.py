@@ -69,12 +69,12 @@ class InotifyWatcher:
             self._directories[number] = path
 
     def read_changes(self) -> Iterator[tuple[bytes, int]]:
-        """Yield each path that changed since the last call, with its suspicion level.
+        """Yield the paths that inotify has reported since the last call, without blocking.
 
-        If events were lost, this yields the root (the empty path).
-
-        The suspicion level says how likely the path is to have changed. It is one of `OPEN`, `SUSPECT`,
-        `WRITTEN` and `MAPPED`, in increasing order.
+        Each comes with a level that says how thoroughly to check it: `WRITTEN` if it was written, created,
+        deleted or renamed, `SUSPECT` if a file's attributes changed or it was closed after writing, and
+        `OPEN` if a directory's attributes changed. If events were lost or arrive too fast, this yields the
+        root (the empty path), so that everything is rescanned.
         """
         if self.fd < 0:
             return
@@ -106,13 +106,13 @@ class InotifyWatcher:
 
 
 def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
-    """Return the inodes that these processes could modify without an inotify event.
+    """Return the files that these processes have open for writing or mapped as shared writable memory.
 
-    These are files that are open for writing or memory-mapped. The suspicion level says how likely a
-    change is, from `OPEN` (lowest) to `MAPPED` (highest).
+    inotify can miss changes to such files, so the caller has to check them itself.
 
     Returns:
-        Inode number (on any file system) -> suspicion level.
+        Inode number (on any file system) -> `OPEN` for an ordinary descriptor, `SUSPECT` for direct I/O, or
+        `MAPPED` for a memory mapping. A higher value calls for a more thorough check.
     """
     found: dict[int, int] = {}
     for pid in pids:
@@ -133,7 +133,11 @@ def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
 
 
 def probe_mmap_updates_ctime(file: int) -> bool:
-    """Test whether the first mmap write after a sync updates ctime, using the empty scratch `file`."""
+    """Return whether, on this file system, the first write through mmap after a sync updates a file's ctime.
+
+    If so, a synced memory-mapped file need not be reread while its ctime stays the same. `file` is the
+    descriptor of an empty temporary file, which the test overwrites.
+    """
     os.write(file, b"0")
     with mmap.mmap(file, 1) as mapped:
         mapped[0] = 1

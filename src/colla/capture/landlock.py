@@ -72,7 +72,10 @@ def apply_landlock(policy: dict[str, Any], port: int) -> None:
 
 
 def apply_seccomp(filter_hex: str) -> None:
-    """Apply only the seccomp filter, for a process that needs its capabilities. Raises `OSError`."""
+    """Irreversibly restrict this process's system calls with a seccomp BPF program, given in hexadecimal.
+
+    Unlike `apply_landlock`, this keeps its capabilities and file access. Raises `OSError` on failure.
+    """
     _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     _load_seccomp_program(bytes.fromhex(filter_hex))
 

@@ -90,9 +90,11 @@ class VolumeMaterializer:
     # --- the volume's state ---
 
     def scan(self) -> VolumeInventory:
-        """List the volume's files on disk with their block hashes, so that the node sends only differences.
+        """Return a listing of the volume's files on disk, with block hashes, so that the node sends only
+        changes.
 
-        This also deletes what cannot be captured: sockets, pipes, devices, invalid paths and hard-linked
+        This is the first step before the service starts. It also deletes what cannot be replicated: sockets,
+        pipes, devices, invalid paths and hard-linked files. The node sends the latter again as separate
         files.
         """
         inventory = VolumeInventory()
@@ -112,7 +114,15 @@ class VolumeMaterializer:
         return inventory
 
     def apply(self, change: FileChange | BlockHashes) -> None:
-        """Apply one change from the node to the disk. Raises `MalformedMessageError` if it does not fit."""
+        """Apply one of the node's changes to the volume's files on disk, before the service starts.
+
+        A change creates, writes or deletes a path. `BlockHashes` moves a copy of the file that was prepared
+        in advance into place. Changes outside the service's persistent directories are ignored. Modes, owners
+        and times are set later, by `finish`.
+
+        Raises:
+            MalformedMessageError: Content arrived for a path that is not a file.
+        """
         path = change.path
         if not self._scope.covers(path):
             return
@@ -159,11 +169,16 @@ class VolumeMaterializer:
             self.apply(PathDeletion(path))
 
     def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
-        """Add the volume's initial and deployed files and set all metadata, after the node's last change.
+        """Make the volume's directories ready for the service to start, after the node's last change.
+
+        This removes stale files that are not replicated, creates missing persistent directories, merges in
+        the deployed files, and sets modes, owners and times. It also switches deployed SQLite databases, and
+        those that the program has written, to WAL mode, in which they are cheaper to replicate.
 
         Args:
             seeds: Maps a persistent directory to the host directory that initializes it if it is new.
-            artifact: The deployed directory to merge into the volume, if any.
+            artifact: The directory with the deployed files to merge into the volume, if any.
+
         Returns:
             The deployed paths that were not installed because the program has changed them.
         """
@@ -402,9 +417,10 @@ class VolumeMaterializer:
 
 
 def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
-    """Mark a SQLite database so that it is switched to WAL mode at the workload's next start.
+    """Create a marker file in the volume, so that a SQLite database is put in WAL mode at the next start.
 
-    This does nothing if the program has corrupted the metadata directory.
+    In that mode, its commits can be replicated without suspending the service. This does nothing if the
+    marker exists, or if the program has made the marker's directory unusable.
     """
     with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
         if tree.stat(METADATA_DIR) is None:

@@ -76,11 +76,13 @@ APP, HOME = "app", "home"
 
 
 class MalformedMessageError(ValueError):
-    """The peer sent a message that violates the capture protocol."""
+    """A message between a node and the process that captures a volume's file changes is invalid or
+    unexpected.
+    """
 
 
 def to_volume_path(directory: str) -> str:
-    """Return the path of a persistent directory within the volume's file tree.
+    """Convert a directory that a service declares as persistent to its path relative to the volume's root.
 
     For example, `/var/db` maps to `var/db`, `.` to `app`, `media` to `app/media`, and `~/.x` to `home/.x`.
     """
@@ -91,9 +93,10 @@ def to_volume_path(directory: str) -> str:
 
 
 def ready_file_name(path: bytes) -> str:
-    """Return the name under which the file at `path` is staged in `READY_DIR`: its path's SHA-256.
+    """Return the name for a prepared copy of the volume's file `path`: the SHA-256 of the path, in hex.
 
-    `READY_DIR` holds files that were written to disk in advance, so that the workload starts sooner.
+    A standby node writes such copies to the directory `READY_DIR` in advance. After a failover they only have
+    to be renamed into place, so the service starts sooner.
     """
     return hashlib.sha256(path).hexdigest()
 
@@ -130,10 +133,10 @@ class FileEntry:
 
 @dataclass(frozen=True, slots=True)
 class PageWrite:
-    """A change that writes `data` to a file, starting at the zero-based 4 KiB page `first_page`.
+    """A change to a volume that writes `data` to the file `path`, at the byte offset `first_page` * 4096.
 
-    `data` consists of whole pages, except that the file's last page may be shorter. It never extends beyond
-    the file's size. The file's `FileEntry` comes earlier in the same batch.
+    `data` consists of whole 4 KiB pages, except that the file's last page may be shorter. It never extends
+    the file, whose size was set by a `FileEntry` message earlier in the same batch of changes.
     """
 
     path: bytes
@@ -150,9 +153,11 @@ class PathDeletion:
 
 @dataclass(frozen=True, slots=True)
 class ConsistencyPoint:
-    """Ends a batch. With all changes up to here applied, the file tree is crash-consistent.
+    """The message that ends a batch of changes to a volume's files, after which the node can replicate them.
 
-    `pause_us` is how long the workload was suspended to capture the batch, in microseconds.
+    With all changes up to here applied, the files are as they would be after a crash of the service at one
+    instant. `pause_us` is how long the service's processes were suspended to capture the batch, in
+    microseconds.
     """
 
     pause_us: int = 0
@@ -167,9 +172,11 @@ FileChange = FileEntry | PageWrite | PathDeletion
 
 @dataclass(frozen=True, slots=True)
 class SidecarHello:
-    """The capture sidecar's first message on a connection to the node.
+    """The first message to the node from the capture sidecar, the process that reports a volume's changes.
 
-    `materialized` is true if the volume's files have already been written to disk for the workload.
+    If `materialized` is False, the node must first send the volume's files so that the program can start. If
+    it is True, they are already on disk, and the node sends a listing of its own copy, so that the sidecar
+    can report the differences.
     """
 
     materialized: bool
@@ -177,9 +184,11 @@ class SidecarHello:
 
 @dataclass(frozen=True, slots=True)
 class BlockHashes:
-    """The 16-byte hashes of a file's next 64 KiB blocks, concatenated.
+    """A message with the 16-byte hashes of the next 64 KiB blocks of the file `path`, concatenated in `data`.
 
-    It follows the file's `FileEntry` in an inventory, which is a listing of a whole file tree.
+    It follows the file's `FileEntry` in a listing of a volume's files, so that only blocks that differ need
+    to be transferred. Sent by the node before the program starts, it instead means that a prepared copy of
+    the file with these hashes is on disk and can be renamed into place.
     """
 
     path: bytes
@@ -193,10 +202,11 @@ class InventoryEnd:
 
 @dataclass(frozen=True, slots=True)
 class StartWorkload:
-    """Tells the sidecar that the workload may start.
+    """The node's message that it has sent all of a volume's stored files, so the service's program may start.
 
-    If `fresh` is set, the sidecar discards the directories' contents and initializes them from the artifact
-    or image.
+    It goes to the capture sidecar, the process that writes those files to disk. `fresh` means that the volume
+    has no stored state yet. The sidecar then deletes whatever is in its directories, so that they start with
+    the content of the deployment or image.
     """
 
     fresh: bool = False
@@ -204,9 +214,11 @@ class StartWorkload:
 
 @dataclass(frozen=True, slots=True)
 class FlushBarrier:
-    """The node's request that the capture sidecar send everything the workload has written so far.
+    """The node's request to be sent everything that a service has written to its volume so far.
 
-    `number` increases within a connection. The sidecar repeats it in its `FlushBarrierAck`.
+    The node uses it to hold back a response until the writes before it are replicated. It goes to the capture
+    sidecar, the process that reports file changes, which repeats `number` in its `FlushBarrierAck`. The
+    number increases within a connection.
     """
 
     number: int
@@ -214,12 +226,11 @@ class FlushBarrier:
 
 @dataclass(frozen=True, slots=True)
 class FlushBarrierAck:
-    """The sidecar's confirmation that it has sent all writes made before flush request `number`.
+    """The reply to the node's request (a `FlushBarrier`) for everything that a service has written so far.
 
-    If `error` is set (for example, the volume is over its size limit), the writes were not captured, and
-    callers that wait for these barriers fail with that message.
-
-    It also acknowledges all earlier flush requests (`FlushBarrier`).
+    It means that all writes to the volume made before request `number` have been sent, and so answers earlier
+    requests too. If `error` is not empty, the writes could not be captured, for example because the volume is
+    too large, and those who wait for them fail with that message.
     """
 
     number: int
@@ -228,11 +239,11 @@ class FlushBarrierAck:
 
 @dataclass(frozen=True, slots=True)
 class CaptureStatus:
-    """Tells users how the volume is being captured. It may arrive in the middle of a batch.
+    """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `cuts` if the workload is
-            briefly suspended to read its files.
+        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `cuts` if the service's processes
+            are briefly suspended to read their files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
@@ -296,7 +307,9 @@ def encode(message: CaptureMessage) -> bytes:
 
 
 def decode(body: bytes) -> CaptureMessage:
-    """Parse and validate the body of one frame, without its length prefix.
+    """Parse and validate one message between a node and the process that captures a volume's file changes.
+
+    `body` is the message's frame without the length prefix. Unprintable characters in texts become `?`.
 
     Raises:
         MalformedMessageError: The message is unknown, too long or invalid.
@@ -405,9 +418,10 @@ def count_blocks(size: int) -> int:
 
 
 class VolumeInventory:
-    """A listing of a file tree: its entries, and each file's concatenated block hashes.
+    """A listing of a volume's files, directories and symlinks, with a hash for each 64 KiB block of a file.
 
-    A block whose hash is missing is treated as different from every other block.
+    The node and the process that captures file changes exchange such listings to find the blocks that they
+    must transfer. A block whose hash is missing is treated as different.
     """
 
     def __init__(self) -> None:
@@ -417,7 +431,9 @@ class VolumeInventory:
         self._received_bytes = 0
 
     def to_messages(self) -> Iterator[CaptureMessage]:
-        """Yield the messages that transmit this inventory, ending with `InventoryEnd`."""
+        """Yield this listing as protocol messages: each entry and its block hashes, and finally
+        `InventoryEnd`.
+        """
         for path in sorted(self.entries):
             yield self.entries[path]
             hashes = self.hashes.get(path, b"")
@@ -426,10 +442,13 @@ class VolumeInventory:
         yield InventoryEnd()
 
     def receive(self, message: CaptureMessage) -> bool:
-        """Add the next message of an incoming inventory, and return whether it was the last.
+        """Add one message of a file listing that the peer is sending, and return True if the listing is
+        complete.
+
+        The block hashes become available only at that point.
 
         Raises:
-            MalformedMessageError: The message does not belong in an inventory, or the inventory is too large.
+            MalformedMessageError: The message does not belong in a listing, or the listing is too large.
         """
         if isinstance(message, FileEntry):
             self.entries[message.path] = message
@@ -451,10 +470,13 @@ class VolumeInventory:
 def diff_inventories(
     current: VolumeInventory, target: VolumeInventory, read: Callable[[bytes, int, int], bytes]
 ) -> Iterator[FileChange]:
-    """Yield the changes that turn the file tree `current` into `target`.
+    """Yield the deletions, entries and writes that turn the files listed in `current` into those in `target`.
+
+    Only the 64 KiB blocks whose hashes differ or are unknown are written. The node uses this to update a
+    volume's directories before the service starts.
 
     Args:
-        read: Returns content of `target`, given a path, an offset and a length in bytes.
+        read: Returns content of a file in `target`, given its path, an offset and a length in bytes.
     """
     for path in sorted(current.entries.keys() - target.entries.keys(), reverse=True):
         yield PathDeletion(path)

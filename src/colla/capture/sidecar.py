@@ -65,10 +65,10 @@ class NodeDisconnectedError(Exception):
 
 
 class SidecarConnection:
-    """The sidecar's end of one connection to the node.
+    """A connection to the node, as seen by the sidecar (the process that reports a volume's file changes).
 
-    Methods raise `NodeDisconnectedError` when the connection ends or the node opens a new one. Methods that
-    receive also raise `MalformedMessageError`.
+    The constructor accepts it from `listener`. Methods raise `NodeDisconnectedError` when the connection ends
+    or the node opens a new one. Methods that receive also raise `MalformedMessageError`.
     """
 
     def __init__(self, listener: socket.socket) -> None:
@@ -83,13 +83,17 @@ class SidecarConnection:
         self._socket.close()
 
     def send(self, message: CaptureMessage) -> None:
-        """Buffer a message, and flush the buffer once it holds `SEND_BYTES`."""
+        """Queue a message for the node. Once 256 KiB are queued, this blocks until all of it is sent."""
         self._unsent += encode(message)
         if len(self._unsent) >= SEND_BYTES:
             self.flush()
 
     def flush(self) -> None:
-        """Block until all buffered messages are written to the socket."""
+        """Block until all queued messages for the node are written to the socket.
+
+        Raises `NodeDisconnectedError` if the node disconnects or opens a new connection, or if it reads
+        nothing for 20 seconds and the service's program has exited.
+        """
         while self._unsent:
             try:
                 del self._unsent[: self._socket.send(self._unsent)]
@@ -101,7 +105,14 @@ class SidecarConnection:
                 raise NodeDisconnectedError from None
 
     def wait(self, timeout_s: float, *files: int) -> bool:
-        """Flush, then wait until data arrives or one of `files` is readable. Return False on timeout."""
+        """Send the queued messages, and then wait for data from the node or for one of `files` to be
+        readable.
+
+        `files` are file descriptors. Complete messages that arrive are appended to `received`.
+
+        Returns:
+            False if `timeout_s` seconds passed without either.
+        """
         self.flush()
         ready = select.select(
             [self._socket.fileno(), self._listener.fileno(), *files], [], [], max(0.0, timeout_s)
@@ -119,7 +130,12 @@ class SidecarConnection:
         return bool(ready)
 
     def receive(self, wait_after_exit: bool) -> CaptureMessage:
-        """Return the next message. Unless `wait_after_exit` is set, give up when the workload exits."""
+        """Block until the node's next message arrives, and return it.
+
+        Args:
+            wait_after_exit: What to do once the service's program has exited. If False, this raises
+                `NodeDisconnectedError` at once. If True, it does so only after 20 seconds without data.
+        """
         while not self.received:
             has_activity = self.wait(STALLED_S_MAX, *(() if wait_after_exit else (WORKLOAD_EXIT_FD,)))
             if not (has_activity and wait_after_exit) and has_workload_exited():
@@ -128,7 +144,10 @@ class SidecarConnection:
 
 
 def has_workload_exited() -> bool:
-    """Return whether the supervisor has signaled the workload's exit by closing standard input."""
+    """Return whether the service's program, whose file changes this process captures, has exited.
+
+    The parent process signals that by closing this process's standard input, which also happens if it dies.
+    """
     return bool(select.select([WORKLOAD_EXIT_FD], [], [], 0)[0])
 
 
@@ -147,10 +166,10 @@ class CaptureSidecar:
         self._conflict_remark = ""
 
     def call_supervisor(self, command: str) -> str:
-        """Send a command to the supervisor and return its reply.
+        """Send a one-line command, such as `freeze` or `thaw`, to the parent process, and return its reply.
 
-        The process exits if the supervisor is gone, because it could no longer tell whether the workload
-        runs.
+        The parent (the supervisor) controls the service's processes. If it is gone, this process exits with
+        code 1, because it could no longer tell whether the service is running.
         """
         with contextlib.suppress(ConnectionError):
             self._supervisor.write(" ".join(command.split())[:1000].encode(errors="replace") + b"\n")
@@ -160,7 +179,13 @@ class CaptureSidecar:
         sys.exit(1)
 
     def run(self) -> None:
-        """Serve connections from the node until the workload has exited or capture has failed for good."""
+        """Write the volume's files to disk, and then report their changes to the node until the service
+        exits.
+
+        If the node disconnects, or a disk error interrupts the reporting, this waits for the next connection
+        and continues there. It gives up, and tells its parent process why, if the files cannot be written at
+        first or the volume's directory is deleted.
+        """
         while self._wait_for_node():
             with (
                 contextlib.closing(SidecarConnection(self._listener)) as connection,
@@ -254,7 +279,11 @@ class CaptureSidecar:
 
 
 class CaptureScheduler:
-    """Decides when the sidecar sends the next batch of file changes, for one connection to the node."""
+    """Decides when a volume's file changes are next collected and sent to the node.
+
+    It does so promptly when the node asks, and otherwise periodically. It spaces out the collections that
+    need to suspend the service, so that they take only a small share of its time.
+    """
 
     def __init__(self, capture: CaptureEngine, connection: SidecarConnection, remark: str) -> None:
         self._capture, self._connection, self._remark = capture, connection, remark
@@ -263,7 +292,12 @@ class CaptureScheduler:
         self._last_status: CaptureStatus | None = None
 
     def step(self) -> None:
-        """Send a batch of file changes or poll SQLite databases, whichever is due, then wait."""
+        """Run one iteration of the loop that sends a volume's file changes to the node.
+
+        If a collection is due, because the node asked for all writes so far or the periodic timer expired,
+        this sends all changes and answers the request if it can. Otherwise it sends only new SQLite commits.
+        It then sleeps until the next poll, a message from the node, or the service's exit.
+        """
         capture, connection = self._capture, self._connection
         while connection.received:
             if not isinstance(barrier := connection.received.popleft(), FlushBarrier):
@@ -316,7 +350,7 @@ class CaptureScheduler:
         )
 
     def send_status(self) -> None:
-        """Send the capture status to the node if it has changed."""
+        """Tell the node how file changes are being captured and of any error, unless it already knows."""
         if (condition := self._capture.status) != self._last_status:
             self._last_status = condition
             self._connection.send(
@@ -325,7 +359,11 @@ class CaptureScheduler:
 
 
 def main() -> None:
-    """Confine this process and run the sidecar with the JSON configuration in its first argument."""
+    """Run the capture sidecar, the process that reports changes in a service's volume to the node.
+
+    Its settings are JSON in the first command-line argument. It first confines itself with seccomp or
+    Landlock if they say so.
+    """
     config, materialized, listener, supervisor = json.loads(sys.argv[1])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if config.get("filter"):

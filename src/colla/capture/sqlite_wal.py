@@ -46,7 +46,10 @@ UNLOCKED_S_MAX, SLOT_WAIT_S_MAX, POLL_S = 0.03, 0.1, 0.0005
 
 
 class WalPositionLostError(Exception):
-    """The database's WAL cannot be tailed, or frames may have been missed."""
+    """A SQLite write-ahead log (WAL) cannot be followed any further, or commits in it may have been missed.
+
+    The caller falls back to comparing the database's files by hash, so no data is lost.
+    """
 
 
 class WalIndexHeader(NamedTuple):
@@ -75,10 +78,11 @@ def page_bytes(header: bytes) -> int:
 
 
 class WalTailer:
-    """Tails the WAL of one SQLite database.
+    """Reads new commits from the write-ahead log (WAL) of a SQLite database that another program is using.
 
-    Any copy of the database file that is read after construction, even a torn one, becomes consistent by
-    applying the pages from `read_committed_pages`.
+    This lets colla replicate the database without suspending the program. Any copy of the database file that
+    is read after construction, even during a write, becomes consistent by applying the pages from
+    `read_committed_pages`.
     """
 
     def __init__(self, tree: FileTree, path: bytes) -> None:
@@ -106,7 +110,14 @@ class WalTailer:
             self.close = opened.pop_all().close
 
     def poll(self) -> WalIndexHeader:
-        """Return the current WAL index header, after verifying that no frames were missed."""
+        """Return the current header of SQLite's WAL index, which says how far the log has been committed.
+
+        If SQLite has safely restarted the log, the read position is reset to its start.
+
+        Raises:
+            WalPositionLostError: Commits may have been missed, one of the database's files was replaced, or
+                no process has the database open.
+        """
         head = self._read_index_header()
         for name, inode in self._inodes.items():
             if (found := self._tree.stat(name)) is None or found.st_ino != inode:
@@ -124,9 +135,11 @@ class WalTailer:
         return head
 
     def read_committed_pages(self, head: WalIndexHeader) -> Iterator[tuple[int, bytes]]:
-        """Yield the file offset and content of each page committed since the last call, up to `head`.
+        """Yield the newest content of each database page that was committed to the log since the last call.
 
-        If `WalPositionLostError` is raised, the pages yielded before it may be wrong.
+        Each item is the page's byte offset in the database file, and its content. `head`, from `poll`, says
+        where to stop. The read position advances once the iterator is exhausted. If `WalPositionLostError` is
+        raised, the pages yielded before it may be wrong.
         """
         newest = {}
         for frame in range(self.sent_frames, head.last_frame):
@@ -145,19 +158,25 @@ class WalTailer:
         self.sent_frames = head.last_frame
 
     def read_database_pages(self, pages: Iterable[int], size: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the offset and content of the given pages from the database file, up to `size` bytes.
+        """Yield the byte offset and content of the numbered `pages` (from 1), read from the main database
+        file.
 
-        This recovers the pages that `yield_to_checkpoint` reports as missed.
+        Pages beyond `size` bytes are skipped. This recovers pages that SQLite moved from its log into the
+        file before they were read, as reported by `yield_to_checkpoint`.
         """
         for page in sorted(pages):
             if 0 < page * self.page_bytes <= size:
                 yield (page - 1) * self.page_bytes, self._read_page(self.file, (page - 1) * self.page_bytes)
 
     def yield_to_checkpoint(self) -> set[int]:
-        """Switch locks so that the program can checkpoint or restart its WAL.
+        """Move this reader's lock, if needed, so that SQLite can checkpoint and restart its write-ahead log.
+
+        The lock keeps unread commits from being overwritten, but would make the log grow forever, so call
+        this after each read. If the log is long and writes never pause, the lock is dropped for up to 30 ms.
 
         Returns:
-            The numbers of the pages whose frames were missed meanwhile.
+            The numbers of the pages that were committed during such a gap and are no longer in the log,
+            usually none. Read them with `read_database_pages`.
         """
         head = self.poll()
         checkpoints, self._checkpointed = head.checkpointed > self._checkpointed, head.checkpointed

@@ -42,11 +42,18 @@ SIDECAR_BOOTSTRAP: Final = (
 
 
 class SidecarConfig(TypedDict):
-    """The configuration of a capture sidecar. Host paths are given as the sidecar sees them.
+    """The settings of a capture sidecar, the process that reports changes in a service's volume to the node.
 
-    The sidecar is the process that sends a workload's file changes to the node. `root` holds the volume's
-    files, `folders` and `ignore` select the captured paths, and `bytes_max` limits their total size.
-    `filter` (seccomp) and `fence` (Landlock) confine the sidecar itself.
+    Attributes:
+        root: The directory that holds the volume's files, as the sidecar sees it.
+        folders: The persistent directories, relative to `root`.
+        ignore: The patterns of files that are not replicated.
+        bytes_max: The limit on the total size of the replicated files.
+        owners: Whether the files' user and group IDs are replicated, as they are for containers.
+        seeds: Maps a persistent directory to a directory with its initial content.
+        artifact: The directory with the deployed files, if the program runs in a writable copy of it.
+        filter: A seccomp filter, in hexadecimal, that the sidecar applies to itself.
+        fence: The Landlock rules that the sidecar applies to itself.
     """
 
     root: str
@@ -69,9 +76,10 @@ class SidecarConfig(TypedDict):
 
 
 class SupervisedWorkload(Protocol):
-    """The processes that write to a volume, as the capture supervisor controls them.
+    """The interface for listing, suspending and killing the processes of a service that writes to a volume.
 
-    The methods are called from the supervisor's thread, also before the workload starts and after it exits.
+    `CaptureSupervisor` uses it so that the volume's files can be read consistently for replication. It calls
+    the methods from its own thread, even before the processes start and after they exit.
     """
 
     def list_pids(self) -> Sequence[int]:
@@ -92,9 +100,11 @@ class SupervisedWorkload(Protocol):
 
 
 class CaptureSupervisor:
-    """Runs one capture sidecar from a background thread, and restarts it when it crashes.
+    """Runs the capture sidecar, the child process that reports changes in a service's volume to the node.
 
-    The sidecar is the child process that sends a workload's file changes to the node for replication.
+    A background thread restarts the sidecar when it crashes, and suspends the service's processes for up to a
+    second when the sidecar asks. If the sidecar keeps crashing or fails for good, the service is killed,
+    because its writes could no longer be replicated.
     """
 
     def __init__(
@@ -137,9 +147,11 @@ class CaptureSupervisor:
         return self._materialized
 
     def end(self) -> None:
-        """Tell the sidecar that the workload has exited or will never start, and wait for the final batch.
+        """Wait until the volume's last changes have been sent to the node, once the service's program has
+        exited.
 
-        The sidecar is killed if it has not finished after `LAST_BATCH_S_MAX` seconds.
+        Call this also if the program will never start. It tells the child process that sends the changes to
+        finish, and kills that process if it has not done so after two minutes.
         """
         os.close(self._end)
         self._thread.join(LAST_BATCH_S_MAX)

@@ -30,7 +30,12 @@ EXIT_ALREADY_RUNNING: Final = 75
 
 
 def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation: str) -> EnvironmentDriver:
-    """Create the driver for an environment kind: `static`, `process`, `wasm` or `container`.
+    """Create the object that launches replicas of one `kind`: `static`, `process`, `wasm` or `container`.
+
+    Args:
+        instance: The random ID of this run of the environment server.
+        directory: Where the server keeps its state.
+        isolation: The sandbox for the `process` kind: `auto`, `bubblewrap`, `landlock` or `none`.
 
     Raises:
         EnvironmentCallError: The environment cannot work on this node.
@@ -55,7 +60,11 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
 
 
 async def run(kind: str, runtime: Path, isolation: str) -> int:
-    """Run the environment server until it is terminated, and return the process's exit code."""
+    """Run the server for replicas of one `kind` until it is terminated, and return the exit code.
+
+    It keeps its state in the directory `runtime`, and `isolation` selects the sandbox for native programs.
+    The exit code is 0, or 75 if another server already uses the directory.
+    """
     directory = RuntimeDirectory(runtime)
     if server.take_lock(directory) is None:
         print(f"Another environment server is already running in {runtime}.", file=sys.stderr)
@@ -66,7 +75,11 @@ async def run(kind: str, runtime: Path, isolation: str) -> int:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse the command line, run the environment server, and return the exit code."""
+    """Run the environment server that the command line names, and return the exit code.
+
+    An environment server runs a node's replicas of one kind. With the argument `openapi`, this prints the
+    OpenAPI document of its HTTP API instead.
+    """
     parser = argparse.ArgumentParser(
         prog="python -m colla.environments", description="Run an execution environment server."
     )

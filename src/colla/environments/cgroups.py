@@ -51,11 +51,18 @@ OWN_CGROUP_FILE: Final = Path("/proc/self/cgroup")
 
 
 def enter_user_scope(root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> None:
-    """Re-execute this process in a delegated systemd user scope if it cannot enforce memory limits.
+    """Restart this process under `systemd-run --user --scope` if it needs that to create memory cgroups.
 
-    This is typical of SSH sessions. Success is not assumed: `CgroupManager.find` probes again afterward.
+    Processes of an SSH session, for example, cannot create them. The restart uses exec, so this call then
+    does not return. In the restarted process, the same call moves it into a child cgroup, which frees the
+    scope's cgroup to hold replicas. Nothing happens if memory limits already work, or without cgroup version
+    2 or a systemd user instance.
 
     Source: systemd.io/CGROUP_DELEGATION.
+
+    Args:
+        root: The mount point of the cgroup file system.
+        proc: The file that names this process's cgroup.
     """
     # There is no systemd, or no instance for this user.
     with contextlib.suppress(OSError, subprocess.SubprocessError):
@@ -78,7 +85,12 @@ def enter_user_scope(root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> None:
 
 
 class CgroupManager:
-    """Creates cgroups for replicas, under one parent directory per enforceable limit and one for freezing."""
+    """Creates the Linux cgroups that limit each replica's resources and can suspend its program.
+
+    Create it with `find`, which tests what works on this node. `parents` maps each enforceable limit to the
+    cgroup directory under which replicas get theirs, `freezer` is the directory used for suspending (or
+    None), and `version` is the cgroup version.
+    """
 
     def __init__(self, parents: dict[LimitName, Path], version: int, freezer: Path | None = None) -> None:
         self.parents = parents
@@ -92,7 +104,16 @@ class CgroupManager:
 
     @classmethod
     def find(cls, root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> CgroupManager:
-        """Probe which cgroup controllers this process can use. The result has no limits if none work."""
+        """Return a manager for the resource limits that cgroups can really enforce on this node, possibly
+        none.
+
+        Each controller is tested by moving a process into a temporary cgroup. On version 2, this first tries
+        to enable the controllers for child cgroups.
+
+        Args:
+            root: The mount point of the cgroup file system.
+            proc: The file that names this process's cgroups.
+        """
         try:
             own = dict(line.split(":", 2)[1:] for line in proc.read_text().splitlines())
         except (OSError, ValueError):
@@ -183,9 +204,15 @@ class ReplicaCgroup:
         return [directory / "cgroup.procs" for directory in self.directories]
 
     def open_freezer(self, stack: contextlib.ExitStack) -> dict[str, Any] | None:
-        """Open the freezer files and return the configuration for the shim's `create_freezer`.
+        """Open the cgroup files with which the program's parent process can later suspend and resume it.
 
-        Returns None if there is no freezer. The descriptors are closed with `stack`. Raises `OSError`.
+        Returns:
+            None if cgroups cannot suspend processes here. Otherwise, the descriptors `enter` (to join the
+            cgroup), `freeze` and `state`, the values `on` and `off` to write to `freeze`, and the value
+            `frozen` to expect in `state`. The descriptors are closed when `stack` exits.
+
+        Raises:
+            OSError: A file cannot be opened.
         """
         if self.program is None:
             return None

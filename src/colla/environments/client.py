@@ -84,12 +84,11 @@ class _ServerUnreachableError(Exception):
 
 
 class EnvironmentClient:
-    """The agent's connection to one environment server, which it restarts when necessary.
+    """A node's client for one environment server, the separate process that runs replicas of one kind.
 
-    Create it with `launch`, and close it with `detach` or `shut_down`.
-
-    An environment server is the separate process that runs replicas of one kind, such as containers. The
-    agent is the part of the node that starts and stops replicas.
+    There is one server each for static sites, WebAssembly, programs and containers. The client starts the
+    server again if it has died or was stopped for being idle. Create the client with `launch`. Close it with
+    `detach`, which leaves the replicas running, or with `shut_down`, which stops them.
     """
 
     info: EnvironmentInfo
@@ -126,14 +125,19 @@ class EnvironmentClient:
         program: tuple[str, ...] = (),
         attempts: int = LAUNCH_ATTEMPTS_MAX,
     ) -> EnvironmentClient:
-        """Attach to the server that runs in the runtime directory, or start one.
+        """Return a client for the environment server (the process that runs replicas) of a directory.
+
+        This connects to the server if it is already running, and otherwise starts it. A running server with
+        an incompatible protocol version is shut down, together with its replicas, and replaced.
 
         Args:
+            kind: `static`, `process`, `wasm` or `container`, or any name if `program` is given.
             runtime: The directory that holds the server's lock, sockets and replica records.
             allow_unsandboxed: Whether the node's owner consents to running programs without a sandbox.
             isolation: The sandbox to use: `auto`, `bubblewrap`, `landlock` or `none`.
-            kind: A built-in environment, or just a name if `program` is given.
             program: The command of a custom environment server, to which `--runtime DIR` is appended.
+            attempts: How many times to try, with growing delays.
+
         Raises:
             EnvironmentCallError: No server could be started.
         """
@@ -144,14 +148,19 @@ class EnvironmentClient:
 
     @property
     def pid(self) -> int:
-        """The pid of the server that was last started or found, or 0 if it was not running then."""
+        """The process ID of the environment server that this client last connected to.
+
+        It is 0 if that process had already exited at the time. The server may have exited since.
+        """
         return self._process.pid if self._process is not None else 0
 
     # --- the server process ---
 
     async def _attach_or_spawn(self, attempts: int = LAUNCH_ATTEMPTS_MAX) -> None:
         problem: Exception = EnvironmentCallError(
-            "environment_gone", f"The {self._kind} environment does not respond."
+            "environment_gone",
+            f"The {self._kind} environment does not respond.",
+            f"See {self._directory.log}.",
         )
         for attempt in range(attempts):
             if attempt:
@@ -223,7 +232,9 @@ class EnvironmentClient:
                 )
             except OSError as error:
                 raise EnvironmentCallError(
-                    "environment_missing", f"{command[0]} could not be started: {error}."
+                    "environment_missing",
+                    f"{command[0]} could not be started: {error}.",
+                    "Check that it is installed and executable.",
                 ) from error
 
     async def _spawn(self) -> None:
@@ -252,7 +263,9 @@ class EnvironmentClient:
         async with self._restart_lock:
             if self._detached or self._shutting_down:
                 raise EnvironmentCallError(
-                    "detached", f"The connection to the {self._kind} environment is closed."
+                    "detached",
+                    f"The connection to the {self._kind} environment is closed.",
+                    "The node is shutting down or reconnecting. Try again once it is running.",
                 )
             try:
                 if self.info.instance == instance:
@@ -261,9 +274,17 @@ class EnvironmentClient:
                 self._awake.set()  # Readers of the event stream must wake up even if the restart fails.
 
     async def suspend_if_idle(self, is_idle: Callable[[], bool]) -> None:
-        """Stop the server if it has no replicas and `is_idle` still returns True after that check.
+        """Stop the environment server's process to save memory, if nothing needs it.
 
-        The next call starts the server again. Raises `EnvironmentCallError`.
+        This does nothing if the server is already suspended, lists any replica (even an exited one), or is
+        handling a call from this client. A later call that needs the server starts it again.
+
+        Args:
+            is_idle: The caller's own condition, which is evaluated just before the stop. If it returns False,
+                the server keeps running.
+
+        Raises:
+            EnvironmentCallError: The server's replicas could not be listed.
         """
         if not self._awake.is_set() or await self.list():
             return
@@ -274,7 +295,10 @@ class EnvironmentClient:
                 await self._disconnect()
 
     async def resume(self) -> None:
-        """Start the server again if it is suspended, and refresh `info`. Raises `EnvironmentCallError`."""
+        """Start the environment server again if `suspend_if_idle` stopped it, and otherwise do nothing.
+
+        Starting it also refreshes `info`. Raises `EnvironmentCallError` if it cannot be started.
+        """
         if not self._awake.is_set():
             await self._restart_server(self.info.instance)
 
@@ -315,7 +339,9 @@ class EnvironmentClient:
             return msgspec.json.decode(raw, type=response_type)
         except msgspec.DecodeError as error:
             raise EnvironmentCallError(
-                "response_malformed", f"The {self._kind} environment sent a malformed response: {error}."
+                "response_malformed",
+                f"The {self._kind} environment sent a malformed response: {error}.",
+                f"Update colla and the environment to the same version, and see {self._directory.log}.",
             ) from error
 
     async def _call(
@@ -327,7 +353,9 @@ class EnvironmentClient:
         """
         if self._detached:
             raise EnvironmentCallError(
-                "detached", f"The connection to the {self._kind} environment is closed."
+                "detached",
+                f"The connection to the {self._kind} environment is closed.",
+                "The node is shutting down or reconnecting. Try again once it is running.",
             )
         await self.resume()
         instance = self.info.instance
@@ -372,7 +400,9 @@ class EnvironmentClient:
                     del self._streams[id(response)]
         except msgspec.DecodeError as error:
             raise EnvironmentCallError(
-                "response_malformed", f"The {self._kind} environment sent a malformed stream line: {error}."
+                "response_malformed",
+                f"The {self._kind} environment sent a malformed stream line: {error}.",
+                f"Update colla and the environment to the same version, and see {self._directory.log}.",
             ) from error
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise _ServerUnreachableError(f"{name}: {error!r}") from error
@@ -404,11 +434,24 @@ class EnvironmentClient:
                 if last.error is not None:
                     raise _error_from_response(last.error)
         except _ServerUnreachableError as error:
-            raise EnvironmentCallError("environment_gone", str(error), retryable=True) from error
+            raise EnvironmentCallError(
+                "environment_gone",
+                f"The connection to the {self._kind} environment was lost while it prepared the "
+                f"service: {error}.",
+                f"Try again. If it keeps failing, see {self._directory.log}.",
+                retryable=True,
+            ) from error
         return last
 
     async def start(self, spec: ReplicaSpec) -> StartReplicaResponse:
-        """Start a replica, or return the existing one with the same ID. Raises `EnvironmentCallError`."""
+        """Ask the environment server to launch a replica, and return its address without waiting for
+        readiness.
+
+        Repeating the call with the same replica ID and `spec` returns the same response and launches nothing.
+
+        Raises:
+            EnvironmentCallError: The launch failed, or a replica with this ID has a different spec.
+        """
         return await self._call(
             "start",
             StartReplicaResponse,
@@ -416,7 +459,10 @@ class EnvironmentClient:
         )
 
     async def recover(self, replica_id: ReplicaId, handle: str) -> StartReplicaResponse:
-        """Find a replica by the handle that `start` returned.
+        """Find an existing replica again after a restart of the node, and return its address.
+
+        `handle` is the opaque string that `start` returned for it. Nothing is launched, and the replica may
+        have exited in the meantime.
 
         Raises:
             EnvironmentCallError: `replica_unknown` if the ID or the handle does not match.
@@ -426,9 +472,9 @@ class EnvironmentClient:
         )
 
     async def list(self) -> tuple[ReplicaStatus, ...]:
-        """Return the status of every replica that the server knows, including those that have exited.
+        """Return the status of every replica that the environment server knows, including exited ones.
 
-        The result is empty while the server is suspended.
+        If the server was stopped for being idle, this returns an empty tuple without starting it.
         """
         return (await self._call("list", ReplicaList)).replicas if self._awake.is_set() else ()
 
@@ -446,7 +492,12 @@ class EnvironmentClient:
         )
 
     async def signal(self, replica_id: ReplicaId, signal: ReplicaSignal) -> None:
-        """Send a signal to a replica's program. Raises `EnvironmentCallError` (`not_supported`) if unable."""
+        """Send a Unix signal to a replica's program. Nothing happens if the replica has exited.
+
+        Raises:
+            EnvironmentCallError: The replica is unknown, or this kind of environment does not support
+                signals.
+        """
         await self._call(
             "signal", EmptyProtocolResponse, SignalReplicaRequest(signal=signal), replica=replica_id.hex()
         )
@@ -459,9 +510,10 @@ class EnvironmentClient:
         )
 
     async def delete(self, replica_id: ReplicaId, *, data: bool = False) -> None:
-        """Kill a replica and remove its records, and with `data` also its volume directory.
+        """Kill a replica if it still runs, and delete its status and logs from the environment server.
 
-        An unknown replica is not an error.
+        If `data` is True, the directory with the service's persistent files (its volume) on this node is
+        deleted too. An unknown replica is not an error.
         """
         try:
             await self._call(
@@ -472,22 +524,27 @@ class EnvironmentClient:
                 raise
 
     async def exec(self, replica: ReplicaId, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
-        """Run a command beside a replica's program, and yield its output and finally its exit code.
+        """Run a command inside a running replica, like `docker exec`, and yield its output in chunks.
 
-        The call is never retried. Raises `EnvironmentCallError`.
+        The last chunk holds the exit code. The call is never retried, because the command may already have
+        run. Raises `EnvironmentCallError` if the replica is not running or the connection is lost.
         """
         try:
             async for line in self._stream_lines("exec", _EXEC, request, replica=replica.hex()):
                 yield line
         except _ServerUnreachableError as error:
             raise EnvironmentCallError(
-                "environment_gone", f"The connection to the environment was lost: {error}."
+                "environment_gone",
+                f"The connection to the environment was lost: {error}.",
+                f"Try again. If it keeps failing, see {self._directory.log}.",
             ) from None
 
     async def freeze(self, replica: ReplicaId, duration_s: float) -> AsyncGenerator[FreezeStatus, None]:
-        """Freeze a replica's program, and yield a status when it is frozen and another when it has resumed.
+        """Suspend a replica's processes for `duration_s` seconds, but for at most one second.
 
-        Closing the iterator thaws the program early. Raises `EnvironmentCallError`.
+        This yields one status when all processes are suspended and another when they have resumed. In
+        between, the caller can read the program's files consistently. Closing the iterator resumes the
+        processes early. Raises `EnvironmentCallError` if they cannot be suspended.
         """
         try:
             async for line in self._stream_lines(
@@ -496,7 +553,9 @@ class EnvironmentClient:
                 yield line
         except _ServerUnreachableError as error:
             raise EnvironmentCallError(
-                "environment_gone", f"The connection to the environment was lost: {error}."
+                "environment_gone",
+                f"The connection to the environment was lost: {error}.",
+                f"Try again. If it keeps failing, see {self._directory.log}.",
             ) from None
 
     async def follow(self, replica_id: ReplicaId) -> str:
@@ -525,16 +584,22 @@ class EnvironmentClient:
             async for line in self._stream_lines("logs", _LOG_LINE, replica=replica_id.hex(), query=query):
                 yield line
         except _ServerUnreachableError as error:
-            raise EnvironmentCallError("environment_gone", str(error), retryable=True) from error
+            raise EnvironmentCallError(
+                "environment_gone",
+                f"The connection to the {self._kind} environment was lost while reading logs: {error}.",
+                f"Try again. If it keeps failing, see {self._directory.log}.",
+                retryable=True,
+            ) from error
 
     async def events(self) -> AsyncIterator[EnvironmentEvent]:
-        """Yield the server's retained events and then new ones, until `detach` is called.
+        """Yield the environment server's events about replicas (started, ready, exited, ...) until `detach`.
 
-        A dead server is restarted and then reports what happened to its replicas. Event numbers start over
-        whenever `instance` changes.
+        The recent events that the server still holds come first, and then new ones as they happen. If the
+        server dies, it is restarted and the stream continues with what it finds out about its replicas. Event
+        numbers start over with each new server process, which the event's `instance` field identifies.
 
         Raises:
-            EnvironmentCallError: The server could not be restarted.
+            EnvironmentCallError: The server could not be restarted, or keeps exiting.
         """
         after, failures = 0, 0
         instance = self.info.instance
@@ -576,7 +641,11 @@ class EnvironmentClient:
         await self._disconnect()
 
     async def shut_down(self, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
-        """Stop all replicas and the server, wait for its exit, and detach. The server may already be gone."""
+        """Stop all replicas and then the environment server, wait for its exit, and close this client.
+
+        Replicas get `grace_s` seconds to exit before they are killed. A server that is already gone is not an
+        error. This does nothing if the client is already closed.
+        """
         if self._detached:
             return
         # From now on, a call that finds the server gone must not start a new one.
@@ -599,9 +668,10 @@ class EnvironmentClient:
             kill(self._process)
 
     async def kill_if_hung(self, timeout_s: float) -> bool:
-        """Detach after an unfinished `shut_down`, and kill the server and its replicas if it is unresponsive.
+        """Kill the environment server and its replicas if the server does not answer a health request.
 
-        A responsive server is left to finish, because only it can stop what a container engine runs for it.
+        Call this when `shut_down` takes too long. A server that answers within `timeout_s` seconds is left to
+        finish, because only it can stop the containers that it started. The client is closed in either case.
 
         Returns:
             True if the server was killed.
@@ -625,7 +695,10 @@ def _parse_error(raw: bytes) -> EnvironmentCallError:
         return _error_from_response(msgspec.json.decode(raw, type=ProtocolErrorResponse))
     except msgspec.DecodeError:
         return EnvironmentCallError(
-            "environment_failed", "The environment failed without reporting a reason.", retryable=True
+            "environment_failed",
+            "The environment failed without reporting a reason.",
+            "Try again. If it keeps failing, read the environment's program.log.",
+            retryable=True,
         )
 
 

@@ -44,7 +44,14 @@ LAYOUT_VERSION: Final = b"1"
 
 
 class WheelBundle(msgspec.Struct, frozen=True):
-    """The wheels and lock file of a service that fit this node, and their cache key."""
+    """The Python packages that were deployed with a service and that can be installed on this node.
+
+    Attributes:
+        wheelhouse: The directory with the wheel files.
+        lock: The lock file that lists the wheels and their hashes.
+        wheels: The entries of that lock file.
+        key: A hash of the lock file, interpreter and platform, which names the cached virtual environment.
+    """
 
     wheelhouse: Path
     lock: Path
@@ -53,10 +60,16 @@ class WheelBundle(msgspec.Struct, frozen=True):
 
 
 def read_bundle(artifact: Path, contained: bool) -> WheelBundle | None:
-    """Select the service's wheels that fit this node, or return None if it ships no Python packages.
+    """Return the Python wheels of a service that suit this node's platform, or None if it ships no packages.
+
+    The lock file for this Python version and platform is preferred. Another one is used only if all its
+    wheels work everywhere.
 
     Args:
-        contained: Whether the environment will be built in bubblewrap, which is part of the cache key.
+        artifact: The directory with the service's files.
+        contained: Whether the packages will be installed in a bubblewrap sandbox, which changes the cache
+            key.
+
     Raises:
         EnvironmentCallError: No lock file fits this node, or one is malformed.
     """
@@ -122,15 +135,16 @@ class VirtualenvCache:
         return read_bundle(artifact, self._bubblewrap is not None)
 
     def path(self, bundle: WheelBundle) -> Path:
-        """Return the path of the bundle's virtual environment, which may not exist yet."""
+        """Return where the virtual environment for this set of wheels is cached. It may not exist yet."""
         return self._directory / bundle.key / "env"
 
     def is_installed(self, bundle: WheelBundle) -> bool:
-        """Return whether the bundle's virtual environment is completely built."""
+        """Return whether the cache holds a completely built virtual environment for this set of wheels."""
         return (self._directory / bundle.key / "complete").exists()
 
     async def install(self, bundle: WheelBundle) -> Path:
-        """Build the bundle's virtual environment unless it is cached, and return its path.
+        """Return the path of a virtual environment with the wheels in `bundle`, building it unless it is
+        cached.
 
         Raises:
             EnvironmentCallError: uv is missing, the wheels are invalid or too large, or the installation
@@ -144,16 +158,24 @@ class VirtualenvCache:
         return self.path(bundle)
 
     def pin(self, replica: str, bundle: WheelBundle) -> None:
-        """Protect the bundle's environment from eviction while the replica uses it."""
+        """Keep the virtual environment for `bundle` in the cache until `release` is called for this
+        replica.
+        """
         self._holders[replica] = bundle.key
 
     def release(self, replica: str) -> None:
-        """Unpin the environment of a replica that has exited, and evict old unused environments."""
+        """Record that an exited replica no longer needs its virtual environment, and delete old unused ones.
+
+        This does nothing if `pin` was not called for the replica.
+        """
         if self._holders.pop(replica, None) is not None:
             self.evict_unused()
 
     def evict_unused(self) -> None:
-        """Delete all but the `UNUSED_CACHED_MAX` most recently used environments that are not in use."""
+        """Delete the cached virtual environments that no replica uses, except the four most recently used.
+
+        Environments that are being built are kept too.
+        """
         held = set(self._holders.values()) | {key for key, lock in self._locks.items() if lock.locked()}
         unused = [path for path in self._directory.iterdir() if path.name not in held]
         for path in sorted(unused, key=_used_at, reverse=True)[UNUSED_CACHED_MAX:]:

@@ -89,13 +89,17 @@ class ShimStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         program: The program's pid, once it has started.
+        port: The TCP port on which the program was told to listen, in `$PORT`.
         listening: `unix` or `port` once the program accepts connections.
         silent: The ports on which the program listens but has not responded with HTTP.
         failed: Why the program could not be started.
         check: The health check command's last error, "" if it passed, or None before its first result.
-        overfull: Why the shim killed the program: it exceeded a disk quota, or change capture failed.
+        overfull: Why the shim killed the program: it exceeded a disk quota, or capturing its file changes for
+            replication failed.
         unkept: A directory outside the volume in which the program appears to store data, or "".
-        ended: Whether the program has ended, with the exit code `exited` or by `signal`.
+        ended: Whether the program has ended.
+        exited: Its exit code, or None if it still runs or a signal killed it.
+        signal: The number of the signal that killed it, if any.
     """
 
     program: int | None = None
@@ -117,7 +121,11 @@ class ShimStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_shim_status(path: Path) -> ShimStatus:
-    """Read a shim's status file, ignoring incomplete or invalid entries."""
+    """Return what a replica's shim (the parent process of its program) has written to its status file.
+
+    The file consists of JSON lines, and later values override earlier ones. Incomplete or unparsable lines
+    are skipped. A missing file, or a value of the wrong type, results in an empty status.
+    """
     facts: dict[str, object] = {}
     for line in _read(path, STATUS_BYTES_MAX).split(b"\n")[:-1]:
         try:
@@ -132,7 +140,10 @@ def read_shim_status(path: Path) -> ShimStatus:
 
 
 def read_log_lines(segments: tuple[Path, Path], after: int) -> list[ReplicaLogLine]:
-    """Return the retained log lines numbered above `after` from both log segments, in order."""
+    """Return the lines of a replica's output whose line number is greater than `after`, in order.
+
+    `segments` are the two files between which the log rotates. Missing files and malformed lines are skipped.
+    """
     lines: dict[int, ReplicaLogLine] = {}
     for segment in segments:
         for raw in _read(segment, LOG_SEGMENT_BYTES_MAX + SEGMENT_SLACK_BYTES).split(b"\n")[:-1]:
@@ -196,9 +207,10 @@ class ShimDescriptors(msgspec.Struct, frozen=True):
         listener: The socket on which the replica accepts connections.
         status: The file to which the shim appends its status.
         logs: The two files of the rotating log.
-        control: The socket for exec and freeze requests.
-        group: The descriptors and values of the cgroup freezer, or None if there is none.
-        volume_fds: The capture sidecar's listening socket and the lock on the volume directory.
+        control: The socket on which the shim receives requests to run a command or to suspend the program.
+        group: The descriptors and values with which to suspend the program's cgroup, or None if it has none.
+        volume_fds: For a replica with a volume, the socket on which its file changes are reported and the
+            lock on its directory. Otherwise it is empty.
     """
 
     listener: int
@@ -220,8 +232,12 @@ def build_shim_config(
 ) -> dict[str, Any]:
     """Build the JSON configuration of a replica's shim, the process that starts and supervises its program.
 
+    It contains the command, variables, limits, health check and volume settings.
+
     Args:
-        packages: The host path of the service's virtual environment, if it has one.
+        inherited: The file descriptors that the shim will inherit.
+        packages: The host path of the service's Python virtual environment, if it has one.
+        containment: The sandbox in which the program will run, or None for no sandbox.
     """
     artifact, health = check_artifact(spec.artifact), spec.specification.healthcheck
     in_bubblewrap = isinstance(containment, Bubblewrap)
@@ -423,7 +439,11 @@ class ProcessReplica:
         self._exceeded_memory = False
 
     async def wait_until_listening(self) -> None:
-        """Wait until the program accepts connections or, with socket activation, until it has started."""
+        """Wait, without a timeout, until the program accepts connections.
+
+        A program that inherits its listening socket (`listen` is `fds`) counts as listening once it has
+        started.
+        """
         inherits = self._spec.listen == "fds"
         await self._wait_for_status(
             lambda shim_status: (shim_status.program if inherits else shim_status.listening) is not None
@@ -554,7 +574,10 @@ class ProcessReplica:
             kill_tree(self._processes.outer)
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """Send a signal to the shim, which forwards it to the program."""
+        """Send a Unix signal to the program's process group, by way of its parent process (the shim).
+
+        This does nothing if the replica has exited.
+        """
         if self._processes.shim.is_alive():
             with suppress(ProcessLookupError):
                 os.kill(self._processes.shim.pid, signals.Signals[signal])
@@ -572,13 +595,19 @@ class ProcessReplica:
         return reader, writer
 
     async def freeze(self, request: FreezeRequest) -> AsyncIterator[FreezeStatus]:
-        """Freeze the program through the shim, which thaws it even if this server dies."""
+        """Suspend the program's processes briefly, and yield a status when they stop and when they resume.
+
+        They resume after the requested time or when the iterator is closed. The program's parent process (the
+        shim) keeps the time, so they resume even if this server dies. Raises `EnvironmentCallError` if they
+        cannot be suspended in time or already are.
+        """
         reader, writer = await self._send_shim_request({"freeze_s": request.duration_s})
         try:
             if not await reader.readline():
                 raise make_error(
                     "freeze_failed",
                     "The program could not be frozen in time, or another caller has already frozen it.",
+                    "Try again in a moment. If it keeps failing, check whether the node is overloaded.",
                     retryable=True,
                 )
             yield FreezeStatus(frozen=True)
@@ -588,7 +617,11 @@ class ProcessReplica:
             writer.close()
 
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
-        """Run a command through the shim, and yield its output and finally its exit code."""
+        """Run a command in the program's sandbox, like `docker exec`, and yield its output in chunks.
+
+        The last chunk holds the exit code. Closing the iterator kills the command. Raises
+        `EnvironmentCallError` if the replica exits or too many commands are running.
+        """
         reader, writer = await self._send_shim_request(
             {"command": request.command, "timeout_s": request.timeout_s}
         )
@@ -613,7 +646,11 @@ class ProcessReplica:
             writer.close()
 
     async def get_health_error(self) -> str:
-        """Return the last result of the health check command that the shim runs, or "" if it passed."""
+        """Return why the service's health check command last failed, or "" if it passed.
+
+        This only reads the result that the program's parent process recorded. Before the first result, it
+        returns a message that the check has not finished yet.
+        """
         found = read_shim_status(self._paths.status).check
         return "the health check command has not finished yet" if found is None else found
 
@@ -665,7 +702,11 @@ ENTER_CGROUPS_SCRIPT: Final = (
 
 
 class ProcessDriver:
-    """The `EnvironmentDriver` that runs native programs."""
+    """Runs services that are native programs, on behalf of the environment server.
+
+    Each program gets cgroup limits and a bubblewrap or Landlock sandbox where they are available, and a
+    parent process (the shim) that keeps it running when the server restarts.
+    """
 
     def __init__(
         self,
@@ -763,9 +804,11 @@ class ProcessDriver:
         return read_log_lines(paths.logs, after)
 
     async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> ProcessReplica | None:
-        """Recover a replica from its handle, even if it has exited.
+        """Take over a replica that was launched before the environment server restarted.
 
-        Return None if its launch was interrupted.
+        `handle` is the saved string that identifies the replica's processes. A replica that has exited in the
+        meantime is returned too, so that its exit is reported. The result is None if `handle` is invalid,
+        which means that the launch never completed.
         """
         try:
             found = msgspec.json.decode(handle, type=ProcessReplicaHandle)
@@ -787,7 +830,11 @@ class ProcessDriver:
         return partial(self._packages.release, spec.replica)
 
     async def abandon(self, paths: ReplicaPaths) -> None:
-        """Kill a replica's leftover processes, which are found by the replica ID in their command line."""
+        """Kill the leftover processes and remove the cgroup of a replica that a restarted server cannot take
+        over.
+
+        The processes are found by the replica ID in their command line, and through the cgroup.
+        """
         await asyncio.to_thread(self._abandon_now, paths.path.name)
 
     def _abandon_now(self, replica: str) -> None:
@@ -820,13 +867,21 @@ class ProcessDriver:
             )
         except OSError as error:
             message = f"The limits of {spec.specification.name} could not be set: {error}."
-            raise make_error("limits_failed", message, retryable=True) from error
+            raise make_error(
+                "limits_failed",
+                message,
+                "Check that the node's user may create cgroups, and try again.",
+                retryable=True,
+            ) from error
         try:
             child, shim_pid = await asyncio.to_thread(self._spawn, spec, paths, group, packages)
         except OSError as error:
             await asyncio.to_thread(group.remove)
             raise make_error(
-                "launch_failed", f"{spec.specification.name} could not be launched: {error}.", retryable=True
+                "launch_failed",
+                f"{spec.specification.name} could not be launched: {error}.",
+                "Check the node's free memory and disk space, and try again.",
+                retryable=True,
             ) from error
         handle = ProcessReplicaHandle(outer=_identity(child.pid), shim=_identity(shim_pid))
         return ProcessReplica(spec, paths, handle, group, self._limits(spec), child, release)
@@ -923,8 +978,10 @@ def validate_command(command: tuple[str, ...], variables: dict[str, str]) -> Non
     if any("\0" in text for text in texts) or any("=" in name or not name for name in variables):
         raise make_error(
             "command_malformed",
+            "The service cannot be started. "
             "The command and environment variables must not contain NUL, and variable names must not be "
             "empty or contain '='.",
+            "Correct the command or the variable, and deploy the service again.",
         )
 
 
@@ -967,7 +1024,7 @@ def _read_shim_pid(fd: int) -> int:
 
 
 class BubblewrapInfo(msgspec.Struct, rename="kebab"):
-    """The part of bubblewrap's --info-fd output that colla uses."""
+    """The JSON that bubblewrap writes to `--info-fd`. `child_pid` is the sandbox's first process."""
 
     child_pid: int
 
@@ -975,11 +1032,11 @@ class BubblewrapInfo(msgspec.Struct, rename="kebab"):
 def make_runner_spec(
     spec: ReplicaSpec, module: str, env: dict[str, str], limits: ResourceLimits
 ) -> ReplicaSpec:
-    """Build the spec that runs one of colla's runner modules for a replica in the process environment.
+    """Return the spec with which a WebAssembly or container replica is run as an ordinary process.
 
-    The runner gets none of the author's commands, no workload API and no outbound routes.
-
-    A runner is a Python module of colla, such as the WebAssembly runner, that hosts the service's code.
+    That process executes the Python `module` of colla that hosts the service's code, with the variables `env`
+    and the resource `limits`, and inherits the replica's listening socket. It keeps the replica ID and files
+    of `spec`, but not the service's command, secrets, volume or access to the node.
     """
     specification = Specification(
         name=spec.specification.name,

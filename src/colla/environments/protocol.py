@@ -105,7 +105,11 @@ StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
 
 
 class EnvironmentCallError(CollaError):
-    """A call to an execution environment failed. `retryable` says whether it may succeed later."""
+    """A call to an execution environment (the server process that runs replicas of one kind) failed.
+
+    Besides the code, message and hint of every `CollaError`, it has `retryable`, which is True if the same
+    call may succeed later.
+    """
 
     def __init__(self, code: str, message: str, hint: str = "", *, retryable: bool = False) -> None:
         super().__init__(code, message, hint)
@@ -113,7 +117,11 @@ class EnvironmentCallError(CollaError):
 
 
 class ProtocolStruct(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The base class of all messages in the environment protocol. Unknown fields are ignored."""
+    """The base class of the JSON messages between a node and the server processes that run its replicas.
+
+    Messages are immutable. Encoding omits fields that have their default value, and decoding ignores unknown
+    fields, so that new fields do not break older programs.
+    """
 
 
 class ReplicaScopedStruct(ProtocolStruct, frozen=True, kw_only=True):
@@ -153,12 +161,15 @@ class EnvironmentHandshake(ProtocolStruct, frozen=True, kw_only=True):
 
 @public_names(legacy_names.WORKLOAD_API_FIELDS)
 class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
-    """How a replica reaches the workload API: the agent's Unix socket and the token that identifies it.
+    """The sockets and the secret token with which a replica's program calls its node.
 
-    Both stay valid across agent restarts, although nothing responds while the agent is down.
+    They stay valid when the node restarts, although nothing responds while it is down.
 
-    The workload API is the HTTP API through which a replica calls its node. `egress_socket` carries the
-    replica's connections to other services and the Internet, and is "" if there is none.
+    Attributes:
+        socket: The path of the Unix socket of the workload API, the HTTP API that a node offers to programs.
+        token: The secret that identifies the replica on both sockets.
+        egress_socket: The path of the Unix socket that carries the program's connections to other services
+            and the Internet, or "" if there is none.
     """
 
     socket: str
@@ -172,16 +183,18 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
 
 @public_names(legacy_names.REPLICA_SPEC_FIELDS)
 class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """Everything that an environment needs to run one replica.
+    """Everything that an execution environment needs to run one replica of a service.
 
     Attributes:
+        specification: The service's settings, such as its command, limits and health check.
         artifact: The absolute path of the directory with the service's files.
-        listen: How the program accepts connections: on an inherited socket (`fds`), a Unix socket
-            (`unix`), a TCP port (`port`), or wherever it is found to listen (`auto`).
-        contributed_cpus: The CPU cores that the node's owner offers, which cap the replica. 0 means no
-            cap.
-        workload_api: How the replica calls its node, or None if it may not.
-        volume_dir: The directory that holds the service's volume, or "" if it has none.
+        secrets: Additional environment variables, which must not be logged or written to disk.
+        listen: How the program accepts connections: on an inherited socket (`fds`), a Unix socket (`unix`), a
+            TCP port (`port`), or wherever it is found to listen (`auto`).
+        contributed_cpus: The CPU cores that the node's owner offers, which cap the replica. 0 means no cap.
+        workload_api: The sockets and token with which the program calls its node, or None if it may not.
+        volume_dir: The directory that holds the service's persistent files, or "" if it has none.
+        labels: The caller's own key-value pairs, which are returned unchanged in the replica's status.
     """
 
     specification: Specification
@@ -258,32 +271,46 @@ Endpoint = ReplicaUnixEndpoint | ReplicaTcpEndpoint
 
 
 class StartReplicaResponse(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """The response to a start: the replica's endpoint, and an opaque `handle` with which to recover it."""
+    """The response to a request to start a replica or to find it again after a restart.
+
+    Attributes:
+        handle: An opaque string that the caller saves, and passes to the `recover` call after a restart.
+        endpoint: The address at which the replica accepts connections once it is ready.
+    """
 
     handle: str
     endpoint: Endpoint
 
 
 class RecoverReplicaRequest(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """A request to find a replica by its handle, after the environment or its caller has restarted."""
+    """A request to find an existing replica again after the environment server or its caller has restarted.
+
+    `handle` is the opaque string that the server returned when it started the replica. If it does not match,
+    the request fails with `replica_unknown`.
+    """
 
     handle: str
 
 
 class PrepareRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to prepare an artifact so that later starts are fast. It can be repeated at any time.
+    """A request to do the slow work for a service's files in advance, so that its replicas start quickly.
 
-    `artifact` is the absolute path of the directory with the service's files.
+    The environment may compile modules, install packages or load images. The request can be repeated at any
+    time. `artifact` is the absolute path of the directory with the service's files.
     """
 
     artifact: str
 
 
 class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
-    """One progress update while an artifact is prepared. The last one has `done` or `error` set.
+    """One progress update while an environment prepares a service's files, for example by loading images.
 
-    `files` and `size_bytes` count the service's files that have been processed so far. `activity`
-    describes the current step.
+    Attributes:
+        done: True in the last update if the preparation succeeded.
+        files: The number of files processed so far.
+        size_bytes: The total size of those files.
+        error: Set in the last update if the preparation failed.
+        activity: A description of the current slow step for users, or "".
     """
 
     done: bool = False
@@ -302,15 +329,21 @@ class StopReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class SignalReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to send a signal to a replica's program. A resulting exit is not reported as `stopped`."""
+    """A request to send a Unix signal to a replica's program, for example to make it reload its settings.
+
+    Unlike a stop request, it does not wait or kill. If the signal ends the program, that is reported as an
+    ordinary exit, not with the reason `stopped`.
+    """
 
     signal: ReplicaSignal
 
 
 class ReplicaExecRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to run a command with the isolation, variables and limits of a replica's program.
+    """A request to run a command inside a running replica, like `docker exec`.
 
-    The command gets no input, and is killed if the caller disconnects.
+    The command has the same isolation, variables and limits as the replica's program. It gets no input, and
+    is killed after `timeout_s` seconds or if the caller disconnects. If the replica has several containers,
+    `container` names one; "" selects the one that serves the replica's requests.
     """
 
     command: tuple[str, ...]
@@ -330,9 +363,9 @@ class ReplicaExecOutput(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class FreezeRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to freeze a replica's program and its descendants for at most one second.
+    """A request to suspend all processes of a replica's program, so that its files can be read consistently.
 
-    The program is thawed early if the caller disconnects.
+    They resume after `duration_s` seconds, which is capped at one second, or when the caller disconnects.
     """
 
     duration_s: float = 1.0
@@ -354,7 +387,17 @@ class CaptureSocketResponse(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
-    """How a replica exited. `code` is None if a signal killed it or its exit was not observed."""
+    """How and why a replica ended.
+
+    Attributes:
+        reason: `exited` (by itself), `killed` (by a signal or for exceeding a quota), `stopped` (on request),
+            `out_of_memory`, `not_started` (the launch failed), `never_listened` (it was not ready in time),
+            or `lost` (its exit was not recorded).
+        code: The exit code, or None if a signal killed the program or its exit was not observed.
+        signal: The number of the signal that killed the program, if any.
+        message: An explanation for users.
+        last_lines: The last lines of the program's output.
+    """
 
     reason: ExitReason
     code: int | None = None
@@ -364,13 +407,19 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
-    """The status of one replica as its environment reports it. Times are Unix timestamps in seconds.
+    """The status of one replica, as reported by the environment server that runs it.
 
     Attributes:
         service: The service's name.
-        handle: An opaque string with which the replica can be recovered after a restart.
+        phase: `starting`, `ready`, `unhealthy`, `stopping` or `exited`.
+        handle: An opaque string with which the replica can be found again after a restart.
         endpoint: Where the replica accepts connections.
+        started_at: When it was launched, in Unix seconds.
+        ready_at: When it first became ready, in Unix seconds, or None if it never has.
+        unhealthy_reason: Why its health check fails, or "".
         limits_enforced: The requested resource limits that are actually enforced.
+        exit: How it ended, or None while it runs.
+        labels: The key-value pairs that the caller passed when it started the replica.
     """
 
     service: str
@@ -420,14 +469,21 @@ class ReplicaLogLine(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
-    """An environment's kind and version, and the isolation and capabilities that work on this node.
+    """An environment server's description of itself and of what works on this node.
+
+    An environment server is the process that runs the replicas of one `kind`, such as `container`.
 
     Attributes:
-        instance: A random ID that changes with each start of the environment server.
+        instance: A random ID that changes with each start of the server.
+        artifact_kinds: The forms in which it accepts a service's files, such as `folder`.
+        config_schema: The JSON Schema of the service settings that it reads.
+        isolation: The sandbox in which programs run.
+        network_modes: Whether programs are cut off from the node's network (`isolated`) or use it (`shared`).
+        limits_enforced: The resource limits that it can enforce on this node.
         capabilities: The optional protocol features that it supports, such as `exec`.
         needs_consent: Why the node's owner must consent before anything runs, or "" if programs are
             sandboxed.
-        not_contained: The threats that its isolation does not prevent, or None if it does not say.
+        not_contained: The attacks that its isolation does not prevent, or None if it does not say.
         secrets_on_disk: What writes a replica's secrets to disk and where, or "" if nothing does.
     """
 
@@ -457,7 +513,10 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class EnvironmentHealth(ProtocolStruct, frozen=True, kw_only=True):
-    """The health of the environment server itself."""
+    """The health of an environment server (the process that runs replicas), not that of its replicas.
+
+    `message` can explain a problem. `replicas_running` counts the server's replicas that have not exited.
+    """
 
     healthy: bool
     message: str = ""
@@ -477,13 +536,20 @@ class ReplicaEventBase(ReplicaScopedStruct, frozen=True, kw_only=True):
 
 
 class ReplicaStartedEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="started"):
-    """A replica was launched, or was found running after the server restarted (`recovered`)."""
+    """Reports that the environment server has begun to monitor a replica, which may not be ready yet.
+
+    `recovered` is False if the server has just launched the replica, and True if it has taken over one that
+    was launched before the server restarted.
+    """
 
     recovered: bool = False
 
 
 class ReplicaReadyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="ready"):
-    """A replica's endpoint became ready, for the first time or after being unhealthy."""
+    """Reports that a replica can serve requests, for the first time or again after being unhealthy.
+
+    `start_to_ready_s` is the number of seconds from its launch until it was ready for the first time.
+    """
 
     start_to_ready_s: float
 
@@ -495,9 +561,10 @@ class ReplicaUnhealthyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="un
 
 
 class UnpersistedWriteEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="unpersisted_write"):
-    """A program appears to store data that will be lost with its replica. This is reported at most once.
+    """Warns that a program seems to store data outside its volume, where it is lost when the replica ends.
 
-    `directory` is the place outside any volume where the program writes the data.
+    `directory` is where the data is: `~` (the program's home), a directory in it, or `/tmp`. A server reports
+    this at most once per replica.
     """
 
     directory: str

@@ -61,7 +61,11 @@ KILL_PASSES_MAX: Final = 50
 
 
 def make_error(code: str, message: str, hint: str = "", *, retryable: bool = False) -> EnvironmentCallError:
-    """Create an `EnvironmentCallError` with a stable code, a message and an optional hint."""
+    """Return (without raising) the error with which an execution environment reports a failed call.
+
+    `code` is a stable identifier for programs, `message` says what failed, and `hint` says what to do.
+    `retryable` tells the caller that the same call may succeed later.
+    """
     return EnvironmentCallError(code, message, hint, retryable=retryable)
 
 
@@ -110,7 +114,11 @@ def make_private_directory(path: Path) -> Path:
 
 
 class RuntimeDirectory:
-    """The directory in which one environment server keeps its lock, handshake, log and replicas."""
+    """The private directory of one environment server, the process that runs replicas of one kind.
+
+    It holds the server's lock file, its log, a file that tells clients where its socket is, and one
+    subdirectory per replica. It outlives the server, so that the next server can take over the replicas.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = make_private_directory(path.absolute())
@@ -121,7 +129,12 @@ class RuntimeDirectory:
 
     @property
     def sockets(self) -> Path:
-        """The directory for Unix sockets, which stays the same across restarts of the server."""
+        """The directory for the Unix sockets of the server and its replicas, which is created if it is
+        missing.
+
+        It is in the system's temporary directory if socket paths would otherwise be too long. It stays the
+        same across restarts of the server.
+        """
         return make_private_directory(
             choose_socket_directory(self.path / "sockets", SOCKET_NAME_HEX + len(".sock.app"))
         )
@@ -139,10 +152,11 @@ class RuntimeDirectory:
             sockets.rmdir()
 
     def kill_all(self) -> None:
-        """Kill an unresponsive server of this directory and all its replicas.
+        """Kill the environment server that uses this directory, and the processes of all its replicas.
 
-        Processes are recognized by their last argument: this directory for the server, and a replica ID for a
-        shim.
+        This is the last resort when the server does not respond. The processes are found by the last argument
+        of their command line: this directory for the server, and the replica's ID for a replica's parent
+        process.
         """
         replicas = [paths.path.name for paths in self.list_replica_paths()]
         for process in psutil.process_iter(["cmdline"]):
@@ -187,29 +201,39 @@ class ReplicaPaths:
         self._record = path / "record.json"
 
     def create(self, record: ReplicaRecord) -> None:
-        """Create the replica's directory and its scratch directories, and write its record."""
+        """Create the directories of a replica that is about to be launched, and save its `record` there.
+
+        They include the temporary home and tmp directories of its program. The record lets a restarted
+        environment server find the replica.
+        """
         make_private_directory(self.path)
         for part in (self.scratch, self.scratch / "home", self.scratch / "tmp"):
             make_private_directory(part)
         self.write(record)
 
     def write(self, record: ReplicaRecord) -> None:
-        """Replace the replica's record on disk atomically."""
+        """Atomically save the replica's spec and state (its record), which a restarted server reads back."""
         write_atomically(self._record, msgspec.json.encode(record))
 
     def read_record(self) -> ReplicaRecord | None:
-        """Return the replica's record, or None if it is missing or corrupt."""
+        """Return the replica's saved spec and state, or None if the file is missing or corrupt."""
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=ReplicaRecord)
         except (OSError, msgspec.DecodeError):
             return None
 
     def listen(self) -> socket.socket:
-        """Create a listening socket at the replica's endpoint, replacing any earlier one."""
+        """Create and return the listening Unix socket on which the replica receives its clients' connections.
+
+        A socket file that is left from an earlier run is replaced.
+        """
         return listen_on(self.endpoint)
 
     def clear_scratch(self) -> None:
-        """Delete the replica's scratch directory and sockets, keeping its record and logs."""
+        """Delete an exited replica's sockets and its program's temporary files, including its home directory.
+
+        The replica's saved status and its logs are kept, so that they can still be inspected.
+        """
         self.endpoint.unlink(missing_ok=True)
         self.app_socket.unlink(missing_ok=True)
         self.ports.unlink(missing_ok=True)
@@ -224,7 +248,11 @@ class ReplicaPaths:
 
 
 def choose_socket_directory(wanted: Path, name_bytes: int) -> Path:
-    """Return `wanted`, or a stable short directory if socket names of `name_bytes` would not fit in it."""
+    """Return a directory whose path is short enough for Unix sockets with names of `name_bytes` bytes.
+
+    Socket paths are limited to about 100 bytes. The result is `wanted` if that fits. Otherwise it is a path
+    in the system's temporary directory that is always the same for the same `wanted`. Nothing is created.
+    """
     if len(os.fsencode(wanted)) + 1 + name_bytes <= SOCKET_PATH_BYTES_MAX:
         return wanted
     name = f"{_short_prefix()}{digest(os.fsencode(wanted.parent)).hex()[:12]}"
@@ -236,7 +264,10 @@ def _short_prefix() -> str:
 
 
 def remove_stale_socket_directories() -> None:
-    """Delete this user's temporary socket directories in which nothing listens any more."""
+    """Delete the socket directories that killed colla processes of this user left in the temporary directory.
+
+    A directory is kept if a process listens on one of its sockets or it changed in the last ten minutes.
+    """
     for directory in Path(tempfile.gettempdir()).glob(f"{_short_prefix()}*"):
         # A new directory may have no listener yet. Ignore directories that belong to others or have vanished.
         with suppress(OSError):
@@ -275,7 +306,11 @@ def listen_on(path: Path) -> socket.socket:
 
 
 def remove_tree(path: Path) -> None:
-    """Delete a directory tree even if a program has removed its permissions. Symlinks are not followed."""
+    """Delete a directory tree, even if a program made it unwritable or a container's user owns its files.
+
+    Symlinks are not followed, and a missing `path` is not an error. Files of container users are deleted with
+    `podman unshare`; if that fails too, `PermissionError` is raised.
+    """
 
     def unlock(function: object, name: str, _error: object) -> None:
         target = Path(name)
@@ -302,7 +337,7 @@ def remove_tree(path: Path) -> None:
 
 
 def check_artifact(artifact: str) -> Path:
-    """Validate the path of a service's artifact directory, and return it resolved.
+    """Check that `artifact`, the path of the directory with a service's files, is usable, and resolve it.
 
     Raises:
         EnvironmentCallError: The path is relative, missing, unreadable, empty or not a directory.
@@ -336,9 +371,11 @@ def check_artifact(artifact: str) -> Path:
 
 
 async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
-    """Count the files and bytes in a service's directory (its artifact), yielding progress.
+    """Count the files and bytes in the directory `artifact`, which holds a service's files.
 
-    This prepares an artifact that is used as is.
+    This yields running totals, and finally the full totals with `done` set. Environments use it to answer a
+    `prepare` call for files that need no conversion. Raises `EnvironmentCallError` if the directory is
+    missing, unreadable or empty.
     """
     root = check_artifact(artifact)
     files = size = 0
@@ -438,7 +475,11 @@ def list_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
 
 
 def kill_tree(process: ProcessIdentity) -> None:
-    """Kill all descendants and then the process. While it lives, it adopts orphans so they can be found."""
+    """Send SIGKILL to all descendants of a process, and then to the process itself.
+
+    The process is killed last because it inherits orphaned descendants, which could not be found without it.
+    This does nothing if the process has already exited.
+    """
     for _ in range(KILL_PASSES_MAX):
         # Skip zombies, which stay in the tree as long as a hung parent does not reap them.
         below = [one for one in list_process_tree(process)[1:] if ProcessIdentity.of(one.pid)]

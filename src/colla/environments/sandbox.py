@@ -113,12 +113,16 @@ print(forks)
 
 
 def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landlock | None, str]:
-    """Find the strongest sandbox that works on this node, or the one that is required.
+    """Return the sandbox in which programs will run on this node, after testing that it works.
 
     Args:
-        wanted: `auto`, `bubblewrap`, `landlock` or `none`.
+        directory: Where to create the test files and the sandbox's generated /etc files.
+        wanted: `auto` to try bubblewrap and then Landlock, `bubblewrap` or `landlock` to require that one, or
+            `none` to use no sandbox.
+
     Returns:
         The sandbox and "", or None and the reason why there is none.
+
     Raises:
         EnvironmentCallError: `no_sandbox` if a required sandbox does not work.
     """
@@ -140,7 +144,11 @@ def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landloc
 def list_uncontained_threats(
     containment: Bubblewrap | Landlock | None, limits: tuple[LimitName, ...]
 ) -> tuple[str, ...]:
-    """Return the names of the attacks (from `THREATS`) that this sandbox and these limits do not prevent."""
+    """Return the names of the attacks on the node, such as `fork_bomb`, that a program could still carry out.
+
+    `containment` is the sandbox in use and `limits` are the enforced resource limits. Without a sandbox
+    (None), the result is every name in `THREATS`.
+    """
     if containment is None:
         return tuple(THREATS)
     return (("names",) if isinstance(containment, Landlock) else ()) + list_exhaustion_threats(limits)
@@ -259,11 +267,14 @@ class Bubblewrap:
         api_directory: Path | None = None,
         extra_mounts: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """Return the bubblewrap command line, to which the caller appends the program. Paths are host paths.
+        """Return the bubblewrap command line that creates a sandbox. The caller appends the program to run.
 
         Args:
-            api_directory: The directory of the workload API socket. The directory is mounted rather than the
-                socket, because the agent recreates the socket at each start.
+            artifact: The host directory with the service's files, which is mounted read-only at /app.
+            scratch: The host directory for temporary files, which is mounted writable at /scratch.
+            api_directory: The host directory with the socket through which the program calls its node. The
+                directory is mounted rather than the socket, because the node recreates the socket at each
+                start.
             extra_mounts: Further mounts, as (bubblewrap option, host path, sandbox path).
         """
         command = [self._program, "--unshare-all", "--unshare-user", "--uid", "65534", "--gid", "65534"]
@@ -308,11 +319,20 @@ class Bubblewrap:
         packages: Path | None = None,
         volume_mounts: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """Return the command that runs the shim in bubblewrap, without the shim's arguments.
+        """Return the command that starts the shim, the parent process of a replica's program, in a new
+        sandbox.
+
+        The caller appends the shim's own arguments.
 
         Args:
+            artifact: The host directory with the service's files, which is mounted read-only.
+            scratch: The host directory for temporary files, which is mounted writable.
             info_fd: The descriptor to which bubblewrap writes the shim's pid.
             filter_fd: The descriptor from which bubblewrap reads the seccomp filter, if there is one.
+            api_directory: The host directory with the socket through which the program calls its node.
+            packages: The service's Python virtual environment on the host, if it has one.
+            volume_mounts: The mounts of persistent directories, as (bubblewrap option, host path, sandbox
+                path).
         """
         extra_mounts = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
         extra_mounts += volume_mounts
@@ -323,13 +343,25 @@ class Bubblewrap:
         return [*command, *build_shim_command(SHIM_IMPORT_ROOT)]
 
     def installer_command(self, artifact: Path, scratch: Path, packages: Path, program: Path) -> list[str]:
-        """Return the bubblewrap prefix for running the installer `program`, with `packages` writable."""
+        """Return the bubblewrap command line for installing a service's Python packages in a sandbox.
+
+        The caller appends the installer's command.
+
+        Args:
+            artifact: The host directory with the service's files, including its wheels, which is read-only.
+            scratch: A writable host directory for temporary files.
+            packages: The virtual environment to install into, which is mounted writable.
+            program: The installer's executable (uv), which is mounted at `INSTALLER`.
+        """
         extra_mounts = [("--bind", packages, PACKAGES), ("--ro-bind", program, INSTALLER)]
         return self.arguments(artifact, scratch, None, extra_mounts)
 
 
 def open_filter() -> int | None:
-    """Return a descriptor from which bubblewrap reads the seccomp filter, or None on an unknown CPU."""
+    """Return the read end of a pipe that holds the seccomp filter, for bubblewrap's `--seccomp` option.
+
+    The caller must close it. The result is None if colla has no filter for this CPU architecture.
+    """
     program = build_seccomp_filter(os.uname().machine)
     if program is None:
         return None
@@ -371,7 +403,11 @@ class Landlock:
 
     @classmethod
     def find(cls, directory: Path) -> Landlock | str:
-        """Probe Landlock with two test directories, and return the sandbox or why it is unavailable."""
+        """Return a `Landlock` sandbox if Landlock works on this node, or else a string that says why not.
+
+        As a test, this creates two subdirectories of `directory`, and checks that a confined child process
+        can read only the permitted one.
+        """
         machine = os.uname().machine
         calls = build_seccomp_filter(machine, for_landlock=True)
         if calls is None:
@@ -408,9 +444,15 @@ class Landlock:
     def build_policy(
         self, artifact: Path, writable: Sequence[Path], packages: Path | None, connect: bool
     ) -> dict[str, Any]:
-        """Return the policy that the shim applies to the program.
+        """Return the rules that confine a service's program, in the form that `apply_landlock` takes.
 
-        `connect` lets it connect to its own port.
+        The program can always read the system directories and the Python interpreter.
+
+        Args:
+            artifact: The directory with the service's files, which it may read.
+            writable: The directories that it may write.
+            packages: Its Python virtual environment, if any, which it may read.
+            connect: Whether it may connect to its own TCP port, as a health check command must.
         """
         read = [*READ, *map(str, interpreter_directories()), str(artifact)]
         if packages is not None:
@@ -521,12 +563,13 @@ def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> 
 
 
 def build_seccomp_filter(machine: str, for_landlock: bool = False, sockets: bool = True) -> bytes | None:
-    """Assemble the seccomp BPF program for a CPU architecture, or return None if it is unsupported.
+    """Return a seccomp BPF program that denies dangerous system calls, or None for an unsupported CPU.
 
     Args:
-        machine: The value of `os.uname().machine`.
-        for_landlock: Adds the restrictions for a program that has no namespaces of its own.
-        sockets: If False, the Landlock variant denies creating any socket, as for the capture sidecar.
+        machine: The CPU architecture, as in `os.uname().machine`.
+        for_landlock: Whether to deny more calls, for a program that only Landlock confines and that therefore
+            has no namespaces of its own.
+        sockets: If False, and `for_landlock` is set, the `socket` call is denied even for TCP.
     """
     numbers = ARCHITECTURES.get(machine)
     if numbers is None:

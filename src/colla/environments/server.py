@@ -91,7 +91,10 @@ from colla.model.service import HealthCheck, LimitName
 
 
 class RunningReplica(Protocol):
-    """A driver's handle on one replica that it has launched or adopted."""
+    """The interface through which the environment server monitors and stops one launched replica.
+
+    Each kind of environment (static site, program, WebAssembly, container) provides an implementation.
+    """
 
     @property
     def handle(self) -> str:
@@ -102,9 +105,10 @@ class RunningReplica(Protocol):
         """The names of the limits that are enforced for this replica."""
 
     async def wait_until_listening(self) -> None:
-        """Wait until the replica's endpoint accepts connections.
+        """Wait until the newly started replica accepts connections.
 
-        This is canceled when the start period ends.
+        There is no timeout. The caller cancels the wait when the time allowed for the service's startup is
+        over.
         """
 
     async def wait_for_exit(self) -> ReplicaExit:
@@ -114,7 +118,10 @@ class RunningReplica(Protocol):
         """Signal the replica, kill it after `grace_s` seconds, and return once all its processes are gone."""
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """Send a signal to the replica's program (capability `signal`)."""
+        """Send a Unix signal to the replica's program, without waiting for its effect.
+
+        This is called only if the environment declares that it supports signals.
+        """
 
     async def get_health_error(self) -> str:
         """Return why the health check command last failed, or "" if it passed.
@@ -131,7 +138,7 @@ class RunningReplica(Protocol):
 
 @runtime_checkable
 class SupportsExec(Protocol):
-    """A `RunningReplica` that can run commands beside its program (capability `exec`)."""
+    """A running replica in which additional commands can be run, as with `docker exec`."""
 
     def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command, and yield its output and finally its exit code.
@@ -142,7 +149,7 @@ class SupportsExec(Protocol):
 
 @runtime_checkable
 class SupportsFreeze(Protocol):
-    """A `RunningReplica` whose program can be frozen (capability `freeze`)."""
+    """A running replica whose processes can be suspended briefly, as with `docker pause`."""
 
     def freeze(self, request: FreezeRequest) -> AsyncIterator[FreezeStatus]:
         """Freeze the program, and yield a status when it is frozen and another when it has resumed.
@@ -159,12 +166,18 @@ class SupportsCapture(Protocol):
     """
 
     async def wait_materialized(self) -> None:
-        """Wait until the volume's files are on disk. The replica's start period begins only then."""
+        """Wait until the volume's stored files have been written to disk, so that the program can start.
+
+        The replica's startup timeout begins only afterward, because a large volume can take long to write.
+        """
 
 
 @runtime_checkable
 class SupportsScratchScan(Protocol):
-    """A `RunningReplica` whose scratch directory is scanned for data that should be in a volume."""
+    """A running replica that can detect when its program stores data in a temporary directory.
+
+    Such data is lost when the replica ends, so the server warns that it belongs in a volume.
+    """
 
     async def wait_for_unpersisted_write(self) -> str:
         """Wait until the program appears to store data outside its volume, and return that directory."""
@@ -180,17 +193,28 @@ make_builtin_info: Final = partial(
 
 
 class EnvironmentDriver(Protocol):
-    """The part of an environment server that is specific to one kind of environment."""
+    """The interface that launches replicas of one kind: static sites, programs, WebAssembly or containers.
+
+    The environment server, which all kinds share, calls it. The server itself handles the HTTP API, health
+    checks, events and the saved state of replicas.
+    """
 
     @property
     def info(self) -> EnvironmentInfo:
         """The environment's description, with the capabilities that work on this node."""
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
-        """Raise `EnvironmentCallError` if this driver cannot run the replica on this node."""
+        """Raise `EnvironmentCallError` if this driver cannot run the replica on this node.
+
+        This is called before each launch. `allow_unsandboxed` says whether the node's owner consents to
+        running programs without a sandbox.
+        """
 
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Prepare the service's files in the directory `artifact` for running, and yield progress updates."""
+        """Do the slow work for the service's files in the directory `artifact` in advance, yielding progress.
+
+        Examples are compiling modules, installing packages and loading images. It makes later launches fast.
+        """
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> RunningReplica:
         """Start a replica that serves on `paths.endpoint`.
@@ -200,19 +224,26 @@ class EnvironmentDriver(Protocol):
         """
 
     async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> RunningReplica | None:
-        """Recover a replica that an earlier server launched, even if it has exited.
+        """Take over a replica that was launched before the environment server restarted.
 
-        Return None if impossible.
+        `handle` is the saved string with which the driver identifies the replica. A replica that has exited
+        in the meantime is returned too, so that its exit is reported. None means that it cannot be taken
+        over, and the server then kills and deletes what is left of it.
         """
 
     async def abandon(self, paths: ReplicaPaths) -> None:
-        """Kill any processes that an earlier server launched for the replica at these paths."""
+        """Kill whatever still runs of a replica that the restarted environment server cannot take over.
+
+        This happens if its launch was interrupted or its saved state is lost. `paths` identifies the replica.
+        """
 
     async def close(self) -> None:
         """Stop the driver's helper processes. This is called after the last replica has stopped."""
 
     def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
-        """Return the replica's retained log lines numbered above `after`, in order."""
+        """Return the stored lines of the replica's output whose line number is greater than `after`, in
+        order.
+        """
 
 
 # -- health probes: a minimal HTTP request over the replica's socket (RFC 9112) --
@@ -262,10 +293,10 @@ async def probe_http(socket: Path, path: str, timeout_s: float) -> str:
 
 
 async def probe_tcp(socket: Path, timeout_s: float) -> str:
-    """Connect to a Unix socket. Return "" if the connection stays open briefly, or else what went wrong.
+    """Run a TCP health check on a replica's Unix socket, and return "" if it passes or else the problem.
 
-    Connecting alone proves nothing: the shim accepts every connection, and drops it if the program is not
-    listening.
+    It passes if the connection delivers data or stays open for 0.1 seconds. Connecting alone proves nothing,
+    because a proxy accepts every connection and then drops it if the program is not listening.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -296,7 +327,11 @@ EXIT_LINE_CHARS_MAX: Final = 1000
 
 
 class ReplicaEventLog:
-    """A bounded log of replica events, numbered within one run of the server, that clients can replay."""
+    """An in-memory list of the most recent events about replicas, such as starts and exits.
+
+    Events are numbered from 1 in each run of the environment server, so that a client that reconnects can ask
+    for those that it missed.
+    """
 
     def __init__(self, instance: str) -> None:
         self.instance = instance
@@ -320,7 +355,11 @@ class ReplicaEventLog:
         return [event for event in self._events if event.number > number]
 
     async def follow(self, number: int, quiet_s: float) -> AsyncIterator[EnvironmentEvent | None]:
-        """Yield all events after `number` indefinitely, and None after each `quiet_s` seconds without one."""
+        """Yield the stored events whose number is greater than `number`, and then new ones, without end.
+
+        After each `quiet_s` seconds without an event this yields None, so that the caller can send a
+        keep-alive.
+        """
         while True:
             event_added = self._event_added
             for event in self.after(number):
@@ -334,7 +373,11 @@ class ReplicaEventLog:
 
 
 class ManagedReplica:
-    """The server's state for one replica, from its launch or adoption until its deletion."""
+    """The environment server's view of one replica, from its launch until its deletion.
+
+    It runs the replica's health checks, waits for its exit, saves its state to disk, and emits an event for
+    each change. It never restarts the replica.
+    """
 
     def __init__(
         self,
@@ -358,12 +401,13 @@ class ManagedReplica:
         self._startup_timeout_task: asyncio.Task[None] | None = None
 
     def start_monitoring(self, recovered: bool) -> None:
-        """Start monitoring the replica's health and exit.
+        """Emit a `ReplicaStartedEvent`, and start a background task that watches the replica's health and
+        exit.
 
-        A replica that has already exited is only listed.
+        For a replica whose exit was already recorded before a restart, there is no event and no task.
 
-        For a running replica, this emits a `ReplicaStartedEvent`. `recovered` means that an earlier server
-        launched it.
+        Args:
+            recovered: True if the replica was launched before the environment server restarted.
         """
         if self._running is None:
             self._ended.set()
@@ -386,7 +430,9 @@ class ManagedReplica:
 
     @property
     def running(self) -> RunningReplica | None:
-        """The driver's handle on the replica, or None after it has exited."""
+        """The object with which to signal, inspect or stop the replica's processes, or None after its
+        exit.
+        """
         return None if self.record.exit is not None else self._running
 
     @property
@@ -518,9 +564,10 @@ class ManagedReplica:
     # --- operations ---
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Stop the replica and wait for its exit.
+        """Send `signal` to the replica, kill it if it still runs after `grace_s` seconds, and wait for its
+        exit.
 
-        A second call with a shorter grace period takes precedence.
+        This does nothing if it has already exited. With concurrent calls, the earliest deadline applies.
         """
         if self._running is None or self._ended.is_set():
             return
@@ -531,14 +578,21 @@ class ManagedReplica:
         await self._ended.wait()
 
     async def delete(self, data: bool) -> None:
-        """Kill the replica and delete its files, including its volume directory only if `data` is set."""
+        """Kill the replica if it still runs, and delete its saved state, logs and temporary files.
+
+        If `data` is True, the directory with the service's persistent files (its volume) is deleted too.
+        """
         await self.stop("SIGTERM", 0)
         if data and self.record.spec.volume_dir:
             await asyncio.to_thread(remove_tree, Path(self.record.spec.volume_dir))
         await asyncio.to_thread(self.paths.delete)
 
     async def detach(self) -> None:
-        """Stop monitoring the replica, which keeps running if its kind of environment allows that."""
+        """Stop watching the replica's health and exit without stopping it, because the server is about to
+        exit.
+
+        Programs and containers keep running, and the next environment server takes them over.
+        """
         if self._monitor_task is not None:
             self._monitor_task.cancel()
             with suppress(asyncio.CancelledError):
@@ -575,7 +629,11 @@ LineType = TypeVar("LineType", bound=ProtocolStruct)
 
 
 class EnvironmentServer:
-    """Serves the environment protocol over HTTP for one driver and one runtime directory."""
+    """The HTTP server through which a node starts, stops and inspects its replicas of one kind.
+
+    It runs as a separate process. `driver` launches the replicas, for example as containers, and their state
+    is saved in `directory`, so that a restarted server can take them over.
+    """
 
     def __init__(self, driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
         self._driver = driver
@@ -589,7 +647,11 @@ class EnvironmentServer:
     # --- replicas ----------------------------------------------------------------------------------------
 
     async def recover_all(self) -> None:
-        """Adopt the replicas that an earlier server left, and clean up those that cannot be recovered."""
+        """At startup, take over the replicas that the previous server process saved in the runtime directory.
+
+        Running replicas are monitored again, and exited ones stay listed. A replica whose saved state is
+        missing or whose launch was interrupted is killed, and its files are deleted.
+        """
         for paths in self._directory.list_replica_paths():
             record = paths.read_record()
             running = None
@@ -624,11 +686,15 @@ class EnvironmentServer:
         return replica
 
     async def start_replica(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> ManagedReplica:
-        """Start a replica, or return the existing one with the same ID.
+        """Validate `spec` and launch its replica, or return the existing replica with the same ID and spec.
+
+        This does not wait until the replica is ready, and the launch completes even if the caller is
+        canceled. It may delete the oldest exited replicas to bound their number. `allow_unsandboxed` says
+        whether the node's owner consents to running programs without a sandbox.
 
         Raises:
-            EnvironmentCallError: The spec is invalid, unsupported or differs from the existing replica's, or
-                the launch failed.
+            EnvironmentCallError: The spec is invalid, unsupported or differs from the existing replica's, too
+                many replicas are running, or the launch failed.
         """
         known = self._replicas.get(spec.replica)
         if known is None:
@@ -865,7 +931,10 @@ class EnvironmentServer:
         return _json(EmptyProtocolResponse())
 
     def application(self) -> web.Application:
-        """Build the aiohttp application, which routes each protocol call NAME to the method `on_NAME`."""
+        """Build the aiohttp application, which routes each protocol call NAME to the method `on_NAME`.
+
+        Calls for optional features that the driver lacks are answered with the error `not_supported`.
+        """
         application = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_convert_errors])
         claimed = self._driver.info.capabilities
         for name, call in CALLS.items():
@@ -932,7 +1001,9 @@ async def _parse_body(request: web.Request, kind: type[BodyType]) -> BodyType:
         return decode_public(await request.read() or b"{}", kind)
     except msgspec.DecodeError as error:
         raise make_error(
-            "body_malformed", f"The request body is not a valid {kind.__name__}: {error}."
+            "body_malformed",
+            f"The request body is not a valid {kind.__name__}: {error}.",
+            "Run `python -m colla.environments openapi` to see the expected fields.",
         ) from None
 
 
@@ -942,7 +1013,11 @@ def _parse_query_number(request: web.Request, name: str, default: float) -> floa
     except ValueError:
         number = -1.0
     if not 0 <= number < 2**53:
-        raise make_error("query_malformed", f"The query parameter {name} must be a non-negative number.")
+        raise make_error(
+            "query_malformed",
+            f"The query parameter {name} must be a non-negative number.",
+            "Pass a number such as 0, or omit the parameter.",
+        )
     return number
 
 
@@ -998,19 +1073,28 @@ async def _convert_errors(
     except web.HTTPRequestEntityTooLarge:
         return _json(
             ProtocolErrorResponse(
-                code="body_too_long", message=f"The request body exceeds {BODY_BYTES_MAX} bytes."
+                code="body_too_long",
+                message=f"The request body exceeds {BODY_BYTES_MAX} bytes.",
+                hint="Send a smaller request.",
             ),
             413,
         )
     except web.HTTPException as error:
         return _json(
-            ProtocolErrorResponse(code="call_unknown", message=f"There is no such call: {error.reason}."),
+            ProtocolErrorResponse(
+                code="call_unknown",
+                message=f"There is no such call: {error.reason}.",
+                hint="Run `python -m colla.environments openapi` to list the calls.",
+            ),
             error.status,
         )
     except OSError as error:
         return _json(
             ProtocolErrorResponse(
-                code="system_error", message=f"A system call failed on this node: {error}.", retryable=True
+                code="system_error",
+                message=f"A system call failed on this node: {error}.",
+                hint="Check the node's free disk space and memory, and try again.",
+                retryable=True,
             ),
             503,
         )
@@ -1032,9 +1116,12 @@ def take_lock(directory: RuntimeDirectory) -> int | None:
 
 
 async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
-    """Recover replicas, print the handshake, and serve until `shut_down` is called or a signal arrives.
+    """Run an environment server, which manages the replicas of `driver`, until it is told to exit.
 
-    The caller must hold the runtime directory's lock.
+    It first takes over the replicas that a previous server left in `directory`. It then listens on a Unix
+    socket and announces the socket's path as a line of JSON on stdout and in the directory. The `shut_down`
+    call stops the replicas too, whereas SIGTERM and SIGINT end only the server. The caller must hold the
+    directory's lock.
     """
     program = EnvironmentServer(driver, directory)
     await program.recover_all()

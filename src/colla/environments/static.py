@@ -114,10 +114,14 @@ class ByteRange(NamedTuple):
 
 
 class FileRepresentation(NamedTuple):
-    """One encoding of a static file, with the headers that every response for it carries.
+    """One form of a static file, compressed or not, that is ready to be sent in an HTTP response.
 
-    `body` is the whole content, or None if it must be read from the file `found`. `encoded` is true if it
-    is compressed.
+    Attributes:
+        found: The file on disk from which the content comes.
+        etag: The HTTP ETag, which is derived from a hash of the content.
+        headers: The headers that every response with this content carries.
+        body: The whole content, or None if it is too large to cache and must be read from `found`.
+        encoded: Whether the content is compressed.
     """
 
     found: StaticFile
@@ -151,10 +155,12 @@ def is_compressible(kind: str) -> bool:
 
 
 def parse_range(header: str, size: int) -> ByteRange | None:
-    """Parse a Range header for a file of `size` bytes. Return None if the whole file should be sent.
+    """Return the bytes that an HTTP Range header requests from a file of `size` bytes.
+
+    None means that the whole file should be sent, because the header is malformed or requests several ranges.
 
     Raises:
-        ValueError: The range cannot be satisfied.
+        ValueError: The range contains no byte of the file, which calls for status 416.
     """
     unit, _, text = header.partition("=")
     first_text, dash, last_text = text.strip().partition("-")
@@ -176,7 +182,7 @@ def parse_range(header: str, size: int) -> ByteRange | None:
 
 
 def parse_accept_encoding(header: str) -> frozenset[str]:
-    """Return the `PRECOMPRESSED` encodings that an Accept-Encoding header allows (RFC 9110, 12.5.3)."""
+    """Return which of `br` and `gzip` an Accept-Encoding header allows (RFC 9110, section 12.5.3)."""
     weights: dict[str, bool] = {}
     for part in header.lower().split(","):
         coding, _, parameters = part.partition(";")
@@ -187,7 +193,10 @@ def parse_accept_encoding(header: str) -> frozenset[str]:
 
 
 class StaticSite:
-    """Resolves URL paths to the files of one directory, and caches their representations."""
+    """Finds the file for a URL path in a static site's directory, and caches its content and headers.
+
+    Hidden files and files outside the directory are never served. The files must not change while in use.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
@@ -196,8 +205,12 @@ class StaticSite:
         self._bytes = 0
 
     def find(self, path: str) -> StaticFile | str | None:
-        """Resolve a URL path to a file, to a path to redirect to (a string), or to None if it is not
+        """Return the file to serve for a URL path, a URL path to redirect to (a string), or None if not
         found.
+
+        `/a/` is served from `a/index.html`. `/a` is served from the file `a`, or else redirected to `/a/` if
+        that has an index, or else served from `a.html`. Hidden files, except in `.well-known`, and files
+        outside the site's directory count as not found. Successful lookups are cached.
         """
         known = self._found.get(path)
         if known is None:
@@ -237,7 +250,12 @@ class StaticSite:
         return StaticFile(real, found.st_size, found.st_mtime_ns)
 
     async def get_representation(self, found: StaticFile, encodings: frozenset[str]) -> FileRepresentation:
-        """Return the best representation of a file among the encodings that the client accepts."""
+        """Return the content and HTTP headers with which to serve the file `found`, and cache them.
+
+        `encodings` are the compressions that the client accepts. For a compressible file, a `.br` or `.gz`
+        file next to it is preferred, and then compression with gzip if it saves enough. Otherwise the file is
+        served as it is.
+        """
         key = (found, encodings)
         representation = self._pages.get(key)
         if representation is None:
@@ -338,7 +356,7 @@ class StaticReplica:
         self._ended: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()
 
     async def open(self) -> None:
-        """Start serving on the replica's endpoint. Raises `OSError`."""
+        """Start serving the site on the replica's Unix socket. Raises `OSError` if it cannot be created."""
         loop = asyncio.get_running_loop()
         self._listener = await loop.create_unix_server(self._connection, sock=self._paths.listen())
 
@@ -363,10 +381,10 @@ class StaticReplica:
                 self._ended.set_result(ReplicaExit(reason="stopped", code=0))
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """Do nothing, because there is no program to signal. The capability is not declared."""
+        """Do nothing, because a static site has no program that could receive a signal."""
 
     async def get_health_error(self) -> str:
-        """Return "", because no health check command can run. The capability is not declared."""
+        """Always return "", which means healthy, because a static site cannot run a health check command."""
         return ""
 
     def explain_not_listening(self) -> str:
@@ -462,7 +480,10 @@ class StaticReplica:
 
 
 class StaticDriver:
-    """The `EnvironmentDriver` that serves static sites."""
+    """Serves static sites on behalf of the environment server, within that server's own process.
+
+    Each replica gets its own Unix socket, and none of the service's code is executed.
+    """
 
     def __init__(self, instance: str) -> None:
         raise_open_file_limit()
@@ -503,11 +524,17 @@ class StaticDriver:
         return replica
 
     async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> StaticReplica | None:
-        """Recover a replica by serving its files again."""
+        """Serve a site again that was being served before the environment server restarted.
+
+        Sites are served by the server's own process, so this is the same as a new launch, and `handle` is
+        unused.
+        """
         return await self.launch(spec, paths)
 
     async def abandon(self, paths: ReplicaPaths) -> None:
-        """Do nothing, because a static replica cannot outlive the server."""
+        """Do nothing, because a static site has no processes that an earlier server could have left
+        behind.
+        """
 
     async def close(self) -> None:
         """Do nothing, because this driver has no helper processes."""

@@ -55,7 +55,11 @@ def limits_with_sidecar(spec: ReplicaSpec) -> ResourceLimits:
 
 
 class VolumeMounts:
-    """The volume directories of one stateful replica in the process environment."""
+    """Maps a replica's persistent directories (its volume) on the host to the paths that its program sees.
+
+    It is used for native programs, not containers. It also creates and locks the directories, and configures
+    the helper process that captures their changes for replication.
+    """
 
     def __init__(self, spec: ReplicaSpec, in_bubblewrap: bool) -> None:
         self.volume = spec.specification.volume or VolumeSpec()
@@ -94,7 +98,11 @@ class VolumeMounts:
                 )
 
     def to_program_path(self, volume_path: str) -> str:
-        """Convert a path in the volume's file tree to the path at which the program sees it."""
+        """Convert a path relative to the volume's root, such as `data/db`, to the program's absolute path for
+        it.
+
+        That is a path inside the sandbox if the program runs in bubblewrap, and a host path otherwise.
+        """
         top, slash, rest = volume_path.partition("/")
         return (
             SANDBOX_PATHS.get(top, f"/{top}") + slash + rest
@@ -103,7 +111,12 @@ class VolumeMounts:
         )
 
     def create_and_lock(self, stack: ExitStack) -> int:
-        """Create the volume's directories, and return a descriptor that holds an exclusive lock on them.
+        """Create the volume's directories on the host, and lock them so that only one replica uses them.
+
+        A file or symlink in the place of a directory is deleted, so that it cannot redirect a mount.
+
+        Returns:
+            The file descriptor that holds the lock. It is closed when `stack` exits.
 
         Raises:
             OSError: Another replica holds the lock, or a directory cannot be created.
@@ -131,7 +144,12 @@ class VolumeMounts:
 
     @property
     def sidecar_config(self) -> SidecarConfig:
-        """The configuration of the replica's capture sidecar."""
+        """The settings of the capture sidecar, the process that reports the volume's file changes to the
+        node.
+
+        They name the directories to watch, the excluded files, the size limit, and the deployed files with
+        which a new volume starts.
+        """
         deployed = DEPLOYED if self._in_bubblewrap else str(self._artifact)
         seeded = [
             top

@@ -51,7 +51,11 @@ _CORE: Final = b"\1\0\0\0"
 
 
 class WasmDriver:
-    """The `EnvironmentDriver` that runs WebAssembly modules."""
+    """Runs services that are WebAssembly modules, on behalf of the environment server.
+
+    It validates and compiles a module, and then starts one runner process per replica, which executes the
+    module as a CGI program for each HTTP request.
+    """
 
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         """Create the driver. Raises `EnvironmentCallError` on systems other than Linux."""
@@ -98,7 +102,10 @@ class WasmDriver:
         validate_command(specification.command, spec.variables)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Compile and cache the modules at the top level of the artifact."""
+        """Compile and cache the `.wasm` files at the top of the service's directory `artifact`.
+
+        This makes later starts fast. It then yields counts of the directory's files as progress updates.
+        """
         for module in list_modules(check_artifact(artifact)):
             await self._cache.get_or_compile(module)
         async for progress in count_artifact(artifact):
@@ -158,10 +165,13 @@ def list_modules(directory: Path) -> list[Path]:
 
 
 def find_module(directory: Path, command: tuple[str, ...]) -> Path:
-    """Return the module that `command` names, or the directory's only module if there is no command.
+    """Return the path of the WebAssembly file to run, within the service's `directory`.
+
+    The first word of `command` names the file. If `command` is empty, the top level of the directory must
+    contain exactly one `.wasm` file.
 
     Raises:
-        EnvironmentCallError: `module_missing` if the module does not exist or is ambiguous.
+        EnvironmentCallError: `module_missing` if the file is missing, ambiguous or outside the directory.
     """
     if not command:
         found = list_modules(directory)
@@ -182,7 +192,12 @@ def find_module(directory: Path, command: tuple[str, ...]) -> Path:
 
 
 def read_module(path: Path) -> bytes:
-    """Return a module's bytes. Raises `EnvironmentCallError` if it is too large or not a core module."""
+    """Return the contents of a WebAssembly file after checking its size and header.
+
+    Raises:
+        EnvironmentCallError: The file is too large, is not WebAssembly, or is a WASI 0.2 component, which
+            colla cannot run.
+    """
     if path.stat().st_size > MODULE_BYTES_MAX:
         raise make_error(
             "module_too_large",
@@ -211,9 +226,10 @@ class ModuleCache:
         self._locks: dict[Path, asyncio.Lock] = {}
 
     async def get_or_compile(self, module: Path) -> Path:
-        """Return the path of the module's machine code, compiling it if needed.
+        """Return the path of the cached machine code for a `.wasm` file, compiling it first if needed.
 
-        Raises `EnvironmentCallError`.
+        Compiling may evict the least recently used entries from the cache. Raises `EnvironmentCallError` if
+        the file is invalid or too large, or if compiling fails or takes too long.
         """
         data = await asyncio.to_thread(read_module, module)
         target = self._directory / f"{digest(data).hex()[:40]}-{_tag()}.cwasm"

@@ -58,10 +58,16 @@ WASI: Final = "wasi_snapshot_preview1"
 
 
 class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration that the wasm driver passes to the runner, as Base64 JSON in a variable.
+    """The settings of the process that serves HTTP requests for one WebAssembly replica.
+
+    Each request runs in a fresh instance of the module. The settings are passed as Base64 JSON in a variable.
 
     Attributes:
         module: The path of the compiled module.
+        name: The module's file name, which it sees as `argv[0]`.
+        directory: The directory with the service's files, which the module can read at `/`.
+        arguments: The module's remaining command-line arguments.
+        env: The module's environment variables.
         memory_bytes: The memory limit for all instances of the replica together.
         processes: The number of worker processes.
         request_s: The time limit for one request, in seconds.
@@ -84,7 +90,11 @@ class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def max_concurrent_instances(memory_bytes: int, processes: int) -> int:
-    """Return how many instances each worker process may run at once within the replica's memory limit."""
+    """Return how many requests each of `processes` workers may run at once, each in a WebAssembly instance.
+
+    The number is chosen so that each instance gets at least 32 MiB of the replica's `memory_bytes`, but is
+    always between 1 and 8.
+    """
     return max(1, min(INSTANCES_AT_ONCE_MAX, memory_bytes // processes // INSTANCE_BYTES_MIN))
 
 
@@ -102,7 +112,10 @@ class WasmInstanceRunner:
         self._memory_bytes = config.memory_bytes // concurrency
 
     def start_epoch_ticker(self) -> None:
-        """Start the background thread that advances wasmtime's epoch, which enforces time limits."""
+        """Start the background thread that lets wasmtime interrupt modules that exceed their time limit.
+
+        The thread periodically increments the engine's counter (its epoch), in which deadlines are expressed.
+        """
 
         def tick() -> None:
             while True:
@@ -472,7 +485,11 @@ def compile_module(source: str, target: str) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    """Compile a module if arguments are given, or else serve until SIGTERM. Return the exit code."""
+    """Serve a WebAssembly replica's HTTP requests until SIGTERM, or compile a module. Return the exit code.
+
+    With two `arguments`, this compiles the first path to the second. With none, it reads its settings from
+    the variable `COLLA_RUNNER` and serves on the inherited socket.
+    """
     if arguments:
         return compile_module(*arguments)
     encoded = os.environ.pop(CONFIG_VARIABLE)

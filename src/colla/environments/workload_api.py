@@ -71,7 +71,7 @@ class WorkloadKeyInfo(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class WorkloadKeysResponse(ProtocolStruct, frozen=True, kw_only=True):
-    """A sorted page of keys.
+    """One sorted page of the keys in a service's key-value store.
 
     If `more` is set, request the next page with `start_after` set to the last key.
     """
@@ -81,10 +81,11 @@ class WorkloadKeysResponse(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class WorkloadWriteResponse(ProtocolStruct, frozen=True, kw_only=True):
-    """The result of writing or deleting a key.
+    """The response to a program that has written or deleted a key in its service's key-value store.
 
-    `object` is the key's new value, or "" after a deletion. `durable_nodes` is the number of nodes that have
-    stored the change.
+    Attributes:
+        object: The ID of the stored object that holds the new value, or "" after a deletion.
+        durable_nodes: The number of nodes that have stored the change.
     """
 
     key: str

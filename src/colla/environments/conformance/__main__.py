@@ -44,7 +44,11 @@ def print_outcome(outcome: CheckOutcome, as_json: bool) -> None:
 
 
 async def run_suite(program: Sequence[str], sample: SampleService | None, as_json: bool) -> int:
-    """Run all checks, print their results, and return 1 if any failed or 0 otherwise."""
+    """Check that the command `program` is a correct environment server, printing one result per check.
+
+    `sample` is the service to test with, or None for a default one. `as_json` prints JSON lines instead of
+    text with a summary. The result is 1 if any check failed, and otherwise 0.
+    """
     counts = dict.fromkeys(VERDICT_LABELS, 0)
     began_s = time.monotonic()
     async for outcome in run_checks(lambda base: EnvironmentUnderTest(tuple(program), base, sample)):
@@ -58,7 +62,9 @@ async def run_suite(program: Sequence[str], sample: SampleService | None, as_jso
 
 
 def load_sample(directory: Path | None, config: str) -> SampleService | None:
-    """Build the sample service from `--artifact` and `--config`, or return None if neither is given.
+    """Return the service to run in the conformance checks, or None if the user specified none.
+
+    `directory` holds its files (`--artifact`), and `config` is a JSON object with its settings (`--config`).
 
     Raises:
         InvalidSampleError: The directory is missing, or `config` is not a valid specification.
@@ -87,7 +93,10 @@ def load_sample(directory: Path | None, config: str) -> SampleService | None:
 
 
 def make_command_absolute(words: Sequence[str]) -> tuple[str, ...]:
-    """Return the command with absolute paths, because a node starts it in another working directory."""
+    """Return the command with its program, and each argument that names an existing file, as absolute paths.
+
+    This is needed because the server under test is started in another working directory.
+    """
     program = shutil.which(words[0]) or words[0]
     rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in words[1:])
     return (str(Path(program).absolute()) if Path(program).exists() else program, *rest)

@@ -19,10 +19,10 @@ from colla.capture.protocol import (
 
 
 class InMemoryCaptureReceiver:
-    """Receives a capture sidecar's changes as a node would, and keeps the volume in memory.
+    """A test double for the node that receives a service's file changes and keeps the volume in memory.
 
-    All calls block. They raise `AssertionError` if the sidecar violates the protocol, and `OSError` if it
-    disconnects or times out.
+    It talks to a capture sidecar, the process that reports those changes. All calls block. They raise
+    `AssertionError` if the sidecar violates the protocol, and `OSError` if it disconnects or times out.
     """
 
     def __init__(self, timeout_s: float | None = None) -> None:
@@ -37,9 +37,16 @@ class InMemoryCaptureReceiver:
         self._barrier_count = 0
 
     def connect(self, path: str, *, ready: bool = False) -> None:
-        """Connect to the sidecar at `path`, and send it the stored state or its inventory.
+        """Connect to the process that captures a volume's changes, at the Unix socket `path`, as a node
+        would.
 
-        An empty state requests a fresh start. `ready` means that the files are already staged in `READY_DIR`.
+        If the service's program has already started, this sends a listing of the files held in memory.
+        Otherwise it sends the files that differ on disk and tells the program to start, with a new volume if
+        it holds no files.
+
+        Args:
+            ready: Whether copies of the files were already placed in `READY_DIR`, so that only their hashes
+                are sent.
         """
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._timeout_s)
@@ -65,7 +72,10 @@ class InMemoryCaptureReceiver:
         self._socket.close()
 
     def flush(self) -> str:
-        """Ask the sidecar for all writes so far, receive them, and return its error message or ""."""
+        """Request everything that the service has written so far, and apply it to the files in memory.
+
+        The result is "" on success, or the sender's message on why the writes could not be captured.
+        """
         self._barrier_count += 1
         self._socket.sendall(protocol.encode(protocol.FlushBarrier(self._barrier_count)))
         answer = self.receive_until(protocol.FlushBarrierAck)
@@ -75,7 +85,10 @@ class InMemoryCaptureReceiver:
         return answer.error
 
     def receive_until(self, message_type: type[CaptureMessage]) -> CaptureMessage:
-        """Apply incoming batches until a message of the given type arrives, and return that message."""
+        """Receive messages until one of `message_type` arrives, and return it.
+
+        Meanwhile, each complete batch of file changes is applied to the files in memory.
+        """
         while True:
             message = self._receive()
             if isinstance(message, FileEntry | protocol.PageWrite | protocol.PathDeletion):

@@ -65,11 +65,14 @@ class CheckSkippedError(Exception):
 
 
 class ConformanceCheck(msgspec.Struct, frozen=True):
-    """One rule of the environment protocol and the function that verifies it.
+    """One test that an environment server (a program that runs replicas) must pass to work with colla.
 
-    An `isolated` check terminates the environment server and therefore runs against its own.
-
-    The check is skipped unless the environment declares `capability`. If that is "", it always runs.
+    Attributes:
+        rule: The requirement in words, which is printed with the result.
+        run: The function that tests it, and raises `AssertionError` on failure.
+        capability: The optional feature that the server must declare for the test to run, or "" to always
+            run.
+        isolated: Whether the test needs a server of its own, because it stops or disconnects from it.
     """
 
     name: str
@@ -142,7 +145,7 @@ async def expect_error(request: Awaitable[object], code: str) -> EnvironmentCall
 
 @rule()
 async def handshake(subject: EnvironmentUnderTest) -> None:
-    """The server prints one handshake, stores it in program.json while it runs, and serves its socket."""
+    """While it runs, the server publishes its protocol version, kind, pid and socket path in program.json."""
     reported = subject.handshake
     require(
         reported.colla_environment >= PROTOCOL_VERSION,
@@ -155,7 +158,7 @@ async def handshake(subject: EnvironmentUnderTest) -> None:
 
 @rule()
 async def info(subject: EnvironmentUnderTest) -> None:
-    """The info lists a supported protocol version, known capabilities only, and a configuration schema."""
+    """`GET /v1/info` lists a supported protocol version, only known or `x-` capabilities, and a schema."""
     _, _, raw = await subject.send_request("GET", "/v1/info")
     reported = msgspec.json.decode(raw, type=EnvironmentInfo)
     require(
@@ -301,7 +304,7 @@ START_PERIOD_FACTOR = 3.0
 
 @rule("prepare")
 async def prepare(subject: EnvironmentUnderTest) -> None:
-    """Preparing an artifact reports progress, ends with `done`, and can be repeated."""
+    """Preparing a service's files in advance ends with a `done` progress update, and can be repeated."""
     for _ in range(2):
         last = await subject.client.prepare(subject.sample.directory)
         require(last.done, f"the last line of progress is {last}")
@@ -392,7 +395,7 @@ async def unknown_replica(subject: EnvironmentUnderTest) -> None:
 
 @rule()
 async def recover_by_handle(subject: EnvironmentUnderTest) -> None:
-    """A replica can be recovered with its handle, but not with another handle."""
+    """A replica can be looked up again with the opaque handle that its start returned, but with no other."""
     spec = subject.make_spec()
     started = await subject.client.start(spec)
     expect(await subject.client.recover(spec.replica_id, started.handle), started, "what was recovered")
@@ -439,7 +442,10 @@ async def wait(subject: EnvironmentUnderTest) -> None:
 
 @rule()
 async def start_period(subject: EnvironmentUnderTest) -> None:
-    """A replica that is not healthy within its start period exits with `never_listened`."""
+    """A replica that fails its HTTP health check until its startup timeout ends as `never_listened`.
+
+    The exit message includes the HTTP status that the check received.
+    """
     usual = subject.make_spec()
     await subject.client.start(usual)
     usual_s = (await subject.wait_for_event(usual.replica, ReplicaReadyEvent)).start_to_ready_s
@@ -481,10 +487,10 @@ async def labels(subject: EnvironmentUnderTest) -> None:
 
 @rule("capture")
 async def change_capture(subject: EnvironmentUnderTest) -> None:
-    """A stateful program starts only after its volume is materialized, also from staged files.
+    """A program with a volume starts only after the node has had the volume's files written to disk.
 
-    Its capture sidecar acknowledges flush barriers, compares by hash after a reconnect, and reports the
-    program's exit. The volume directory outlives the replica unless its deletion is requested.
+    Its file changes are sent to the node on request, resynchronized after a reconnect, and followed by a
+    notice of its exit. The volume's directory outlives the replica unless its deletion is requested.
     """
     volume_dir, note = subject.base / "kept", b"data/note"
     (volume_dir / READY_DIR.decode()).mkdir(mode=0o700, parents=True)
@@ -643,7 +649,9 @@ QUIET_S_MAX: Final = 10.0
 
 @rule()
 async def event_sequence(subject: EnvironmentUnderTest) -> None:
-    """Events are numbered from 1 within an instance, and are replayed to a client that reconnects."""
+    """Events are numbered from 1 in each run of the server, and are replayed to a client that
+    connects later.
+    """
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
@@ -720,7 +728,7 @@ POLL_S: Final = 0.02
 
 @rule(isolated=True)
 async def agent_restart(subject: EnvironmentUnderTest) -> None:
-    """Replicas survive an agent restart, and the next agent finds the server, the replicas and all events."""
+    """Replicas keep running while the node is disconnected, and it then finds the same server and events."""
     spec = subject.make_spec()
     endpoint = await subject.start_until_ready(spec)
     before, reported = await subject.status(spec), list(subject.events)
@@ -768,7 +776,10 @@ async def server_crash(subject: EnvironmentUnderTest) -> None:
 
 @rule(isolated=True)
 async def server_termination(subject: EnvironmentUnderTest) -> None:
-    """SIGTERM promptly terminates only the server. With `recover`, its replicas keep running."""
+    """SIGTERM promptly ends the server.
+
+    Its replicas keep running if it declares the `recover` capability, and are otherwise reported as exited.
+    """
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
     await _end_program(subject, signal.SIGTERM)
@@ -852,7 +863,11 @@ CHECK_S_MAX: Final = 3 * OPERATION_TIMEOUT_S
 
 
 async def run_check(check: ConformanceCheck, subject: EnvironmentUnderTest) -> CheckOutcome:
-    """Run one check against an environment that is already open, and return its outcome."""
+    """Run one conformance check against a running environment server, and return its result.
+
+    The check is skipped if it needs a capability that the server does not declare. A failed assertion, a
+    failed call or a timeout is returned as a failure and not raised.
+    """
     claimed = subject.client.info.capabilities
     if check.capability and check.capability not in claimed:
         return CheckOutcome(

@@ -84,7 +84,11 @@ def make_replica_spec(directory: Path, **fields: Any) -> ReplicaSpec:
 
 
 def create_default_sample(directory: Path, needs_command: bool) -> SampleService:
-    """Write a sample service that works both as a static site and as a Python program, and return it."""
+    """Write a minimal web service to `directory` for the conformance checks, and return its description.
+
+    It works both as a static site and as a Python program. If `needs_command` is True, its settings include
+    the command that runs the program.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "index.html").write_text(PAGE)
     (directory / "app.py").write_text(APP)
@@ -92,7 +96,11 @@ def create_default_sample(directory: Path, needs_command: bool) -> SampleService
 
 
 class EnvironmentUnderTest:
-    """An environment server that runs in its own directory for the conformance checks."""
+    """The test harness for checking that an environment server, a program that runs replicas, is correct.
+
+    It starts the server in a directory of its own, collects its events, and has helpers to run and call a
+    sample service.
+    """
 
     def __init__(self, program: tuple[str, ...], base: Path, sample: SampleService | None = None) -> None:
         """Prepare the harness without starting the server.
@@ -129,7 +137,7 @@ class EnvironmentUnderTest:
         )
 
     async def detach(self) -> None:
-        """Disconnect as an exiting agent would. The server keeps running."""
+        """Stop collecting events and disconnect, as a node that exits would. The server keeps running."""
         if self._collecting is not None:
             self._collecting.cancel()
             await asyncio.gather(self._collecting, return_exceptions=True)
@@ -145,7 +153,7 @@ class EnvironmentUnderTest:
 
     @property
     def handshake(self) -> EnvironmentHandshake:
-        """The handshake that the running server wrote to `program.json`."""
+        """The running server's socket path, pid and protocol version, read from its `program.json` file."""
         return msgspec.json.decode((self.runtime / "program.json").read_bytes(), type=EnvironmentHandshake)
 
     async def _collect(self, client: EnvironmentClient) -> None:

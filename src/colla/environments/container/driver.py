@@ -140,7 +140,11 @@ class ContainerReplica:
             await asyncio.sleep(RETRY_S)
 
     async def wait_until_listening(self) -> None:
-        """Wait until the pod listens and all its containers are healthy or have completed."""
+        """Wait, without a timeout, until the replica's containers are ready to serve.
+
+        They are ready when the main port accepts connections and every essential container is healthy or has
+        completed its job.
+        """
         while not read_report(self._paths.path).ready:  # noqa: ASYNC110 - another process writes it
             await asyncio.sleep(RETRY_S)
 
@@ -185,7 +189,11 @@ class ContainerReplica:
         await self._remove()
 
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
-        """Run a command inside a container through the engine, and yield its output and exit code."""
+        """Run a command inside one of the replica's containers, like `docker exec`, and yield its output.
+
+        The last chunk holds the exit code. Raises `EnvironmentCallError` if four commands are already
+        running, if the requested container does not exist, or if the engine cannot run the command.
+        """
         if self._commands >= COMMANDS_MAX:
             raise make_error(
                 "exec_failed",
@@ -214,13 +222,16 @@ class ContainerReplica:
             raise make_error(
                 "exec_failed",
                 f"The replica has no container named {program}. Its containers are: {', '.join(names)}.",
+                "Specify one of these names.",
             )
         return container_name(self._spec.replica, program or get_default_container(self._spec))
 
     async def get_health_error(self) -> str:
-        """Return why the replica's containers are unhealthy, or "" if they are healthy.
+        """Return why the replica is unhealthy, or "" if it is healthy.
 
-        If the service has a health check command, this runs it in the container.
+        If the service has a health check command, this runs it in the main container, first waiting until two
+        seconds have passed since the previous run. Otherwise it returns the problem, if any, that the process
+        that supervises the containers last reported.
         """
         check = self._spec.specification.healthcheck
         if not check.command:
@@ -293,7 +304,11 @@ def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
 
 
 class ContainerDriver:
-    """The `EnvironmentDriver` that runs containers with Podman or Docker."""
+    """Runs services that consist of containers, on behalf of the environment server.
+
+    It loads their images into Podman or Docker, and starts one supervising process per replica, which creates
+    and runs the containers. Compose apps and volumes require Podman.
+    """
 
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         """Find the container engine. Raises `EnvironmentCallError` if there is none."""
@@ -342,9 +357,12 @@ class ContainerDriver:
             validate_command((*(program.entrypoint or ()), *program.command), program.env)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Load the artifact's images into the engine.
+        """Load a service's container images into Podman or Docker in advance, so that its replicas start
+        quickly.
 
-        The artifact is an image, or has images near its root.
+        `artifact` is the directory with the service's files. It is itself an image, or contains images at
+        most two levels down. Images that the engine already has are skipped. Afterward, this yields counts of
+        the directory's files as progress updates.
         """
         root = check_artifact(artifact)
         found = (path.parent for depth in range(3) for path in root.glob("*/" * depth + MANIFEST))
@@ -419,9 +437,9 @@ class ContainerDriver:
             log_warning(f"cannot remove the containers of replica {paths.path.name}: {error.message}")
 
     async def close(self) -> None:
-        """Stop the Podman API service that this driver started, if any.
+        """Stop the `podman system service` process that colla started, if any, when the server shuts down.
 
-        The owner's own engine keeps running.
+        A Podman or Docker daemon that colla did not start keeps running.
         """
         await asyncio.to_thread(stop_podman_service, self._directory)
 

@@ -68,7 +68,10 @@ _LIMITS: Final[dict[LimitName, str]] = {
 
 
 def container_name(replica: str, program: str) -> str:
-    """Return the engine's name for the container called `program` in a replica."""
+    """Return the Podman or Docker name, `colla-REPLICA-PROGRAM`, of one of a replica's containers.
+
+    `replica` is the replica's ID, and `program` is the container's name within the service.
+    """
     return f"colla-{replica}-{program}"
 
 
@@ -125,7 +128,9 @@ class ContainerEngine:
         if response.status >= 400:
             code = "engine_lacks" if response.status == 404 else "engine_refused"
             raise make_error(
-                code, f"The container engine rejected the request: {_parse_error_message(data)}."
+                code,
+                f"The container engine rejected the request: {_parse_error_message(data)}.",
+                "Run `podman info` or `docker info` as the node's user to check the engine.",
             )
         try:
             return msgspec.json.decode(data)
@@ -160,7 +165,11 @@ class ContainerEngine:
             return None
 
     def load(self, image: ContainerImage, scratch: Path) -> None:
-        """Load an image into the engine unless it is already there. The archive is built in `scratch`."""
+        """Load an image into Podman or Docker, like `docker load`, unless the engine already has it.
+
+        The image is first verified and packed into a temporary archive in the directory `scratch`. Raises
+        `EnvironmentCallError` if it is for another CPU architecture, is corrupt or too large, or is rejected.
+        """
         wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
         if image.architecture and image.architecture != wanted:
             text = f"The image is built for {image.architecture}, but this node is {wanted}."
@@ -177,7 +186,9 @@ class ContainerEngine:
                 if error.retryable:
                     raise
                 raise make_error(
-                    "image_not_loaded", f"The image cannot be loaded. {error.message}"
+                    "image_not_loaded",
+                    f"The image cannot be loaded. {error.message}",
+                    "Check the node's free disk space, or save the image and deploy it again.",
                 ) from error
 
     def list_containers(self, replica: str) -> list[str]:
@@ -205,11 +216,17 @@ class ContainerEngine:
             return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
         except EnvironmentCallError as error:
             raise make_error(
-                "exec_failed", f"The container does not accept commands. {error.message}", retryable=True
+                "exec_failed",
+                f"The container does not accept commands. {error.message}",
+                "Check that the replica is running with `colla ps`, and try again.",
+                retryable=True,
             ) from error
 
     def inspect_exec(self, exec_id: str) -> ExecState:
-        """Return the state of an exec session. A session that the engine does not know counts as killed."""
+        """Return whether a command from `create_exec` is still running, with its pid and exit code.
+
+        If the engine no longer knows `exec_id`, the command is reported as killed by SIGKILL (code -9).
+        """
         return parse_exec_state(self.get_or_none(f"/exec/{exec_id}/json") or {"ExitCode": KILLED})
 
     def get_init_pid(self, container: str) -> int:
@@ -225,7 +242,11 @@ def _parse_error_message(data: bytes) -> str:
 
 
 def find_engine(runtime: RuntimeDirectory) -> ContainerEngine:
-    """Find the current user's engine: `DOCKER_HOST`, a running Podman, a newly started Podman, or Docker.
+    """Return a client for a working Podman or Docker, starting Podman's API service if necessary.
+
+    This tries `DOCKER_HOST` if it is set, and otherwise Podman's usual sockets, or Docker's if Podman is not
+    installed. If nothing responds and Podman is installed, its service is started in the background, with its
+    socket and log in `runtime`.
 
     Raises:
         EnvironmentCallError: `no_engine` if none is usable.
@@ -298,7 +319,10 @@ def stop_podman_service(runtime: RuntimeDirectory) -> None:
 
 
 def has_init(info: dict[str, Any], is_podman: bool) -> bool:
-    """Return whether the engine has an init binary. Without one, it rejects containers that request it."""
+    """Return whether Podman or Docker has the init binary that `--init` needs.
+
+    For Docker this reads `info`, its response to `GET /info`. For Podman it looks for `catatonit` on disk.
+    """
     if not is_podman:
         return bool(info.get("InitBinary"))
     return shutil.which(PODMAN_INIT) is not None or any(
@@ -435,7 +459,11 @@ async def open_stream(
             cleanup.callback(writer.close)
             writer.write(head + body)
             if parse_status(await reader.readuntil(HEAD_END)) != 101:
-                raise make_error("engine_refused", _parse_error_message(await reader.read(ERROR_BYTES_MAX)))
+                raise make_error(
+                    "engine_refused",
+                    _parse_error_message(await reader.read(ERROR_BYTES_MAX)),
+                    "Run `podman info` or `docker info` as the node's user to check the engine.",
+                )
         except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             raise make_error(
                 "engine_failed",
@@ -450,9 +478,10 @@ async def open_stream(
 async def read_stream_chunks(
     reader: asyncio.StreamReader, multiplexed: bool = True
 ) -> AsyncGenerator[tuple[int, bytes], None]:
-    """Yield `(stream, data)` from an engine's output stream, where stream 1 is stdout and 2 is stderr.
+    """Yield a container's output from an attach or exec connection as `(stream, data)`, until it closes.
 
-    Pass `multiplexed=False` for a container with a terminal, whose output has no frames.
+    Stream 1 is stdout and 2 is stderr. Pass `multiplexed=False` for a container with a terminal, whose output
+    has no frame headers and is all reported as stdout.
     """
     with suppress(asyncio.IncompleteReadError, ConnectionError):  # This is how the stream ends.
         while True:
@@ -535,7 +564,11 @@ def _process_namespace(pid: int) -> str:
 
 
 def _make_exec_error(why: str) -> Exception:
-    return make_error("exec_failed", f"The command could not be run in the container: {why.rstrip('.')}.")
+    return make_error(
+        "exec_failed",
+        f"The command could not be run in the container: {why.rstrip('.')}.",
+        "Check that the replica is running with `colla ps`, and try again.",
+    )
 
 
 def parse_exec_state(reported: dict[str, Any]) -> ExecState:

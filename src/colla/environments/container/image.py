@@ -46,7 +46,10 @@ PORT_DEFAULT: Final = 8080
 
 
 class ImageManifestEntry(msgspec.Struct, frozen=True, rename="pascal"):
-    """One image in the `manifest.json` of a `docker save` archive."""
+    """One image in the `manifest.json` of a `docker save` archive.
+
+    `config` and `layers` are the relative paths of the image's configuration file and its layer archives.
+    """
 
     config: str
     layers: tuple[str, ...]
@@ -87,12 +90,16 @@ class _ImageConfig(msgspec.Struct, frozen=True):
 
 
 class ContainerImage(msgspec.Struct, frozen=True):
-    """A container image stored in a directory. `id` is the hash of its configuration, as engines name it.
+    """A container image that is stored as a directory in the layout of `docker save`, with its settings.
 
     Attributes:
+        id: The hash of its configuration, by which Docker and Podman know it.
         files: The relative paths of the configuration and then the layers, lowest first.
-        ports: The ports that the image exposes.
+        ports: The TCP ports that the image exposes.
         volumes: The image's `VOLUME` paths.
+        user: The image's `USER`, or "".
+        stop_signal: The image's `STOPSIGNAL`, or "".
+        health: The image's `HEALTHCHECK`.
     """
 
     directory: Path
@@ -108,7 +115,9 @@ class ContainerImage(msgspec.Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """The port on which the image listens by default: its only exposed port, or else 8080."""
+        """The port on which the image is assumed to listen: the one it exposes, or 8080 if none or
+        several.
+        """
         return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
 
     def write_archive(self, file: IO[bytes]) -> None:

@@ -95,7 +95,17 @@ def _exec_confined(command: list[str], map_ids: bool, ready_write_fd: int, ack_r
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command in the sandbox and return its exit code."""
+    """Run a command in new namespaces that show only one volume and some read-only directories.
+
+    This confines the process that captures the containers' file changes, because it reads untrusted data.
+
+    Args:
+        arguments: `ROOT_HOST_ID ID_COUNT VOLUME_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...`. The first two
+            give the containers' range of host user IDs, and `EMPTY_DIR` is the mount point for the new root.
+
+    Returns:
+        The command's exit code.
+    """
     split = arguments.index("--")
     (root_host_id, ids, volume_dir, empty, *visible_paths), command = (
         arguments[:split],

@@ -44,9 +44,11 @@ def make_bind_mount(source: Path, target: str, read_only: bool) -> dict[str, Any
 
 
 class PodMounts:
-    """Creates the host files and directories that are mounted into one pod.
+    """Creates the host files and directories that are mounted into the containers of one replica (its pod).
 
-    `root_host_id` is the user ID of container root as this process sees it. All methods raise `OSError`.
+    Temporary content goes in the directory `scratch`, and content with secrets in `memory`, which is never on
+    disk. `root_host_id` is the user ID of container root as this process sees it. All methods raise
+    `OSError`.
     """
 
     def __init__(self, spec: ReplicaSpec, scratch: Path, memory: Path, root_host_id: int) -> None:
@@ -67,7 +69,11 @@ class PodMounts:
         self._copied_bytes = 0
 
     def prepare_mounts(self, program: ContainerSpec, etc: dict[str, str]) -> list[dict[str, Any]]:
-        """Create the sources of a container's mounts, and return the mounts in the format of Podman's API.
+        """Create the host side of the mounts of the container `program`, and return them in Podman's API
+        format.
+
+        This creates missing volume directories, and copies mounted files from the service's files, filling in
+        secrets.
 
         Args:
             etc: Additional files to mount in /etc, as name -> content.
@@ -163,9 +169,15 @@ class PodMounts:
     def seed(
         self, programs: Iterable[tuple[ContainerSpec, ContainerImage]], mount_root: Callable[[str], Path]
     ) -> None:
-        """Fill empty volumes with the image's content at their mount points, including owners and modes.
+        """Give the containers' empty volumes their initial content, as Docker does for a new named volume.
 
-        Outer volumes are seeded first. `mount_root` returns the host path of a container's root file system.
+        The content comes from the service's files if the mount names some, and otherwise from the image's
+        directory at the mount point. Volumes that have content or are marked `no_copy` are left alone. If
+        filling a volume fails, it is deleted and `OSError` is raised.
+
+        Args:
+            programs: Each container's specification and image.
+            mount_root: Returns the host path of a container's root file system, given its name.
         """
         wanted = [
             (self._volume(mount), mount, program.name, program.user or image.user)
@@ -246,9 +258,10 @@ def _find_account(root: Path, table: str, name: str) -> list[str]:
 
 
 def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
-    """Return the disk usage of the directories in bytes.
+    """Return the disk space in bytes that the directories use, counting each entry as at least 4 KiB.
 
-    The scan stops early and returns more than `bytes_max` once the limit is exceeded or paths are too deep.
+    As soon as the total exceeds `bytes_max`, or a path is too long to scan, this stops and returns a number
+    greater than `bytes_max`.
     """
     total, pending = 0, [str(directory) for directory in directories]
     while pending:
@@ -269,7 +282,10 @@ def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
 
 
 def free_bytes(directory: Path) -> int:
-    """Return the free space of a directory's file system, counting each free inode as `FILE_BYTES_MIN`."""
+    """Return the free bytes of a directory's file system, plus 4 KiB for each free inode.
+
+    The result is only meant for comparisons over time, which then also reveal many new empty files.
+    """
     disk = os.statvfs(directory)
     return disk.f_bfree * disk.f_frsize + disk.f_ffree * FILE_BYTES_MIN
 

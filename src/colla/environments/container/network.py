@@ -42,9 +42,11 @@ def list_hostnames(program: ContainerSpec) -> list[str]:
 
 
 class PodAddressTable:
-    """Assigns IP addresses to a pod's containers, identically on every node.
+    """Assigns private IP addresses to the containers of one replica, and lists the names that each can
+    resolve.
 
-    In `programs`, a container must come after the one whose network it shares.
+    A container gets one address per Compose network, and the result is the same on every node. In `programs`,
+    a container that shares another's network namespace must come after that container.
     """
 
     def __init__(self, programs: Sequence[ContainerSpec]) -> None:
@@ -59,7 +61,10 @@ class PodAddressTable:
             )
 
     def resolvable_hosts(self, program: ContainerSpec) -> dict[str, str]:
-        """Return the host names that a container can resolve, with their IP addresses."""
+        """Return the host names that the container `program` can resolve, mapped to their IP addresses.
+
+        They are its own names, those of the containers on a network with it, and its `extra_hosts`.
+        """
         own = self.by_container[program.name]
         known = dict.fromkeys(list_hostnames(program), next(iter(own.values()), "127.0.0.1"))
         for other in self._programs:
@@ -78,8 +83,9 @@ class PodAddressTable:
 
 
 def answer_dns_query(query: bytes, known: dict[str, str]) -> bytes:
-    """Build the response to a DNS query from `known` (name -> address), or empty bytes if it is malformed.
+    """Return the DNS response packet for a container's `query`, or empty bytes if the query is malformed.
 
+    Only IPv4 addresses from `known` (host name -> address) are returned, and any other name gets NXDOMAIN.
     This serves programs that do not read /etc/hosts. Source: RFC 1035.
     """
     labels, at = [], 12
@@ -130,7 +136,11 @@ def create_pod_network(networks: int) -> None:
 
 
 class ContainerNetwork:
-    """A handle on one container's network namespace. All methods raise `OSError`."""
+    """Sets up and uses one container's network namespace from outside the container.
+
+    It adds the container's interfaces, serves DNS in it, and opens sockets in it through which traffic is
+    forwarded. Methods raise `OSError` on failure.
+    """
 
     def __init__(self, pid: int, addresses: dict[int, str]) -> None:
         self._pid = pid
@@ -193,14 +203,15 @@ class ContainerNetwork:
 
     @property
     def address(self) -> str:
-        """The IP address at which other containers reach this one."""
+        """The container's IP address on its first network, or 127.0.0.1 if it is on no network."""
         return next(iter(self._addresses.values()), "127.0.0.1")
 
     def list_listening_ports(self, loopback: bool) -> dict[int, str]:
-        """Return the container's listening TCP ports, each with an address at which it can be reached.
+        """Return the TCP ports on which the container listens, each mapped to an IP address that reaches it.
 
-        Loopback-only ports are included if `loopback` is set. The container's own address is preferred,
-        because databases often skip authentication for loopback clients.
+        Ports that are bound only to a loopback address are included only if `loopback` is True. Ports that
+        colla itself opened in the container are left out. For a wildcard listener, the container's own
+        address is given, because databases often skip authentication for loopback clients.
         """
         found: dict[int, str] = {}
         for table in ("tcp6", "tcp"):
@@ -256,13 +267,20 @@ ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Await
 
 
 class PodConnectionLimiter:
-    """Limits a pod's concurrent connections in one direction to `CONNECTIONS_MAX`."""
+    """Caps the concurrent inbound, or outbound, connections of one replica's containers at 512.
+
+    Connections beyond the limit are closed immediately.
+    """
 
     def __init__(self) -> None:
         self.open = 0
 
     def limit(self, serve: ConnectionHandler) -> ConnectionHandler:
-        """Wrap a connection handler so that its connections are counted, limited and always closed."""
+        """Return a connection handler that calls `serve`, unless too many connections are already open.
+
+        In either case it closes the connection afterward. A network error aborts the connection and is not
+        raised.
+        """
 
         async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self.open += 1
@@ -279,7 +297,12 @@ class PodConnectionLimiter:
         return accepted
 
     def proxy_to(self, socket_path: str, preamble: str = "") -> ConnectionHandler:
-        """Return a handler that relays connections to a Unix socket of the node, sending `preamble` first."""
+        """Return a handler that forwards a container's connections to the node's Unix socket at
+        `socket_path`.
+
+        `preamble` is sent ahead of each connection's data, to tell the node the caller and the destination.
+        The connections count toward this object's limit.
+        """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             upstream = await asyncio.open_unix_connection(socket_path, limit=BLOCK_BYTES)
@@ -303,9 +326,10 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def relay_datagrams(client: StreamPair, upstream: socket.socket) -> None:
-    """Relay between a stream and a UDP socket. In the stream, each datagram has a two-byte length prefix.
+    """Forward UDP datagrams in both directions between a client's stream and a container's UDP socket.
 
-    A datagram is dropped if the buffer is full or nothing listens.
+    In the stream, each datagram has a two-byte length prefix. A datagram is dropped if a buffer is full or
+    nothing listens. When the stream ends, this closes `upstream` and raises `asyncio.IncompleteReadError`.
     """
     reader, writer = client
 

@@ -69,13 +69,16 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of a pod runner, the process that supervises the containers of one replica.
 
     Attributes:
-        engine: The URL of the container engine's socket.
+        spec: The replica to run.
+        engine: The URL of Podman's or Docker's socket.
+        capabilities: The features that this engine supports.
         engine_variables: The environment variables for the `podman` command.
+        replica_dir: The directory for the replica's status and temporary files.
         endpoint: The path of the Unix socket on which the replica accepts connections.
         node_variables: The variables that tell each container how to reach the node and other services.
-        written_bytes_max: The base limit on the data that the containers write to disk.
-        outbound_preambles: For each destination that the pod may connect to, the line that opens a
-            connection through the node.
+        written_bytes_max: How much the containers may write to disk outside their volumes.
+        outbound_preambles: For each destination that the containers may connect to, the first line to send to
+            the node, which names the replica and the destination.
     """
 
     spec: ReplicaSpec
@@ -93,13 +96,19 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PodReport(msgspec.Struct):
-    """The pod's status, which the runner writes to a file in the replica's directory for the driver.
+    """The status of a replica's containers (its pod), as their supervising process saves it in a file.
+
+    The environment server reads the file to learn of readiness and exits, and to clean up after a crash.
 
     Attributes:
-        materialized: Whether the volume's files have been written to disk.
+        materialized: Whether the volume's stored files, if any, have been written to disk.
+        ready: Whether the pod has become ready to serve.
         problem: What the pod is waiting for or which container is unhealthy, or "" if all is well.
-        freezers: The cgroup freezer files that must be thawed if the runner is killed.
+        init_processes: The init process of each running container, by container name.
+        freezers: The cgroup control files with which to resume the containers if the supervising process is
+            killed while they are suspended.
         exit: Why the pod ended, or None while it runs.
+        containers_removed: Whether all containers have been removed from Podman or Docker.
     """
 
     materialized: bool = msgspec.field(name="laid", default=False)
@@ -116,7 +125,10 @@ class PodReport(msgspec.Struct):
 
 
 def read_report(replica_dir: Path) -> PodReport:
-    """Read the pod's current report from the replica's directory, or return an initial one."""
+    """Return the status of a replica's containers, from the file that their supervising process writes.
+
+    If the file is missing or corrupt, the result says that the containers are still being created.
+    """
     try:
         return msgspec.json.decode((replica_dir / REPORT_FILE).read_bytes(), type=PodReport)
     # The report is not written yet, or was lost in a power failure.
@@ -137,20 +149,27 @@ def list_ports(spec: ReplicaSpec) -> tuple[ContainerPort, ...]:
 
 
 def get_primary_port(spec: ReplicaSpec) -> ContainerPort | None:
-    """Return the port behind the replica's endpoint: the first that is not UDP. A pod of workers has none."""
+    """Return the container port that receives the replica's ordinary requests: the first that is not UDP.
+
+    The result is None if there is no such port, as for a service that has only background workers.
+    """
     return next((port for port in list_ports(spec) if port.protocol != "udp"), None)
 
 
 def get_default_container(spec: ReplicaSpec) -> str:
-    """Return the name of the container to use when none is specified: the primary port's, or the first."""
+    """Return the name of the replica's main container, which exec commands and signals go to by default.
+
+    It is the container with the service's first non-UDP port, or else the first container.
+    """
     port = get_primary_port(spec)
     return port.container if port else spec.specification.containers[0].name
 
 
 def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, ContainerImage]]:
-    """Return the pod's validated containers and images in dependency order.
+    """Return the specification and image of each of a replica's containers, with dependencies first.
 
-    Secrets are substituted, and each image's defaults are applied.
+    The specifications are validated, secrets are filled in, and each image's default volumes, health check
+    and stop signal are applied. A service that is a single image results in one container named `app`.
 
     Raises:
         EnvironmentCallError: The specification or an image is invalid.
@@ -212,9 +231,10 @@ def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> Containe
 
 
 def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
-    """Return the container paths that a single image persists besides the volumes that it declares.
+    """Return the absolute container paths that the service lists as persistent in its volume settings.
 
-    The result is empty if the service has no volume.
+    The reserved directory that holds Compose and image volumes is left out. The result is empty if the
+    service has no volume.
     """
     volume = spec.specification.volume
     return (
@@ -225,7 +245,10 @@ def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
 
 
 def volume_name(program: str, target: str) -> str:
-    """Return the name of a container's anonymous volume, which is the same on every node and version."""
+    """Return a name for the anonymous volume at the path `target` in the container named `program`.
+
+    The name depends only on these two values, so the data is found again on another node or after an update.
+    """
     words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
     return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
 
@@ -281,16 +304,19 @@ def _validate_container(program: ContainerSpec, artifact: Path) -> None:
 
 
 def has_volume_subpath(program: ContainerSpec) -> bool:
-    """Return whether the container mounts a subdirectory of a volume.
+    """Return whether the container mounts a subdirectory of a volume instead of a whole volume.
 
-    Such a mount is made only while no container runs, since one could replace it with a symlink
-    (CVE-2017-1002101).
+    Such a container cannot be restarted by itself: another container could replace the subdirectory with a
+    symlink before it is mounted again (CVE-2017-1002101).
     """
     return any(mount.kind == "volume" and "/" in mount.source for mount in program.mounts)
 
 
 def resolve_in_artifact(artifact: Path, path: str) -> Path:
-    """Resolve a path in the artifact. Raises `EnvironmentCallError` if it is missing or leads outside."""
+    """Return the real host path of `path` within `artifact`, the directory with the service's files.
+
+    Raises `EnvironmentCallError` if it does not exist, or if `..` or a symlink leads outside that directory.
+    """
     found = Path(os.path.realpath(artifact / path.replace("\0", "?")))
     if not found.is_relative_to(artifact) or not found.exists():
         raise _make_spec_error(f"{path[:100]!r} is not among the service's files")
@@ -318,7 +344,11 @@ def _make_spec_error(why: str) -> Exception:
 
 
 def effective_limits(plan: PodPlan, program: ContainerSpec) -> dict[LimitName, float]:
-    """Return a container's enforceable limits: its own, capped by the service's and the contributed CPUs."""
+    """Return the memory, CPU and process limits to set on the container `program`, by limit name.
+
+    Each is the lower of the container's own limit and the service's. CPU is also capped by the cores that the
+    node's owner offers. Limits that are unset or that the engine cannot enforce are left out.
+    """
     every = [plan.spec.specification.limits.bounds, program.limits.bounds]
     if 0 < plan.spec.contributed_cpus < (os.cpu_count() or 1):
         every.append({"cpus": max(plan.spec.contributed_cpus, 0.01)})
@@ -353,9 +383,15 @@ def build_podman_request(
     mounts: list[dict[str, Any]],
     root_host_id: int,
 ) -> dict[str, Any]:
-    """Build the body of Podman's request to create a container. The runner adds the network afterward.
+    """Return the JSON body of the Podman API request that creates the container `program`.
 
-    A `root_host_id` of 0 means rootless Podman, which already runs in a user namespace.
+    The container gets no network interfaces, because colla adds its own afterward.
+
+    Args:
+        plan: The settings of the whole replica.
+        mounts: The container's mounts, in the format of Podman's API.
+        root_host_id: The host user ID to which root in the container is mapped, or 0 for rootless Podman,
+            which already runs in a user namespace.
     """
     limit_values = effective_limits(plan, program)
     limits: dict[str, Any] = {}
@@ -443,10 +479,11 @@ def deny_namespace_creation(seccomp_profile: bytes) -> bytes:
 def build_docker_request(
     plan: PodPlan, program: ContainerSpec, image: ContainerImage, api_directory: Path | None
 ) -> dict[str, Any]:
-    """Build the body of Docker's request to create a container.
+    """Return the JSON body of the Docker API request that creates the container `program`.
 
     Docker has no per-container user namespace, so the container gets no capabilities, no network, a read-only
-    root and a small tmpfs.
+    root and a small tmpfs. `api_directory`, if given, is mounted into it, and holds the socket through which
+    the program calls its node.
     """
     limit_values = effective_limits(plan, program)
     host = {

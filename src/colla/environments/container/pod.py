@@ -81,7 +81,11 @@ NO_SUBUIDS_HINT: Final = (
 
 
 class PodContainer:
-    """One container of a pod, across all of its restarts."""
+    """Supervises one of a replica's containers across its restarts.
+
+    It connects the container's output and network, starts it after its dependencies, runs its health check,
+    and applies its restart policy.
+    """
 
     def __init__(self, pod: Pod, program: ContainerSpec, image: ContainerImage) -> None:
         self.pod, self.program, self.image = pod, program, image
@@ -106,10 +110,11 @@ class PodContainer:
         return await asyncio.to_thread(self.pod.engine.call, method, f"/containers/{self.name}/{what}")
 
     async def attach(self) -> None:
-        """Attach to the container's output, and connect it to the pod's network.
+        """Prepare a created container for running: begin to log its output, and set up its network.
 
-        On attach, Podman creates the namespaces and mounts but does not run the program yet. Docker has to
-        start it first.
+        The network setup adds its interfaces, DNS and the ports for outgoing connections. With Podman, the
+        container's program does not run yet. Docker cannot do this beforehand, so there the container is
+        started too. Raises `EnvironmentCallError` if the engine refuses.
         """
         pod = self.pod
         try:
@@ -117,7 +122,11 @@ class PodContainer:
                 pod.engine.url, f"/containers/{self.name}/attach?stream=1&stdout=1&stderr=1"
             )
         except EnvironmentCallError as error:
-            raise make_error(error.code, f"{self.program.name}: {error.message}") from None
+            raise make_error(
+                error.code,
+                f"colla could not attach to the container {self.program.name}: {error.message}",
+                "Check the container's command, user and mounts, and that Podman or Docker is running.",
+            ) from None
         self._cleanup.callback(writer.close)
         self._output = pod.spawn(self._copy_output(reader))
         if not pod.plan.capabilities.is_podman:
@@ -173,7 +182,12 @@ class PodContainer:
         self._last_line = last[:300].decode(errors="replace").strip() or self._last_line
 
     async def supervise(self) -> None:
-        """Wait for the container's dependencies, then run and restart it until it has finished for good."""
+        """Start the container once its dependencies are ready, and restart it as its `restart` policy says.
+
+        This returns when the container will not be restarted again. It then shuts down the whole replica if
+        this container serves the main port, is essential and has failed, or was the last one running. Raises
+        `EnvironmentCallError` if a dependency finishes without reaching the required state.
+        """
         pod, program = self.pod, self.program
         awaited: dict[str, Condition] = {program.network_of: "started"} if program.network_of else {}
         for name, condition in (awaited | program.depends_on).items():
@@ -184,7 +198,9 @@ class PodContainer:
             await pod.wait_until(functools.partial(other.is_condition_settled, condition))
             if condition not in other.reached:
                 raise make_error(
-                    "not_started", f"{program.name} depends on {name}. {other.describe_exit().message}"
+                    "not_started",
+                    f"{program.name} depends on {name}. {other.describe_exit().message}",
+                    f"Find out with `colla logs` why {name} failed, and deploy the service again.",
                 )
         failures, pause_s = 0, 0.25
         while not pod.ending.is_set():
@@ -234,10 +250,11 @@ class PodContainer:
         return condition in self.reached or self.finished
 
     def is_unchecked_database(self) -> bool:
-        """Return whether this looks like a database without a health check, whose port the pod waits for.
+        """Guess whether this container is a database without a health check command.
 
-        Until such a container listens, users would see errors. Workers, which never listen, are recognized by
-        sharing their application's image.
+        The replica does not count as ready while such a container is still starting, because users would see
+        errors. The guess is True for an essential container, other than the one that serves the main port,
+        whose image declares volumes and is used by no other container of the replica.
         """
         alone = sum(one.image.id == self.image.id for one in self.pod.containers.values()) == 1
         checked = self.program.healthcheck is not None and bool(self.program.healthcheck.command)
@@ -250,7 +267,12 @@ class PodContainer:
         )
 
     def is_starting_up(self) -> bool:
-        """Return whether the container is still starting, which excuses failures of the other containers."""
+        """Return whether this container is probably still starting, so that others may fail for lack of it.
+
+        That is the case if it has not finished, was first started less than a minute ago or not at all, and
+        is either not healthy yet or not listening although its image exposes ports. Meanwhile, the exits of
+        containers that may need it do not count toward their limit of failures.
+        """
         young = not self.first_started_s or time.monotonic() - self.first_started_s < STARTUP_WINDOW_S
         silent = bool(self.image.ports) and not (self.network and self.network.list_listening_ports(False))
         return young and not self.finished and (bool(self.problem) or silent)
@@ -339,7 +361,12 @@ class PodContainer:
         self.pod.publish_report()
 
     def expected_ports(self, port: ContainerPort) -> list[int]:
-        """Return the port numbers at which the container is expected to serve `port`, most likely first."""
+        """Return the port numbers on which the container probably listens for the service's `port`, best
+        first.
+
+        That is the number that `port` specifies, or else the container's `PORT` variable, or else the ports
+        that its image exposes, with common HTTP ports first. The list may be empty.
+        """
         text = self.program.env.get("PORT", "")
         exposed = sorted(
             self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
@@ -347,7 +374,12 @@ class PodContainer:
         return [port.number] if port.number else [int(text)] if text.isdecimal() else exposed
 
     def resolve_port(self, port: ContainerPort) -> tuple[str, int] | None:
-        """Return the address and port in the container that serve `port`, or None if nothing listens yet."""
+        """Return the IP address and port number in the container to which connections for `port` should go.
+
+        The expected number comes from `port`, the `PORT` variable or the image. If `port` names no number,
+        other listening ports are accepted too, after ten seconds or at once if nothing is expected. A
+        definite match is cached. None means that nothing suitable listens yet.
+        """
         if port not in self.port_targets and self.network is not None and self.first_started_s:
             # A loopback-only listener may be a database that is initializing and has no password yet.
             found = self.network.list_listening_ports(port.protocol == "http" or not self.program.networks)
@@ -374,9 +406,11 @@ class PodContainer:
                 os.kill(self.init_process.pid, number)
 
     async def stop(self) -> None:
-        """Stop the container after its dependents, which get half of the grace period.
+        """Send the container its stop signal and wait until it has exited.
 
-        The driver kills whatever is left after the full grace period.
+        This first waits for the containers that depend on it to exit, for at most half of the service's stop
+        grace period. It never kills the container; the caller or the environment server does that after the
+        full period.
         """
         needing = [one for one in self.pod.containers.values() if one.waits_for(self.program.name)]
         with suppress(TimeoutError):
@@ -397,9 +431,11 @@ def _ids_hint(text: str) -> str:
 
 
 class Pod:
-    """Runs all containers of one replica.
+    """Runs the containers of one replica (its pod), from their creation to their removal.
 
-    It also implements `SupervisedWorkload` for the capture supervisor, which calls it from another thread.
+    It starts them in dependency order, forwards connections to and from them, and enforces their shared
+    limits. If the service has a volume, it also lets another thread suspend them while their file changes are
+    captured.
     """
 
     def __init__(self, pod_plan: plan.PodPlan, root_host_id: int) -> None:
@@ -434,7 +470,12 @@ class Pod:
     # --- lifecycle ---
 
     async def run(self) -> int:
-        """Start the pod, wait until it ends, clean up, and return the main container's exit code."""
+        """Run the replica's containers until SIGTERM arrives or they end, and return the main one's exit
+        code.
+
+        Before returning, this stops the containers, waits for the volume's last changes to be sent to the
+        node, removes the containers, and writes the reason for the exit to the status file.
+        """
         first = self.containers[plan.get_default_container(self.spec)]
         self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
         for number in FORWARDED_SIGNALS:
@@ -476,7 +517,8 @@ class Pod:
                     if isinstance(error, EnvironmentCallError)
                     else f"{type(error).__name__}: {error}"
                 )
-                message = f"The pod cannot run: {reason.rstrip('.')}.{_ids_hint(reason)}"
+                hint = f" {error.hint}" if isinstance(error, EnvironmentCallError) and error.hint else ""
+                message = f"The pod cannot run: {reason.rstrip('.')}.{_ids_hint(reason) or hint}"
                 self.end(ReplicaExit(reason="lost" if self._report.ready else "not_started", message=message))
 
         task = asyncio.create_task(guarded())
@@ -486,9 +528,11 @@ class Pod:
         return task
 
     def end(self, exit: ReplicaExit, at_once: bool = False) -> None:
-        """Begin shutting down the pod, killing its containers if `at_once`.
+        """Begin to shut down all of the replica's containers, without waiting for them.
 
-        Only the first `exit` is reported.
+        Args:
+            exit: The reason to report. It is ignored if a shutdown has already begun.
+            at_once: Whether to kill the containers now instead of letting them stop gracefully.
         """
         if not self.ending.is_set():
             self._report.exit = exit
@@ -497,12 +541,19 @@ class Pod:
             one.send_signal(signal.SIGKILL)
 
     async def wait_until(self, predicate: Callable[[], bool]) -> None:
-        """Wait until `predicate` is true. It is evaluated again after each `publish_report`."""
+        """Wait until `predicate` returns True.
+
+        It is checked now and after each change of a container's status.
+        """
         while not predicate():
             await self._changed.wait()
 
     def publish_report(self) -> None:
-        """Wake the tasks that wait for a state change, and write the pod's report file for the driver."""
+        """Write the containers' current status to the file that the environment server reads.
+
+        This is called after each change, and also wakes the tasks in `wait_until`. A write error is only
+        logged.
+        """
         self._changed.set()
         self._changed = asyncio.Event()
         report, containers = self._report, self.containers.items()
@@ -546,7 +597,11 @@ class Pod:
             )
             while not (self.ending.is_set() or await asyncio.to_thread(supervisor.wait_materialized, POLL_S)):
                 if supervisor.error:
-                    raise make_error("not_started", supervisor.error)
+                    raise make_error(
+                        "not_started",
+                        f"the volume could not be set up, because {supervisor.error}",
+                        "Check the node's free disk space and the service's log.",
+                    )
         if self.ending.is_set():
             return
         self._report.materialized = True
@@ -796,22 +851,28 @@ class Pod:
         return processes.list_container_pids(init_pids) if init_pids else []
 
     def freeze(self, deadline_s: float) -> bool:
-        """Freeze all containers and block new starts.
+        """Suspend all containers, so that the volume's files can be read consistently.
 
-        Return whether that succeeded by the monotonic deadline.
+        No container can start until `thaw` is called, which is required even if this fails.
+
+        Returns:
+            Whether all were suspended before `deadline_s`, in seconds of `time.monotonic()`.
         """
         self._holds_freeze_lock = self._freeze_lock.acquire(timeout=max(0.0, deadline_s - time.monotonic()))
         return self._holds_freeze_lock and self._freezer.freeze(deadline_s)
 
     def thaw(self) -> None:
-        """Resume all containers and allow starts again."""
+        """Resume the containers that `freeze` suspended, and allow containers to be started again."""
         self._freezer.thaw()
         if self._holds_freeze_lock:
             self._holds_freeze_lock = False
             self._freeze_lock.release()
 
     def start(self, container: PodContainer) -> None:
-        """Start a container's program. This blocks during a freeze, when the runtime could not start it."""
+        """Tell Podman to start a container that has already been created.
+
+        If the containers are suspended so that their volume can be read, this blocks until they have resumed.
+        """
         with self._freeze_lock:
             self.engine.call("POST", f"/containers/{container.name}/start")
 
@@ -827,7 +888,11 @@ async def _run(pod_plan: plan.PodPlan, root_host_id: int) -> int:
 
 
 def main() -> int:
-    """Read the pod's plan, enter the engine's namespaces, run the pod, and return its exit code."""
+    """Run the process that supervises one replica's containers until they end, and return its exit code.
+
+    It reads its configuration from the file that `COLLA_RUNNER` names, and deletes the file because it
+    contains secrets. Unless it runs as root, it first joins the namespaces of rootless Podman or Docker.
+    """
     path = Path(os.environ.pop(plan.CONFIG_VARIABLE))
     pod_plan = msgspec.json.decode(path.read_bytes(), type=plan.PodPlan)
     path.unlink()

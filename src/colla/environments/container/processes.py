@@ -28,7 +28,11 @@ def enter_namespaces(pid: int, *kinds: str) -> None:
 
 
 def enter_podman(variables: dict[str, str]) -> None:
-    """Join rootless Podman's user and mount namespaces as root. Raises `OSError`."""
+    """Move this process into rootless Podman's user and mount namespaces, as `podman unshare` would.
+
+    It is root there, and can manage the containers' files and networks. `variables` are the environment
+    variables for running `podman`. Raises `OSError` on failure.
+    """
     words = ["podman", "unshare", "sh", "-c", "echo $$; read -r _; true"]
     pipe = subprocess.PIPE
     with subprocess.Popen(words, env=variables, cwd="/", stdin=pipe, stdout=pipe, stderr=pipe) as inside:
@@ -57,7 +61,10 @@ def make_stdio_accessible(pid: int) -> None:
 
 
 def list_container_pids(init_pids: Iterable[int]) -> list[int]:
-    """Return all pids in the PID namespaces of these init processes. Containers cannot create nested ones."""
+    """Return the host pids of all processes in the containers whose init processes have these host pids.
+
+    They are found by their PID namespace. Containers that have exited are skipped.
+    """
     wanted = {_namespace(str(pid)) for pid in init_pids} - {"", _namespace("self")}
     return [int(name) for name in os.listdir("/proc") if name.isdigit() and _namespace(name) in wanted]  # noqa: PTH208 - within a pause
 
@@ -94,7 +101,10 @@ class ContainerCgroups:
         return [int(line[0]) for line in self._lines("cgroup.procs")]
 
     def read_usage(self) -> dict[str, int]:
-        """Return the current usage, keyed by limit name: `memory_bytes` and `processes`."""
+        """Return the container's current `memory_bytes` and number of `processes`, under those keys.
+
+        Memory that the kernel can reclaim, such as the page cache, is not counted. Unavailable values are 0.
+        """
         memory = sum(int(line[1]) for line in self._lines("memory.stat") if line[0] in UNRECLAIMABLE_MEMORY)
         return {
             "memory_bytes": memory,
@@ -108,7 +118,12 @@ class ContainerCgroups:
 
 
 def set_frozen(freezer: Path, frozen: bool) -> bool:
-    """Freeze or thaw a cgroup through its freezer file, and return whether it is fully frozen or gone."""
+    """Suspend (`frozen` is True) or resume a cgroup's processes by writing to its control file `freezer`.
+
+    Returns:
+        True if all its processes are now suspended, or if the cgroup no longer exists. Suspending takes time,
+        so callers repeat the call until it returns True.
+    """
     names, (on, off, frozen_marker) = FREEZER_FILES[1 if freezer.name == "freezer.state" else 2]
     try:
         freezer.write_text(on if frozen else off)

@@ -59,7 +59,8 @@ PR_SET_CHILD_SUBREAPER = 36
 class Shim:
     """The event loop of the shim, the parent process that supervises one replica's program.
 
-    It relays connections to the program, writes its log and status, and survives restarts of the node.
+    It starts the program, relays connections to it, and writes its output and status to files. Like
+    containerd's shim, it keeps running when colla's daemon restarts.
     """
 
     def __init__(self, config: dict[str, Any]) -> None:
@@ -98,12 +99,20 @@ class Shim:
         self.selector.register(self.signals, selectors.EVENT_READ, self.on_signals)
 
     def write_status(self, **facts: object) -> None:
-        """Append one JSON line to the status file. Write errors are ignored."""
+        """Report a change in the program's state to the environment server, through the status file.
+
+        The keyword arguments, such as `exited=0`, are appended as one line of JSON. Write errors are ignored.
+        """
         with contextlib.suppress(OSError):
             os.write(self.config["status"], json.dumps(facts).encode() + b"\n")
 
     def update_selector(self, sock: Any, before: int, after: int, relay: SocketRelay) -> None:
-        """Change the events that the selector watches on `sock` from the mask `before` to `after`."""
+        """Change which I/O events on `sock` make the event loop call `relay`, which forwards the socket's
+        data.
+
+        `before` is the current `selectors` event mask and `after` is the wanted one. A mask of 0 means that
+        the socket is not watched.
+        """
         if before == after:
             return
         if not before:
@@ -116,7 +125,10 @@ class Shim:
     # --- the program -------------------------------------------------------------------------------------
 
     def launch(self) -> None:
-        """Start the program in its own session, and record its pid or the reason why it failed to start."""
+        """Start the service's program, write its pid to the status file, and begin to log its output.
+
+        If the program cannot be executed, this writes the reason instead and exits the process with code 127.
+        """
         reads = []
         writes = []
         for _ in ("stdout", "stderr", "problem"):
@@ -150,7 +162,12 @@ class Shim:
                 return
 
     def on_signals(self, _fd: Any, _mask: int) -> None:
-        """Forward pending signals to the program's process group, and reap exited children."""
+        """Forward the signals that this process has received to the program's process group, and reap
+        children.
+
+        SIGALRM is forwarded as SIGKILL, and SIGCHLD is not forwarded. Nothing is forwarded once the program
+        has exited.
+        """
         for number in os.read(self.signals, 256):
             if number != signal.SIGCHLD and self.program_status is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -158,7 +175,11 @@ class Shim:
         self.reap()
 
     def reap(self) -> None:
-        """Collect the exit status of every child that has exited."""
+        """Collect every child process that has exited, without blocking, and pass on its exit status.
+
+        The program's status is saved, which ends the event loop. The status of a health check or of an exec
+        command goes to the object that started it, and that of an orphan is dropped.
+        """
         with contextlib.suppress(ChildProcessError):
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -174,11 +195,13 @@ class Shim:
     # --- the endpoint ------------------------------------------------------------------------------------
 
     def find_target(self) -> bool:
-        """Look for the address where the program listens, and start relaying connections to it.
+        """Check once where the program listens, and direct new client connections there if it is found.
+
+        A new address is also reported in the status file.
 
         Returns:
-            True if the program listens at its assigned address, which ends the search. Until then, any other
-            port on which it serves is used.
+            True if the program listens where it was told to (`PORT` or `COLLA_SOCKET`), so that the caller
+            can stop checking. False if it does not listen yet, or only on a port that it chose itself.
         """
         found, final = self.finder.find(list_descendants)
         if found is not None and found != self.target:
@@ -189,7 +212,10 @@ class Shim:
         return final
 
     def accept(self, _listener: Any, _mask: int) -> None:
-        """Accept one connection and relay it to the program."""
+        """Accept one client connection to the replica, and start copying data between it and the program.
+
+        If connecting to the program fails, the client's connection is closed.
+        """
         assert self.target is not None
         try:
             client, _ = self.listener.accept()
@@ -210,7 +236,7 @@ class Shim:
         self.update_accepting()
 
     def on_relay_closed(self, relay: SocketRelay) -> None:
-        """Forget a closed relay, and resume accepting if the limit had been reached."""
+        """Forget a forwarded connection that has closed, and accept clients again if there is now room."""
         self.relays.pop(id(relay), None)
         self.update_accepting()
 
@@ -226,7 +252,11 @@ class Shim:
     # --- lifecycle ---
 
     def run(self) -> NoReturn:
-        """Start the program, serve until it exits, and exit with its status."""
+        """Start the service's program, supervise it until it exits, and then exit this process with its code.
+
+        If the replica has a volume, its files are written to disk first. While the program runs, this relays
+        its connections, logs its output, runs its health checks and enforces its disk quota.
+        """
         if "kept" in self.config:
             self.volume = ShimVolumeWorkload(self)
         self.launch()
@@ -251,9 +281,14 @@ class Shim:
         self.shut_down(self.program_status)
 
     def enforce_scratch_quota(self) -> float | None:
-        """Kill the program if it exceeds its scratch quota.
+        """Kill the program if its temporary (scratch) directory exceeds its size or file count limit.
 
-        Return the seconds until the next check, if any.
+        The event loop calls this in every iteration, but the directory is scanned only occasionally. The
+        reason for a kill is written to the status file. So is, once, a directory in which the program seems
+        to keep data that belongs in a volume.
+
+        Returns:
+            The seconds until this should be called again, or None if there is no quota.
         """
         again, violation = self.scratch_quota.step()
         if self.scratch_quota.unpersisted_dir and not self.unpersisted_reported:
@@ -268,7 +303,12 @@ class Shim:
         return again
 
     def shut_down(self, status: int) -> NoReturn:
-        """Kill leftover processes, flush logs and the volume, record the wait `status`, and exit."""
+        """Clean up after the program has exited with the `waitpid` status `status`, and exit this process.
+
+        This kills leftover processes, logs the remaining output, waits for the volume's last changes to be
+        sent, and writes the exit to the status file. The exit code is the program's, or 128 plus the signal
+        number.
+        """
         self.health_check.kill()
         kill_descendants(self.program_pid)
         for output in self.outputs:
@@ -288,9 +328,9 @@ class Shim:
 
 
 def find_free_port() -> int:
-    """Return a loopback TCP port that was just free.
+    """Return a loopback TCP port that is free at this moment, for the program to listen on.
 
-    Without a network namespace, this race is unavoidable.
+    The port is not reserved, so another process could take it first.
     """
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
@@ -298,7 +338,10 @@ def find_free_port() -> int:
 
 
 def main() -> NoReturn:
-    """Read the configuration from the file descriptor in the first argument, and run the shim."""
+    """Run the shim, the parent process that starts and supervises a replica's program, until that exits.
+
+    The first command-line argument is the number of a file descriptor that holds the JSON configuration.
+    """
     with open(int(sys.argv[1]), "rb") as file:
         config = json.load(file)
     if not config["contained"]:
@@ -316,7 +359,11 @@ PR_SET_PDEATHSIG = 1
 
 
 def move_fd_above_3(fd: int) -> int:
-    """Renumber `fd` above 3 if needed, so that the program's inherited listener (3) cannot overwrite it."""
+    """Return `fd` if it is greater than 3, and otherwise a higher-numbered duplicate, closing the original.
+
+    A child process sets up descriptors 0 to 3 (the standard streams and a listener), which would overwrite
+    it.
+    """
     import fcntl
 
     if fd > 3:
@@ -327,10 +374,14 @@ def move_fd_above_3(fd: int) -> int:
 
 
 def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int]) -> NoReturn:
-    """Set up a forked child and exec the command.
+    """Replace the calling process, a freshly forked child, with `config["command"]`.
+
+    First it starts a new session and applies the configured cgroup, resource limits, working directory and
+    Landlock policy. On failure, it writes the reason and exits with code 127.
 
     Args:
-        writes: The descriptors for standard output, standard error, and the message if the exec fails.
+        env: The command's environment variables.
+        writes: The descriptors for standard output, standard error, and the reason for a failure.
     """
     try:
         os.setsid()
@@ -368,7 +419,7 @@ def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int])
 
 
 def prctl(option: int, value: int) -> None:
-    """Call prctl(2) on Linux. On other systems this does nothing, and only the process group is tracked."""
+    """Call prctl(2) with one argument, ignoring errors. This does nothing on systems other than Linux."""
     if sys.platform == "linux":
         import ctypes
 
@@ -393,7 +444,11 @@ class HealthCheckRunner:
         self.changes = 0
 
     def step(self) -> float | None:
-        """Start a check that is due or kill one that timed out. Return the seconds until the next step."""
+        """Start the health check command if it is due, or kill it and record a failure if it has timed out.
+
+        The event loop calls this in every iteration. It returns the seconds until it should be called again,
+        or None if the service has no health check command.
+        """
         if not self.config.get("check"):
             return None
         if time.monotonic() >= self.due:
@@ -417,7 +472,12 @@ class HealthCheckRunner:
         os.close(nowhere)
 
     def on_exit(self, status: int) -> None:
-        """Record the result of the check from its wait `status`, and schedule the next one."""
+        """Handle the exit of the health check command, given its `waitpid` status, and schedule the next run.
+
+        Exit code 0 is recorded as healthy and anything else as a failure. Death by SIGKILL is not recorded,
+        because it indicates a timeout that already was. After a failure, the next run starts within 0.2
+        seconds.
+        """
         code = os.waitstatus_to_exitcode(status)
         if code != -signal.SIGKILL:  # SIGKILL means a timeout, which is already recorded.
             self.record_result("" if code == 0 else f"the health check command exited with code {code}")
@@ -428,7 +488,11 @@ class HealthCheckRunner:
         )
 
     def record_result(self, last_result: str) -> None:
-        """Write the result to the status file if it has changed. An empty result means healthy."""
+        """Write a health check's result to the status file: "" if it passed, or else why it failed.
+
+        Nothing is written if the result is the same as the previous one, or after `CHECK_CHANGES_MAX`
+        changes, which bounds the size of the file.
+        """
         if last_result != self.last_result and self.changes < CHECK_CHANGES_MAX:
             self.last_result, self.changes = last_result, self.changes + 1
             self.shim.write_status(check=last_result)
@@ -452,7 +516,10 @@ FREEZE_S_MAX = 1.0
 
 
 class ShimControlServer:
-    """Accepts and tracks requests on the shim's control socket. Each starts with one line of JSON."""
+    """Accepts the environment server's requests to run a command in a replica or to suspend its program.
+
+    It runs in the shim (the program's parent process), limits how many requests are open, and times them out.
+    """
 
     def __init__(self, shim: Shim) -> None:
         self.shim = shim
@@ -474,13 +541,19 @@ class ShimControlServer:
             self.open.append(ShimControlRequest(self, connection))
 
     def on_child_exit(self, pid: int, status: int) -> None:
-        """Pass a child's wait `status` to the request that started it, if any."""
+        """Pass the `waitpid` status of an exited child to the exec request that started it, if there
+        is one.
+        """
         for request in self.open:
             if request.pid == pid:
                 request.on_exit(status)
 
     def step(self) -> float | None:
-        """Stop requests that have timed out. Return the seconds until the next deadline, if any."""
+        """End the exec and freeze requests whose time is up, by killing the command or resuming the program.
+
+        Returns:
+            The seconds until the next request times out, or None if none will.
+        """
         for request in list(self.open):
             if time.monotonic() >= request.deadline_s:
                 request.stop()
@@ -491,13 +564,15 @@ class ShimControlServer:
 
 
 class ShimControlRequest:
-    """One exec or freeze request to the shim. Closing the connection cancels it.
+    """One request to run a command in a replica or to suspend its program. Disconnecting cancels it.
+
+    The shim (the program's parent process) receives it as a line of JSON from the environment server.
 
     `{"command": [...], "timeout_s": n}` runs a command with the program's isolation, variables and limits.
     The response is the command's output, followed by a zero byte, the exit code and a newline.
 
     `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
-    When the time is up, it thaws them and closes the connection.
+    When the time is up, it resumes them and closes the connection.
     """
 
     def __init__(self, requests: ShimControlServer, connection: socket.socket) -> None:
@@ -508,7 +583,12 @@ class ShimControlRequest:
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
     def on_ready(self, _connection: Any, mask: int) -> None:
-        """Handle a socket event: read the request, send the exit code, or notice a disconnect."""
+        """Handle a read or write event on the connection of this exec or freeze request.
+
+        When it is readable, this collects the request's line of JSON and starts the request once it is
+        complete. A disconnect, or an oversized or invalid request, cancels it. When it is writable, the
+        command has finished, so this sends the exit code and closes the connection.
+        """
         try:
             if mask & selectors.EVENT_WRITE:
                 self.connection.send(self.trailer, socket.MSG_DONTWAIT)
@@ -531,7 +611,12 @@ class ShimControlRequest:
                 self.close()
 
     def begin(self, request: dict[str, Any]) -> None:
-        """Start the requested freeze or command. An invalid or failed request raises an exception."""
+        """Carry out a parsed request: suspend the program if it has `freeze_s`, or else start its `command`.
+
+        The command's output goes directly to the connection. Both kinds get a deadline. Raises `ValueError`
+        if the program is already suspended or cannot be suspended in time, and `KeyError` or `TypeError` if
+        the request is malformed.
+        """
         if "freeze_s" in request:
             self.deadline_s = time.monotonic() + min(float(request["freeze_s"]), FREEZE_S_MAX)
             if not self.shim.freezer_lock.acquire(blocking=False):
@@ -558,20 +643,27 @@ class ShimControlRequest:
         self.shim.selector.modify(self.connection, selectors.EVENT_WRITE, self.on_ready)
 
     def stop(self) -> None:
-        """End the request after its timeout. A command that is killed still reports its exit code."""
+        """End a request whose time is up.
+
+        A running command is killed, and its exit code is sent later. Otherwise the connection is closed,
+        which resumes the program if this request suspended it.
+        """
         if self.pid:
             self.kill()
         else:
             self.close()
 
     def kill(self) -> None:
-        """Kill the command and its process group."""
+        """Kill the process group of the command that this request started. Do nothing if none is running."""
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """Thaw the program if needed, and shut down the connection even if a process still holds it open."""
+        """Close the request's connection and forget it, resuming the program if this request suspended it.
+
+        The peer sees the end of the stream even if a child process still has the socket open.
+        """
         if self.freezes:
             self.shim.freezer.thaw()
             self.shim.freezer_lock.release()
@@ -610,11 +702,11 @@ VOLUME_FILES_MAX = 1_000_000
 
 
 class ShimVolumeWorkload:
-    """Lets the capture supervisor, which replicates a volume's changes, freeze and kill the shim's program.
+    """Connects a replica's program to the machinery that captures its volume's file changes for replication.
 
-    The constructor starts the supervisor and blocks until the volume's files are on disk.
-
-    If that fails, it records the error in the status file and exits the process with code 127.
+    The constructor starts a `CaptureSupervisor` and blocks until the volume's stored files are on disk. If
+    that fails, it writes the error to the status file and exits the process with code 127. The supervisor
+    then uses this object to list, suspend, resume and kill the program's processes.
     """
 
     def __init__(self, shim: Shim) -> None:
@@ -633,9 +725,10 @@ class ShimVolumeWorkload:
             _thread.start_new_thread(self.enforce_quota, ())
 
     def enforce_quota(self) -> None:
-        """Abort the workload once its volume directory exceeds the volume size plus the scratch quota.
+        """Watch the volume's directory, and kill the program once it holds too many bytes or files.
 
-        This runs in its own thread, because there may be too many files to scan in the event loop.
+        The byte limit is the volume's maximum size plus the quota for temporary files. This blocks until a
+        limit is exceeded, and runs in its own thread, because a scan could stall the event loop.
         """
         sidecar_config = self.shim.config["kept"]
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
@@ -686,7 +779,11 @@ class SocketRelay:
         self.update_selector()
 
     def update_selector(self) -> None:
-        """Register both sockets for the events that the relay can currently handle."""
+        """Tell the event loop which of the two sockets to watch for reading and for writing.
+
+        A socket is read only while nothing is buffered for the other one, so a slow receiver slows the
+        sender.
+        """
         for sock, other in ((self.client, self.upstream), (self.upstream, self.client)):
             mask = 0
             if self.connecting:
@@ -700,7 +797,11 @@ class SocketRelay:
             self.masks[sock] = mask
 
     def on_ready(self, sock: Any, mask: int) -> None:
-        """Move data for a socket that is ready. Close the relay on an error or once both sides are done."""
+        """Forward data between the two sockets after the event loop reports the events `mask` on `sock`.
+
+        This writes buffered data to `sock`, or reads from it and passes the data or the end of the stream to
+        the other socket. Both are closed on an error or once both directions have ended.
+        """
         other = self.upstream if sock is self.client else self.client
         try:
             if self.connecting:
@@ -748,9 +849,10 @@ BACKLOG = 64
 
 
 class OutboundPort:
-    """A loopback port in the sandbox that forwards the program's connections to a Unix socket of the node.
+    """A loopback port through which a sandboxed program reaches another service, the Internet or its node.
 
-    It listens before the program starts, and environment variables tell the program its number.
+    Each connection is forwarded to a Unix socket of the node. The port listens before the program starts, and
+    environment variables tell the program its number.
     """
 
     def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
@@ -762,7 +864,11 @@ class OutboundPort:
         shim.selector.register(self.listener, selectors.EVENT_READ, self.accept)
 
     def accept(self, _listener: Any, _mask: int) -> None:
-        """Relay a new connection to the node's socket. If the agent is down, the connection is closed."""
+        """Accept one outgoing connection of the program, and forward it to the node's Unix socket.
+
+        The configured first line, if any, which names the replica and the destination, is sent ahead of the
+        data. The connection is closed if the node's daemon is down or too many connections are open.
+        """
         try:
             client, _ = self.listener.accept()
         except OSError:
@@ -793,9 +899,9 @@ LINE_BYTES_MAX = 8192
 
 
 class LogSegments:
-    """A bounded log of two files.
+    """A size-limited log of a program's output, which rotates between two open files.
 
-    When the current file reaches `bytes_max`, the other is emptied and used.
+    When a line would take the current file beyond `bytes_max`, the other file is emptied and becomes current.
     """
 
     def __init__(self, fds: list[int], bytes_max: int) -> None:
@@ -803,7 +909,11 @@ class LogSegments:
         self.current, self.written, self.number = 0, 0, 0
 
     def write(self, stream: str, text: bytes) -> None:
-        """Append one line with its sequence number, time and stream (`o` or `e`)."""
+        """Append one line of the program's output to the log, with a line number and a timestamp.
+
+        `stream` is `o` for stdout or `e` for stderr. If the current file is full, the older file is emptied
+        and used. A line that cannot be written is dropped.
+        """
         self.number += 1
         line = b"%d %.3f %s %s\n" % (self.number, time.time(), stream.encode(), text)
         if self.written + len(line) > self.bytes_max:
@@ -823,9 +933,12 @@ class OutputPipeReader:
         os.set_blocking(fd, False)
 
     def read(self) -> int | None:
-        """Log the available output.
+        """Read one chunk from the program's output pipe, and write its complete lines to the log.
 
-        Return the number of bytes read, 0 at end of file, or None if it would block.
+        An unfinished line is kept for the next call, unless it is very long or the pipe has closed.
+
+        Returns:
+            The number of bytes read, 0 at end of file, or None if no data is available.
         """
         try:
             data = os.read(self.fd, CHUNK_BYTES)
@@ -858,7 +971,11 @@ TMP_GROWTHS = 3
 
 
 class DiskQuotaMonitor:
-    """Checks periodically that a program's directories stay within their byte and file limits."""
+    """Detects when a program's writable directories exceed their limits on bytes and on the number of files.
+
+    It only reports this; the caller kills the program. Its scans also notice data that the program seems to
+    keep in a temporary directory instead of a volume.
+    """
 
     def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
         self.volume_home = config.get("kept_home")
@@ -877,11 +994,15 @@ class DiskQuotaMonitor:
         """The free bytes and inodes on each directory's file system at the last scan."""
 
     def step(self) -> tuple[float | None, str]:
-        """Scan the directories if a check is due.
+        """Check the program's directories against their disk quota, if that is worth the cost of a scan now.
+
+        Checks are at least a second apart, and further apart if scans are slow. A check scans the directories
+        only if the file system's free space or inodes have dropped noticeably, or if the last scan is more
+        than 15 seconds old.
 
         Returns:
             The seconds until the next call (None if there is no quota), and a description of the exceeded
-            limit or "".
+            limit. The description is "" if no limit is exceeded or no scan was made.
         """
         if not self.bytes_max:
             return None, ""
@@ -894,7 +1015,11 @@ class DiskQuotaMonitor:
         return self.due - now, found
 
     def is_disk_filling(self) -> bool:
-        """Return whether free space has dropped enough since the last scan to justify another one."""
+        """Return whether a watched file system has lost enough free bytes or inodes to justify a quota scan.
+
+        The threshold is an eighth of the limit, measured from a remembered baseline. The baseline is reset
+        when this returns True, and is raised when space has been freed.
+        """
         current_free = [get_free_space(directory) for directory in self.directories]
         for now, before in zip(current_free, self.last_free, strict=True):
             if (
@@ -909,7 +1034,12 @@ class DiskQuotaMonitor:
         return False
 
     def measure(self) -> str:
-        """Scan the directories, and return a description of the exceeded limit, or "" if there is none."""
+        """Scan the program's directories now, and describe the limit that they exceed, or return "".
+
+        There are limits on bytes, on the number of files and on nesting depth. Deleted files that the program
+        still has open count as bytes. A complete scan also updates `unpersisted_dir`, the place where the
+        program seems to keep data outside its volume.
+        """
         self.measured = time.monotonic()
         files, written = 0, 0
         bytes_by_directory: dict[str, int] = {}
@@ -940,10 +1070,13 @@ class DiskQuotaMonitor:
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
 
     def detect_unpersisted_writes(self, bytes_by_directory: dict[str, int]) -> None:
-        """Set `unpersisted_dir` to the directory in which the program seems to store data outside a volume.
+        """Set `unpersisted_dir` if the program seems to keep data in a directory that is lost when it exits.
 
-        Files in the home directory count unless they are caches, and /tmp counts once it has grown
-        repeatedly.
+        Data in its home directory counts at once, and data in /tmp counts after three scans have each found
+        more of it. Known cache directories are ignored.
+
+        Args:
+            bytes_by_directory: The total size of the files directly in each directory, from the latest scan.
         """
         homes, tmp_bytes = set(), 0
         for directory, size in bytes_by_directory.items():
@@ -969,7 +1102,11 @@ def get_free_space(directory: str) -> tuple[int, int]:
 
 
 def count_deleted_open_bytes(directories: list[str]) -> int:
-    """Return the disk usage of deleted files that descendants hold open on the directories' file systems."""
+    """Return the disk space of files that were deleted but that this process's descendants still have open.
+
+    Only the file systems of `directories` count. A directory scan misses such files, so a program could
+    otherwise use them to evade its disk quota.
+    """
     disks = set()
     for directory in directories:
         with contextlib.suppress(OSError):
@@ -994,7 +1131,11 @@ SIDECAR_PID_GETTERS: list[Callable[[], int]] = []
 
 
 def list_descendants() -> list[int]:
-    """Return the pids of all descendants except the capture sidecar, or an empty list without /proc."""
+    """Return the pids of this process's descendants, which are the replica's program and its commands.
+
+    The helper process that captures the volume's file changes is left out, so that it is never suspended or
+    killed with the program. The list is empty on a system without /proc.
+    """
     parents: dict[int, int] = {}
     with contextlib.suppress(OSError):
         for name in os.listdir("/proc"):
@@ -1014,7 +1155,11 @@ def list_descendants() -> list[int]:
 
 
 def kill_descendants(group: int) -> None:
-    """Kill the process group `group` and all other descendants, including orphans adopted by the shim."""
+    """Kill the process group with the ID `group`, and then all other descendants of this process.
+
+    This cleans up after the replica's program has exited, and repeats in case a process forks meanwhile. The
+    helper process that captures the volume's file changes is spared, so that it can send the last ones.
+    """
     with contextlib.suppress(OSError):
         os.killpg(group, signal.SIGKILL)
     for _ in range(KILL_PASSES_MAX):

@@ -34,9 +34,10 @@ ListenAddress = tuple[int, Any]
 
 
 class PortFinder:
-    """Discovers the address where a program serves, without blocking on probe responses.
+    """Discovers the address at which a starting program serves, even if the program ignores `$PORT`.
 
-    The shim calls `find` periodically, and immediately when `has_new_response` is set.
+    It tries the assigned address and the ports that the program has opened, without waiting for responses.
+    The program's parent process calls `find` periodically, and at once when `has_new_response` is set.
     """
 
     def __init__(
@@ -61,10 +62,17 @@ class PortFinder:
         self.due = time.monotonic() + PORT_SCAN_INTERVAL_S
 
     def find(self, processes: Callable[[], list[int]]) -> tuple[ListenAddress | None, bool]:
-        """Return the address where the program serves (or None), and whether it is the assigned address.
+        """Check once where the program serves. The caller repeats this while the program starts.
 
-        The assigned address is the one that the program was asked to use. `processes` returns the
-        program's pids.
+        The address that the program was told to use is tried first. In `auto` mode, the other TCP ports that
+        it has opened are tried too, and are listed in the status file for diagnosis.
+
+        Args:
+            processes: Returns the pids of the program's processes.
+
+        Returns:
+            The address, or None if none is known yet, and whether it is the one that the program was told to
+            use.
         """
         self.has_new_response, auto = False, self.config["listen"] == "auto"
         send_request = auto and not self.config["raw"] and not self.config["checked"]
@@ -88,7 +96,13 @@ class PortFinder:
         return self.chosen, False
 
     def is_serving(self, target: ListenAddress, now: float) -> bool:
-        """Return whether a port that the program chose speaks HTTP or, for raw TCP, accepts connections."""
+        """Return whether the program serves at `target`, an address that it opened instead of the assigned
+        one.
+
+        An HTTP service must have answered a test request in HTTP; the first call sends that request and
+        returns False. A raw TCP service must accept a connection, and the port must have been found at least
+        a second before the monotonic time `now`.
+        """
         if self.config["raw"]:
             return (
                 now - self.discovered[target] >= RAW_TCP_GRACE_S
@@ -97,9 +111,11 @@ class PortFinder:
         return (self.probe_address(target, True) or b"").startswith(b"HTTP/")
 
     def probe_address(self, target: ListenAddress, send_request: bool) -> bytes | None:
-        """Probe an address, and return the first bytes of its response, or None if there is none yet.
+        """Test whether the program responds at the address `target`, without waiting for the response.
 
-        Without `send_request`, an accepted connection counts as an empty response.
+        With `send_request`, this sends `GET /` once, and a later call returns the first bytes of the
+        response. Without it, a successful connection returns `b""`. None means that the connection failed or
+        that the response has not arrived yet.
         """
         if target in self.responses:
             return self.responses[target]
@@ -114,7 +130,11 @@ class PortFinder:
         return None
 
     def watch_response(self, target: ListenAddress, probe: socket.socket) -> None:
-        """Read the response to a probe in the background, and store its first bytes."""
+        """Have the event loop read the response to the test request that was sent to `target` on `probe`.
+
+        Its first bytes are stored in `responses`, and `has_new_response` is set. The rest is discarded and
+        the socket is closed. If the connection fails before any response, the test will be repeated.
+        """
         left = RESPONSE_BYTES_MAX
 
         def on_ready(_probe: Any, _mask: int) -> None:
@@ -138,7 +158,11 @@ class PortFinder:
 
 
 def list_listening_addresses(pids: list[int]) -> list[ListenAddress]:
-    """Return the TCP addresses on which these processes listen, sorted by port. Empty without /proc."""
+    """Return the TCP addresses on which these processes listen, as (family, address), sorted by port.
+
+    Wildcard addresses are returned as loopback addresses, and the Node.js debugger's port is left out. The
+    list is empty on a system without /proc.
+    """
     open_files = set()
     for pid in pids:
         with contextlib.suppress(OSError):
