@@ -16,12 +16,13 @@ from colla.model.ids import NodeId
 
 
 class BranchReason(msgspec.Struct, frozen=True):
-    """The reason why a diverged state of a volume is saved aside (as a branch) before it is overwritten.
+    """Why a node's copy of a volume, which has writes that the surviving data lack, is saved aside as a
+    branch.
 
-    If `needs_attention` is true, users are notified and the branch is kept until a user deletes it.
-
-    `why` is text for users, and `answers` counts the responses to clients that acknowledged the lost
-    writes.
+    Attributes:
+        why: The reason as text for users.
+        answers: How many responses had told clients that those writes succeeded.
+        needs_attention: Whether users are notified, and the branch is kept until one of them deletes it.
     """
 
     why: str
@@ -30,10 +31,11 @@ class BranchReason(msgspec.Struct, frozen=True):
 
 
 def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
-    """Return the parts of the volume history `lineage` with writes that `other` lacks, newest first. Each
-    part is what one primary wrote under one ballot.
+    """Return the parts of the write history `lineage` that the history `other` lacks, newest first.
 
-    In each returned range, `answers` counts only the responses that acknowledged those writes.
+    Each history describes one copy of a volume, and each part is what one primary wrote during one term of
+    office. In the returned parts, `answers` counts only the responses to clients that acknowledged the
+    missing writes. The list is empty if `other` has everything.
     """
     theirs = {ballot_range.ballot: ballot_range for ballot_range in other}
     found = []
@@ -52,10 +54,12 @@ def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
 
 
 def outweighs(lineage: Lineage, other: Lineage) -> bool:
-    """Return whether the state `lineage` should survive rather than `other`.
+    """Return whether the copy of a volume with the write history `lineage` should win over the one with
+    `other`.
 
-    The criteria, in order, are: a later forced failover, being a descendant, more acknowledged writes, and
-    support from the tie-breaker node.
+    This decides which data survive after a partition. The criteria, in order, are: coming from a later forced
+    failover, containing all of the other's writes, having more writes that were acknowledged to clients, and
+    having had the vote of the tie-breaker node. A tie gives False.
     """
     if not lineage or not other:
         return bool(lineage)
@@ -72,10 +76,13 @@ def outweighs(lineage: Lineage, other: Lineage) -> bool:
 
 
 def was_wrongly_superseded(lineage: Lineage, newer: Lineage) -> bool:
-    """Return whether `lineage` should survive a `newer` state although the volume is `consistent`.
+    """Return whether an older copy of a volume must win over a newer one that lacks some of its confirmed
+    writes.
 
-    A newer state can lack confirmed writes only if a voter with an undetectably restored old disk helped to
-    elect its primary.
+    `lineage` and `newer` are the write histories of the two copies. The result is true if the older copy has
+    writes that a quorum confirmed and the newer lacks, and it also wins the comparison in `outweighs`. This
+    can happen only if a voter that was undetectably restored from an old disk helped to elect the newer
+    primary.
     """
     return _weight(diverging_ranges(lineage, newer))[0] > 0 and outweighs(lineage, newer)
 
@@ -101,7 +108,12 @@ def _predates_lineage(lineage: Lineage, other: Lineage) -> bool:
 
 
 def select_winning_node(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> NodeId:
-    """Return the node whose state survives under `available` consistency. Ties go to `me`."""
+    """Return the node whose copy of a volume should survive, when the copies may have diverged.
+
+    `promises` holds the status of each node that voted for the candidate `me`, including itself. The copies
+    are compared with `outweighs`, which mainly favors writes that were acknowledged to clients. Ties go to
+    `me`.
+    """
     best = me
     for node in sorted(promises):
         if outweighs(promises[node].lineage, promises[best].lineage):
@@ -110,7 +122,12 @@ def select_winning_node(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> N
 
 
 def describe_loss(lineage: Lineage, winner: Lineage) -> BranchReason | None:
-    """Return what is lost if the state `lineage` is overwritten by `winner`, or None if it is an ancestor."""
+    """Explain what would be lost if one copy of a volume were overwritten by another, so that it can be
+    saved.
+
+    `lineage` is the write history of the copy to be overwritten, and `winner` that of the other. The result
+    is None if `winner` contains all its writes.
+    """
     lost = diverging_ranges(lineage, winner)
     if not lost:
         return None

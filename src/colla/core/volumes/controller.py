@@ -81,14 +81,22 @@ VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepD
 
 
 class VolumeCheckDue(Timer, frozen=True):
-    """A timer for reconciling one volume. It is stale unless `epoch` is the latest."""
+    """A timer for doing the work that is due for one service's volume, such as an election or a lease
+    renewal.
+
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    """
 
     service: ServiceId
     epoch: int
 
 
 class LocalPrograms(Protocol):
-    """The operations on local programs that volume controllers need from the executor."""
+    """The interface through which volume replication controls the services' programs on this node.
+
+    It lets the volume code stop a program that may no longer write, launch one once this node is the primary,
+    and prepare a standby by checking for the keys of secrets and downloading the program's files.
+    """
 
     def program_phase(self, service: ServiceId) -> ProgramPhase: ...
     def stop_program(self, service: ServiceId, why: str, now: Instant) -> None: ...
@@ -98,8 +106,9 @@ class LocalPrograms(Protocol):
 
 
 class VolumeController:
-    """Manages this node's role for one service's volume: voter, candidate or primary.
+    """Manages this node's role for one service's replicated volume: standby, candidate or primary.
 
+    It ties the local program to that role, so that the program runs only while this node is the primary.
     Event handlers only record changes, and `advance` then performs whatever is due.
     """
 
@@ -143,13 +152,18 @@ class VolumeController:
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
 
     def hosted_service(self) -> Service | None:
-        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
+        """Return the service if it has a volume that this node may store or vote on.
+
+        The result is None otherwise, and also while this node's disk is full.
+        """
         return self._subsystem.hosted_service(self.service)
 
     def voter_status(self, now: Instant) -> VoterStatus:
-        """Return this node's promised ballot, configuration and log position for the volume.
+        """Return what this node reports about its copy of the volume in elections and status queries.
 
-        While this node is writing as primary, the status says that it would vote only for itself.
+        This includes the highest ballot (fencing token) that it has voted for, the list of replicas that it
+        knows, and how recent its data are. While this node is writing as primary, the status says that it
+        would vote only for itself.
         """
         status = self.voter.status(self._subsystem.awake_s, now)
         return replace(status, bound_to=self._context.me) if self._is_writing(now) else status
@@ -160,7 +174,11 @@ class VolumeController:
     # Messages from other nodes.
 
     def on_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
-        """Handle an election or lease message from a peer, then advance."""
+        """Handle a peer's message about electing this volume's primary or renewing the primary's lease.
+
+        Any work that has become due is then performed. This node may step down if the message shows that
+        another node has been elected.
+        """
         match message:
             case Prepare():
                 self._on_prepare(peer, message, now)
@@ -232,7 +250,11 @@ class VolumeController:
     # Stepping down.
 
     def relinquish(self, why: str, now: Instant) -> None:
-        """Step down, discard the responses that wait at the output gate, and stop the program."""
+        """Give up being the volume's primary, and stop the local program. `why` is the reason for users.
+
+        Responses to clients that were being held until their writes were replicated are discarded. Nothing
+        happens if this node is not the primary and has not launched the program.
+        """
         launched = self._programs.program_phase(self.service) in LAUNCHED
         if launched and self.primary_state is not None and not self.primary_state.configuration.consistent:
             self._final_writes_until_s = now.boot_s + self._config.abandon_after_s
@@ -298,9 +320,10 @@ class VolumeController:
 
     @property
     def has_pending_handover(self) -> bool:
-        """Whether a node that is shutting down must still wait for another node to take over this volume.
+        """Whether this node, when shutting down, must still wait for another node to take over this volume.
 
-        It must while it is the primary, or while the primary or its successor may need its vote.
+        It must wait while it is the primary, and while its vote may be needed by the current primary or by
+        the node that is taking over from it.
         """
         configuration, me = self.voter.state.configuration, self._context.me
         if self.primary_state is not None:
@@ -317,7 +340,12 @@ class VolumeController:
     # Reconciliation.
 
     def advance(self, now: Instant) -> None:
-        """Perform whatever is due for this volume, and schedule the next check."""
+        """Do whatever is due for this volume, and set the timer for the next check.
+
+        Depending on this node's role, that means renewing the lease, following the primary, running an
+        election, launching or stopping the program, or deleting data that are no longer needed. It is called
+        after every relevant event, and does nothing if this controller has been dropped.
+        """
         if self._subsystem.controllers.get(self.service) is not self:
             return
         voter, service = self.voter, self.hosted_service()
@@ -534,8 +562,11 @@ class VolumeController:
 
     @property
     def deleted_ms(self) -> int:
-        """When the local volume replica will be deleted (Unix time in milliseconds), or 0 while it is
+        """When this node's copy of the volume is due for deletion (Unix time in milliseconds), or 0 if it is
         needed.
+
+        A copy that is no longer needed is kept for a retention period first, unless its service was removed
+        for good.
         """
         stored, config = self.voter.state, self._config
         if self._context.catalog.is_removed(self.service):
@@ -574,10 +605,12 @@ class VolumeController:
 
 
 class VolumeSubsystem:
-    """Runs primary election and replication control for every volume that this node stores or votes on.
+    """Elects primaries and controls replication for all volumes that this node stores or votes on.
 
-    `objects_bytes` returns how much of the contributed disk space objects use. `send_keys` sends the keys of
-    a service's secrets to a standby.
+    Args:
+        programs: Launches and stops the services' programs on this node.
+        objects_bytes: Returns how much of the contributed disk space other stored files use.
+        send_keys: Sends the decryption keys of a service's secrets to a standby node.
     """
 
     def __init__(
@@ -596,9 +629,10 @@ class VolumeSubsystem:
         self._handover_requests: list[int] = []
 
     def start(self, now: Instant) -> None:
-        """Restore the controllers from disk.
+        """Load the voting state of each local volume from disk, and resume replication and elections.
 
-        A voter whose stored state is unreadable counts as having lost its disk.
+        If a volume's stored state is unreadable, this node acts as if it had lost its disk. This also begins
+        any new volume that this node was chosen to create.
         """
         self.awake_s = now.boot_s
         for name in sorted(
@@ -625,15 +659,19 @@ class VolumeSubsystem:
     # Queries for the controllers, the executor and the core.
 
     def hosted_service(self, service: ServiceId) -> Service | None:
-        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
+        """Return the service if it has a volume that this node may store or vote on.
+
+        The result is None otherwise, and also while this node's disk is full.
+        """
         context, known = self._context, self._context.catalog.service(service)
         if known is None or known.specification.volume is None or context.own.disk_full:
             return None
         return known if quorum.is_eligible_voter(context, service, context.me) else None
 
     def stored_volumes(self) -> list[ServiceId]:
-        """Return the services whose volumes this node stores, and which it may therefore have to run at any
-        time.
+        """Return the services for whose volumes this node is listed as storing the data.
+
+        Any of them may fail over to this node, so the keys of their secrets must be kept.
         """
         configurations = {
             service: controller.voter.state.configuration
@@ -651,8 +689,11 @@ class VolumeSubsystem:
         return sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
 
     def storage_refusal(self, service: Service, size_bytes: int) -> str:
-        """Return why this node does not want to store `size_bytes` for the service's volume, or "" if it
-        does.
+        """Return why this node will not store a copy of the service's volume of `size_bytes`, or "" if it
+        will.
+
+        It refuses if it is shutting down, if its owner's settings exclude the service, or if the contributed
+        disk space or the member's share of it would be exceeded.
         """
         context, contribution = self._context, self._context.own.contribution
         if self._context.own.leaving:
@@ -679,7 +720,11 @@ class VolumeSubsystem:
         return ""
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str:
-        """Return why the service's program should not be placed on this node now, or "" if it may be."""
+        """Return why a service with a volume should not be started on this node now, or "" if it may be.
+
+        The reasons are that the node is shutting down, that its storage failed recently, or that it recently
+        failed to become the volume's primary or had no room for the data.
+        """
         controller = self.controllers.get(service)
         if self._context.own.leaving or controller is None:
             return LEAVING_REASON if self._context.own.leaving else ""
@@ -687,15 +732,20 @@ class VolumeSubsystem:
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
 
     def on_program_changed(self, service: ServiceId, now: Instant) -> None:
-        """Schedule an immediate check of the service's volume after its local replica changed state.
+        """Schedule an immediate check of a service's volume, because the local program has changed state.
 
-        The check runs from a timer, because the caller may be in the middle of changing that replica.
+        The check may start an election or a handover. It runs from a timer, because the caller may be in the
+        middle of changing the program's state. Services without a volume are ignored.
         """
         if service in self.controllers or self.programs.program_phase(service) is not ProgramPhase.NONE:
             self._ensure_controller(service, now).timer.set(now.boot_s, now)
 
     def finish_handover_if_done(self) -> None:
-        """Respond to the waiting handover requests once no volume needs this node anymore."""
+        """Answer the waiting `HandOverVolumes` requests if this node may now shut down.
+
+        That is the case once no volume needs this node as its primary or for a vote. The requests are also
+        answered if the shutdown was canceled.
+        """
         if self._handover_requests and not (
             self._context.own.leaving
             and any(controller.has_pending_handover for controller in self.controllers.values())
@@ -705,7 +755,9 @@ class VolumeSubsystem:
             self._handover_requests = []
 
     def forget(self, service: ServiceId) -> None:
-        """Drop the volume's controller and its stored voter state."""
+        """Stop managing the service's volume and delete its voting state from disk, after its data were
+        deleted.
+        """
         del self.controllers[service]
         self._context.outbox.persist(DropLocalEntry(ENTRY_PREFIX + service.hex()))
 
@@ -713,7 +765,12 @@ class VolumeSubsystem:
 
     @handles(Prepare, Promise, LeaseRenew, LeaseAck, Nack, StepDown)
     def on_protocol_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
-        """Validate an election or lease message, and pass it to the volume's controller."""
+        """Route a peer's message about a volume's primary election or lease to the code that manages that
+        volume.
+
+        The message is silently dropped if either node may not take part in the volume, or if its ballot
+        (fencing token) is not the sender's or is from before a forced failover.
+        """
         service = self.hosted_service(message.service)
         if (
             service is None
@@ -731,8 +788,11 @@ class VolumeSubsystem:
 
     @handles(VolumeStatusQuery)
     def on_status_query(self, peer: NodeId, query: VolumeStatusQuery, now: Instant) -> None:
-        """Respond with the local voter's status and, on the primary, the confirmed position and replication
-        lag.
+        """Answer a peer's query about this node's copy of a volume.
+
+        The primary also reports the last safely replicated write and the lag of its standbys. If the query
+        names rival primaries, it contacts them, so that one of them steps down. A node without a copy sends
+        an empty status.
         """
         controller, answer = (
             self.controllers.get(query.service),
@@ -777,9 +837,11 @@ class VolumeSubsystem:
 
     @handles(VolumeReplicaFailed)
     def on_volume_replica_failed(self, service: ServiceId, why: str, corrupted: bool, now: Instant) -> None:
-        """Fence the failed local volume replica and step down.
+        """Stop using this node's copy of a volume after a storage error, and give up being its primary.
 
-        If it is corrupted, record what it had lost.
+        The program is stopped, and `why` is the reason for users. If the data are `corrupted`, the node
+        records how far they had reached, so that its vote does not count until it has caught up again.
+        Otherwise the copy is not used for a backoff period.
         """
         controller = self.controllers.get(service)
         if controller is None:
@@ -814,7 +876,10 @@ class VolumeSubsystem:
 
     @handles(SuspendProgram)
     def on_suspend_program(self, request_id: int, request: SuspendProgram, now: Instant) -> None:
-        """Stop the program for the requested time while this node stays primary.
+        """Stop a service's program for `request.seconds` seconds, so that its volume's data can be replaced.
+
+        This node stays the volume's primary. The request is answered once the program has exited. A duration
+        of 0 ends the suspension.
 
         Raises:
             CollaError: `no_primary` if this node is not the primary.
@@ -832,7 +897,12 @@ class VolumeSubsystem:
 
     @handles(HandOverVolumes)
     def on_hand_over(self, request_id: int, request: HandOverVolumes, now: Instant) -> list[InternalEvent]:
-        """Mark this node as leaving, or cancel that, and respond when its volumes have been handed over."""
+        """Start moving this node's roles as volume primary and voter to other nodes, before a shutdown or
+        sleep.
+
+        The request is answered when no volume needs this node anymore. If `request.leaving` is false, this
+        cancels the handover instead. The returned event makes the other subsystems react to the change.
+        """
         self._context.own.leaving = request.leaving
         self._handover_requests.append(request_id)
         self.finish_handover_if_done()
@@ -849,7 +919,11 @@ class VolumeSubsystem:
 
     @handles(ContributionChanged, MembershipChanged)
     def reconcile_all(self, now: Instant) -> None:
-        """Advance all volume controllers, and make each primary review its placement."""
+        """Do the work that is due for every local volume, after the group or this node's settings have
+        changed.
+
+        Where this node is the primary, it also reconsiders which nodes should store the volume.
+        """
         for controller in list(self.controllers.values()):
             if controller.primary_state is not None:
                 controller.primary_state.needs_replan = True

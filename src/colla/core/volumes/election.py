@@ -40,10 +40,13 @@ ELECTING_REASON = "requesting votes to become primary"
 
 
 class ElectionResult(msgspec.Struct, frozen=True):
-    """The result of a won election: the ballot's first configuration, and the node whose state is adopted.
+    """The outcome of an election that this node has won to become a volume's primary.
 
-    `status` describes the data on that node, `source`. `with_tie_breaker` is true if the first voter,
-    which decides a tie between two halves, took part.
+    Attributes:
+        configuration: The list of the volume's replicas with which the new primary begins.
+        source: The node whose data it continues from, which may be itself.
+        status: That node's report about its data.
+        with_tie_breaker: Whether the first voter, which decides an even split, voted for it.
     """
 
     configuration: VolumeConfiguration
@@ -55,7 +58,9 @@ class ElectionResult(msgspec.Struct, frozen=True):
 class PrimaryElection:
     """This node's campaign to become the primary of one volume.
 
-    `awake_s` is the boot clock time at which the node started or last woke up.
+    It holds a pre-vote as in Raft, collects the real votes (Paxos phase 1), and then fetches the newest data
+    from a voter. `voter` is the local copy of the volume, and `awake_s` is the boot clock time at which the
+    node started or last woke up.
     """
 
     def __init__(self, context: Context, voter: VolumeVoter, awake_s: float, now: Instant) -> None:
@@ -96,22 +101,31 @@ class PrimaryElection:
         self._begin(None, now, self._config.prepare_interval_s * (1 + 2 * self._context.rng.random()))
 
     def on_promise(self, peer: NodeId, promise: Promise, now: Instant) -> None:
-        """Record a voter's response, if it belongs to the current attempt."""
+        """Record a voter's response to this node's request for a vote. The next call to `advance` evaluates
+        it.
+
+        It is ignored if it belongs to an earlier attempt, or if the election is already won.
+        """
         if promise.attempt == self._attempt and self.result is None:
             self._answers[peer] = (promise, now.boot_s)
 
     def advance_now(self, now: Instant) -> None:
-        """Make the next round of `Prepare` messages due at once, as when a node appears or the primary steps
+        """Make the next round of vote requests due at once, as when a node comes online or the primary steps
         down.
+
+        The next call to `advance` sends them.
         """
         self.next_s, self._last_broadcast_s = now.boot_s, NEVER
 
     def advance(self, service: Service, now: Instant, *, urgent: bool, runs: bool) -> None:
-        """Send the messages that are due and evaluate the responses. Sets `result` when the election is won.
+        """Send the vote requests that are due and evaluate the responses. This sets `result` once the
+        election is won.
+
+        The election starts over if a rival has a higher fencing token or the votes take too long.
 
         Args:
-            urgent: Whether a local program needs the primary lease.
-            runs: Whether the program is still running from an earlier lease.
+            urgent: Whether the service's program on this node needs it to be the primary.
+            runs: Whether that program is still running from when this node was last primary.
         """
         if urgent and not self._urgent:
             self.began_s = self.last_blocked_s = self.next_s = now.boot_s
@@ -307,8 +321,11 @@ class PrimaryElection:
         return has_state or all(node in trusted for node in configuration.voter_set.voters)
 
     def continues_own_state(self, result: ElectionResult) -> bool:
-        """Return whether no other node has written since this node was primary, so its program may keep
-        running.
+        """Return whether the data chosen in the won election are those that this node itself last wrote as
+        primary.
+
+        If so, no other node has written in between, and a program that is still running here need not be
+        restarted.
         """
         ballot = self._voter.contents.position.ballot
         return ballot.node == self._context.me and result.status.contents.position.ballot == ballot

@@ -36,9 +36,13 @@ _CountOrNone = Annotated[int, Meta(ge=-1, le=COUNT_MAX)]
 
 
 class VoterSet(msgspec.Struct, frozen=True, array_like=True):
-    """The nodes that vote on a volume, and the consistency mode that they use.
+    """The nodes that vote in the elections of a volume's primary, and the volume's consistency mode.
 
-    The first of `voters` is the tie-breaker. The `witness` votes but stores no data.
+    Attributes:
+        voters: The voting nodes that store the data. If the votes split evenly, the half with the first one
+            wins.
+        consistency: "consistent" if writes and elections need a quorum, or "available" if they do not.
+        witness: An additional node that votes but stores no data, or None.
     """
 
     voters: Annotated[tuple[_Node, ...], Meta(min_length=1, max_length=VOLUME_REPLICAS_MAX)]
@@ -52,10 +56,16 @@ class VoterSet(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
-    """The versioned list of a volume's voters and non-voters, as issued by the primary of `ballot`.
+    """The versioned list of the nodes that store a volume or vote on its primary, like Raft's cluster
+    membership.
 
-    During a reconfiguration, `previous` is set, and a quorum of both voter sets is required (Raft's joint
-    consensus).
+    Attributes:
+        ballot: The fencing token of the primary that issued this list.
+        revision: A counter of the changes that this primary has made to it.
+        voter_set: The nodes that vote.
+        previous: The old voters while they are being changed, or None. A quorum of both sets is then required
+            (Raft's joint consensus).
+        non_voters: The nodes that store the data but have no vote.
     """
 
     ballot: VolumeBallot
@@ -66,22 +76,34 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def version(self) -> VolumePosition:
-        """The (ballot, revision) pair that orders configurations. The higher one is newer."""
+        """The version of this list of a volume's replicas; a higher one is newer.
+
+        It consists of the fencing token (ballot) of the primary that issued the list, and that primary's
+        count of changes.
+        """
         return VolumePosition(self.ballot, self.revision)
 
     @property
     def voter_sets(self) -> tuple[VoterSet, ...]:
-        """The current voter set, followed by the previous one during a reconfiguration."""
+        """The set of the volume's voting nodes, followed by the old set while the voters are being
+        changed.
+        """
         return (self.voter_set,) if self.previous is None else (self.voter_set, self.previous)
 
     @property
     def consistent(self) -> bool:
-        """Whether any of the voter sets uses `consistent` mode."""
+        """Whether the volume's writes and elections need a quorum (`consistent` mode).
+
+        While the mode is being changed, this is true if either the old or the new mode needs one.
+        """
         return any(one.consistency == "consistent" for one in self.voter_sets)
 
     @property
     def voting(self) -> tuple[NodeId, ...]:
-        """The voters and witnesses of all voter sets."""
+        """All nodes that vote on the volume's primary, including a witness, which stores no data.
+
+        While the voters are being changed, this covers both the old and the new ones.
+        """
         return tuple(dict.fromkeys(node for one in self.voter_sets for node in one.voting))
 
     @property
@@ -98,10 +120,15 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BallotRange(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a volume's history that was written under one ballot: all segments up to `number`.
+    """The part of a volume's write history that one primary wrote during one term of office.
 
-    `answers` counts the responses that acknowledged writes to clients, and `answered` is the segment that the
-    last one acknowledged. `with_tie_breaker` is true if the tie-breaker node voted for this ballot.
+    Attributes:
+        ballot: That primary's fencing token.
+        number: The number of its last segment (a batch of writes in the replication log).
+        answers: How many responses told clients that a write had succeeded.
+        answered: The last segment that those responses covered.
+        consistent: Whether the writes needed a quorum.
+        with_tie_breaker: Whether the first voter, which decides an even split, voted for this primary.
     """
 
     ballot: VolumeBallot
@@ -117,9 +144,11 @@ Lineage = Annotated[tuple[BallotRange, ...], Meta(max_length=BALLOT_RANGES_MAX)]
 
 
 class VoterWatermark(msgspec.Struct, frozen=True, array_like=True):
-    """The highest configuration version (`accepted`) and position (`stored`) that a voter was known to have.
+    """The furthest progress that one of a volume's voters is known to have reached.
 
-    A voter that later reports less has been restored from an old disk.
+    `accepted` is the version of the newest list of replicas that it had, and `stored` is the position of its
+    newest write. If it later reports less, it has lost data or was restored from an old disk, and its vote
+    does not count.
     """
 
     node: _Node
@@ -128,13 +157,17 @@ class VoterWatermark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
-    """The state that a node reports about its volume replica during elections and status queries.
+    """What a node reports about its copy of a volume during elections and status queries.
 
-    `bound_to` is the only node to which it would promise now, if it is bound. `is_current` is true if it has
-    had contact with a primary since it started or woke, or has waited long enough for one.
-
-    `promised` is its highest promised ballot, `lineage` the history of its data, and `watermarks` the
-    progress that it knows each voter to have reached.
+    Attributes:
+        promised: The highest ballot (a primary's fencing token) that it has accepted. It rejects lower ones.
+        configuration: The newest list of the volume's replicas that it has, or None.
+        contents: The position and size of its data.
+        lineage: The history of its data: which primaries wrote how much, oldest first.
+        watermarks: The furthest progress that it knows each voter to have reached.
+        bound_to: The only node for which it would vote now, for example because of a lease, or None.
+        is_current: Whether it has heard from a primary since it started or woke, or has waited long enough
+            for one.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -147,11 +180,13 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Prepare(PeerMessage, frozen=True, tag="pen?"):
-    """A candidate's request for a promise to `ballot` (Paxos phase 1), or a pre-vote if `ballot` is None.
+    """A candidate's request for a vote to become a volume's primary (Paxos phase 1). Response: `Promise`.
 
-    `urgent` means that a program is waiting, so a primary without a program should hand over.
-
-    `attempt` matches responses to this request.
+    Attributes:
+        attempt: An id that the response repeats.
+        ballot: The fencing token to vote for, or None for a pre-vote, which only asks for the voter's status.
+        urgent: Whether the service's program is waiting on the candidate. A primary that runs no program, or
+            is being drained, should then hand over.
     """
 
     service: ServiceId
@@ -161,9 +196,10 @@ class Prepare(PeerMessage, frozen=True, tag="pen?"):
 
 
 class Promise(PeerMessage, frozen=True, tag="pen!"):
-    """The response to `Prepare`.
+    """A voter's response to a candidate's request (`Prepare`) to become a volume's primary.
 
-    If `granted` is true, the promise is durable and the volume replica is fenced at the position in `status`.
+    `attempt` is the id of that request, and `status` describes the voter's data. If `granted` is true, the
+    vote is on disk, and the voter accepts no more writes from older primaries, so its data stay as reported.
     """
 
     service: ServiceId
@@ -173,14 +209,17 @@ class Promise(PeerMessage, frozen=True, tag="pen!"):
 
 
 class LeaseRenew(PeerMessage, frozen=True, tag="pen*"):
-    """The primary's periodic heartbeat, which renews its lease when a quorum acknowledges it.
+    """The heartbeat of a volume's primary, which renews its lease when a quorum acknowledges it (`LeaseAck`).
 
-    `voter_progress` holds a (configuration revision, segment number) pair for each voting node, in the order
-    of the configuration with that `revision`; -1 means none. The configuration and `ancestors` are included
-    until the receiver has acknowledged that revision.
-
-    `ballot_range` holds the primary's ballot and last log segment, `sent_ms` counts from when it became
-    primary, and `size_bytes` is the size of the volume.
+    Attributes:
+        ballot_range: The primary's fencing token and the number of its last log segment.
+        sent_ms: The send time, in milliseconds since the sender became primary.
+        revision: The version of the current configuration (the list of the volume's replicas).
+        size_bytes: The size of the volume.
+        voter_progress: For each voting node, in the configuration's order, the configuration revision and the
+            last log segment that it has stored; -1 means none.
+        configuration: The configuration itself, included until the receiver has acknowledged its revision.
+        ancestors: What earlier primaries wrote, included together with the configuration.
     """
 
     service: ServiceId
@@ -199,10 +238,16 @@ class LeaseRenew(PeerMessage, frozen=True, tag="pen*"):
 
 
 class LeaseAck(PeerMessage, frozen=True, tag="pen="):
-    """The acknowledgment of the `LeaseRenew` sent at `sent_ms` under the ballot with this `nonce`.
+    """A node's acknowledgment of a heartbeat (`LeaseRenew`) from a volume's primary, which extends its lease.
 
-    `revision` is the configuration revision on the sender's disk, or -1 for none. A nonempty `trouble` asks
-    the primary to replace the sender. If it is `leaving`, it does not want to remain even as a witness.
+    Attributes:
+        nonce: The random part of the primary's fencing token, which identifies its term of office.
+        sent_ms: The send time of that heartbeat.
+        revision: The version of the list of replicas that the sender has on disk, or -1 for none.
+        replicating: Whether the sender is accepting the primary's writes.
+        trouble: The reason why the sender asks to be replaced, or "".
+        leaving: Whether the sender is shutting down, and does not want to remain even as a voter without
+            data.
     """
 
     service: ServiceId
@@ -217,9 +262,12 @@ class LeaseAck(PeerMessage, frozen=True, tag="pen="):
 
 
 class Nack(PeerMessage, frozen=True, tag="pen-"):
-    """The rejection of a lease renewal for `ballot`, because the sender has promised a higher ballot.
+    """A voter's rejection of a heartbeat from a volume's primary, because it has accepted a higher fencing
+    token.
 
-    `superseded` is true if there is also a state that takes precedence over the primary's state.
+    `ballot` is the rejected token. If `superseded` is true, another primary's data take precedence, so the
+    receiver must stop its program. Otherwise the higher token may never have won, and the receiver can run
+    for election again.
     """
 
     service: ServiceId
@@ -228,16 +276,20 @@ class Nack(PeerMessage, frozen=True, tag="pen-"):
 
 
 class StepDown(PeerMessage, frozen=True, tag="pen."):
-    """The primary's notice that it has stopped serving under `ballot`, so nobody must wait for its lease."""
+    """A notice from a volume's primary that it has given up that role, which it held with the token `ballot`.
+
+    The voters can then elect a successor without waiting for its lease to expire.
+    """
 
     service: ServiceId
     ballot: VolumeBallot
 
 
 class VolumeStatusQuery(PeerMessage, frozen=True, tag="dat?"):
-    """A request for a node's status of a volume.
+    """A request for the state of a node's copy of a volume. The `VolumeStatusReply` repeats the id `nonce`.
 
-    `primaries` is set if several nodes claimed to be primary, so that they contact each other.
+    If several nodes have said that they are the primary, `primaries` lists them, so that they contact each
+    other and all but one step down.
     """
 
     service: ServiceId
@@ -246,7 +298,11 @@ class VolumeStatusQuery(PeerMessage, frozen=True, tag="dat?"):
 
 
 class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
-    """How far a volume replica is behind the primary, in segments and in milliseconds."""
+    """How far one node's copy of a volume is behind the primary.
+
+    `segments` counts the batches of writes that it lacks, and `ms` is for how many milliseconds it has been
+    behind.
+    """
 
     node: _Node
     segments: Count
@@ -254,12 +310,16 @@ class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
-    """A node's status of a volume, in response to the `VolumeStatusQuery` with the same `nonce`. `trouble`
-    describes a storage problem, or is "".
+    """The state of a node's copy of a volume, in response to the `VolumeStatusQuery` with the same `nonce`.
 
-    Only the primary sets `confirmed` (the last safely replicated write), `closed` (why responses are held
-    back, or "") and `lags` (of the standbys). `deleted_ms` is when the sender's volume replica
-    will be deleted (Unix time in milliseconds), or 0.
+    Attributes:
+        status: The node's data and voting state.
+        trouble: A storage problem or another reason why the node asks to be replaced, or "".
+        deleted_ms: When its copy will be deleted (Unix time in milliseconds), or 0.
+        confirmed: The position of the last safely replicated write. Only the primary sets this and the next
+            two.
+        closed: Why the program's responses to clients are being held back, or "".
+        lags: How far each standby is behind.
     """
 
     service: ServiceId

@@ -24,11 +24,18 @@ CONSISTENT_VOTERS_MIN = 3
 
 
 class VolumeCandidate(msgspec.Struct, frozen=True):
-    """A node that is online, or was a moment ago, and is considered for a volume replica.
+    """A node that is online, or was a moment ago, and is being considered to store or vote on a volume.
 
-    It is `willing` if it accepts the data, `can_run` if it can run the program, and `staying` if it is not
-    about to leave. `has_configuration` means that it has a configuration from this primary, and `caught_up`
-    that it also has the data. `tie_break_hash` orders otherwise equal candidates.
+    Attributes:
+        member: The node's owner.
+        site: The label of its location, for spreading copies.
+        stable: Whether it is online nearly all the time.
+        willing: Whether it accepts the volume's data.
+        can_run: Whether it can run the service's program.
+        staying: Whether it is not paused, draining, full or shutting down.
+        has_configuration: Whether it has received the list of the volume's replicas.
+        caught_up: Whether it has the data and keeps up with the primary.
+        tie_break_hash: A value that orders otherwise equal candidates.
     """
 
     node: NodeId
@@ -44,10 +51,14 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
-    """The voters and non-voters of a volume's next configuration.
+    """The primary's decision about which nodes should store a volume and which of them should vote.
 
-    `invited` is a node that becomes the witness once it has a configuration. `complete` is true if the plan
-    waits for no node.
+    Attributes:
+        voter_set: The nodes that vote.
+        non_voters: The nodes that store the data without a vote, for example while they catch up.
+        invited: A node that will become the witness (a voter without data) once it has received the list of
+            replicas, or None.
+        complete: Whether this is the final placement, with no node still catching up or invited.
     """
 
     voter_set: VoterSet
@@ -57,8 +68,9 @@ class VolumePlacementPlan(msgspec.Struct, frozen=True):
 
 
 def describe_candidate(context: Context, service: Service, node: NodeId) -> VolumeCandidate | None:
-    """Return the node as a placement candidate, based on its last announcement, or None if it is not
-    eligible.
+    """Describe how suitable a node is for storing the service's volume, from what it last announced.
+
+    The result is None if the node is unknown, belongs to a guest, or is not allowed to run the service.
     """
     entry, member = context.presence.entry(node), context.membership.owner_of(node)
     role = context.membership.role_of(node)
@@ -90,9 +102,10 @@ def online_candidates(context: Context, service: Service) -> list[VolumeCandidat
 
 
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
-    """Return the node on which a new volume starts.
+    """Choose the node that creates a new volume and becomes its first primary.
 
-    If no node can store data yet, one of them holds the empty volume until another can.
+    In order, this prefers a node that accepts the data, can run the program, is nearly always online, and is
+    this node (`me`). Without any candidates, the result is `me`.
     """
     best = max(
         candidates,
@@ -105,7 +118,9 @@ def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> 
 def default_consistency(candidates: Sequence[VolumeCandidate], replica_count: int) -> Consistency:
     """Return the consistency mode for a volume whose owner specified none.
 
-    It is `consistent` if at least three stable nodes can be voters, and otherwise `available`.
+    It is `consistent` (writes need a quorum) if `replica_count` is at least three, and at least three
+    candidates accept the data and are nearly always online. Otherwise it is `available` (a single node may
+    keep writing).
     """
     voters = min(replica_count, sum(one.willing and one.stable for one in candidates))
     return "consistent" if voters >= CONSISTENT_VOTERS_MIN else "available"
@@ -129,12 +144,17 @@ def plan_placement(
     *,
     primary_keeps_vote: bool = False,
 ) -> VolumePlacementPlan:
-    """Plan the next configuration, starting from one in which no voter change is in progress.
+    """Decide which nodes should store a volume and which should vote, without side effects.
+
+    A new node first gets the data, and gets a vote only when it has caught up.
 
     Args:
-        reserved_slots: How many volume replicas are offline but are not to be replaced yet.
-        primary_keeps_vote: Whether a primary that votes now stays a voter even if it is unwilling. The
-            node that is to replace it then gets the data, but no vote yet.
+        configuration: The current list of the volume's replicas, with no change of voters in progress.
+        candidates: The nodes that are available.
+        replica_count: The desired number of copies.
+        reserved_slots: How many copies are offline but should not be replaced yet.
+        primary_keeps_vote: Whether a primary that votes now stays a voter even if it no longer wants the
+            data. The node that will replace it then gets the data, but no vote yet.
     """
     primary, current = configuration.ballot.node, configuration.voter_set
     willing = [one for one in candidates if one.willing]

@@ -39,13 +39,17 @@ from colla.model.volume import COUNT_MAX, GateState, VolumePosition
 
 
 class StandbyProgress(msgspec.Struct):
-    """What the primary knows about one other node. Times are in seconds of the boot clock.
+    """What a volume's primary knows about another node's replication. Times are boot clock seconds.
 
-    `acked_s` is the send time of the latest lease renewal that the node acknowledged. The node has lacked
-    `missing_segment` since `behind_since_s`.
-
-    `revision` and `stored_segment` are the latest configuration and log segment on its disk, or -1 for
-    none. A nonempty `trouble` is the reason why it asks to be replaced.
+    Attributes:
+        last_contact_s: When the node last responded.
+        acked_s: The send time of the latest heartbeat that it acknowledged.
+        revision: The version of the list of replicas on its disk, or -1 for none.
+        replicating: Whether it accepts the primary's writes.
+        trouble: The reason why it asks to be replaced, or "".
+        leaving: Whether it is shutting down.
+        stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
+        missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
     """
 
     last_contact_s: float
@@ -60,9 +64,11 @@ class StandbyProgress(msgspec.Struct):
 
 
 class PrimaryState:
-    """The state of this node as a volume's primary, for one ballot.
+    """This node's work as the primary of one volume, from one election until it steps down.
 
-    The local volume replica must already be primary for the ballot of `configuration`.
+    It renews the lease, tracks the standbys, decides which writes are safely replicated, and changes which
+    nodes store the volume. `configuration` is the list of replicas from the election. The local storage must
+    already have been switched to primary for that election.
     """
 
     def __init__(
@@ -101,15 +107,17 @@ class PrimaryState:
 
     @property
     def last_segment(self) -> int:
-        """The number of the last segment in this node's own log."""
+        """The number of the last segment (batch of writes) that this primary has stored locally."""
         return self._ballot_range.number
 
     # Event handlers.
 
     def add_peer(self, node: NodeId, now: Instant) -> None:
-        """Start sending lease renewals to the node.
+        """Start sending this primary's heartbeats to `node`, beginning at once.
 
-        An unlisted node gets them until it knows the configuration.
+        A node that is not one of the volume's replicas gets them only until it has received the list of
+        replicas. Nothing happens if the node already gets them, is this node, or is an outsider and too many
+        nodes are tracked.
         """
         has_capacity = len(self._peers) < 2 * LISTED_MAX or node in self.configuration.all_nodes
         if node != self._context.me and node not in self._peers and has_capacity:
@@ -117,11 +125,19 @@ class PrimaryState:
             self.advance_now(now)
 
     def advance_now(self, now: Instant) -> None:
-        """Make the next lease renewal due at once."""
+        """Make the primary's next heartbeat (lease renewal) due at once.
+
+        The next call to `advance` sends it.
+        """
         self._next_renewal_s = now.boot_s
 
     def on_lease_ack(self, node: NodeId, ack: LeaseAck, now: Instant) -> None:
-        """Record a node's acknowledgment of a lease renewal, unless it is stale or for another ballot."""
+        """Record a node's acknowledgment of this primary's heartbeat, which counts toward renewing the lease.
+
+        If the node reports a change in its state, the placement of the volume is reconsidered. The
+        acknowledgment is ignored if it is older than the last one, is for another term of office, or comes
+        from an untracked node.
+        """
         peer, sent_s = self._peers.get(node), self.began_s + ack.sent_ms / 1000
         if peer is None or ack.nonce != self.ballot.nonce or not peer.acked_s <= sent_s <= now.boot_s:
             return
@@ -132,7 +148,11 @@ class PrimaryState:
         peer.last_contact_s, peer.acked_s = now.boot_s, sent_s
 
     def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
-        """Record that the node has stored this ballot's segments up to `number`."""
+        """Record that `node` has stored this primary's segments (batches of writes) up to `number`.
+
+        The node is this one or a current standby; the progress of other nodes is ignored. The lag of all
+        standbys is updated.
+        """
         if node == self._context.me:
             self._ballot_range = replace(self._ballot_range, number=max(number, self.last_segment))
             self._voter.contents = replace(
@@ -148,11 +168,14 @@ class PrimaryState:
                 peer.missing_segment, peer.behind_since_s = self.last_segment, now.boot_s
 
     def on_write_acknowledged(self, answers: int, now: Instant) -> bool:
-        """Count responses that acknowledged writes to clients, and return whether the count is urgent.
+        """Count `answers` more responses that told clients that a write had succeeded.
 
-        The count is urgent for the ballot's first responses, and for the first after a standby fell behind.
-        It is then persisted and sent at once, because it decides whether users are notified if this state
-        becomes a branch.
+        If copies diverge later, this count decides which survives and whether users are notified. It is
+        therefore written to disk and sent to the standbys at once for this primary's first such responses,
+        and for the first after a standby fell behind.
+
+        Returns:
+            Whether that was the case, so that the caller must call `advance` now to send it.
         """
         in_sync = [node for node in self._standbys if self.is_caught_up(node, now)]
         first = not self._ballot_range.answers or any(node not in in_sync for node in self._in_sync)
@@ -169,12 +192,14 @@ class PrimaryState:
     def advance(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
     ) -> float:
-        """Reconfigure, renew the lease and update the standbys as needed.
+        """Do the primary's periodic work: change which nodes store the volume, send heartbeats, and update
+        standbys.
 
         Args:
             storage_refusal: Returns why this node does not want to store the volume, or "".
-            leaving: Whether this node is about to stop.
-            busy: Whether this node has a replica of the program.
+            leaving: Whether this node is shutting down.
+            busy: Whether the service's program is placed on this node. An idle primary sends fewer
+                heartbeats.
         Returns:
             The boot clock time, in seconds, by which to call this method again.
         """
@@ -253,7 +278,11 @@ class PrimaryState:
                 peer.stored_segment, peer.behind_since_s = -1, min(peer.behind_since_s, now.boot_s)
 
     def step_down(self, now: Instant) -> None:
-        """Tell all peers that this primary has permanently stopped serving under its ballot."""
+        """Give up being the volume's primary, and tell the online peers, so that they need not wait for the
+        lease.
+
+        The final replication progress is also written to disk.
+        """
         self._voter.on_step_down(self.ballot)
         self._voter.record_progress(self._build_renewal(now), now, at_once=True)
         for node in filter(self._is_online, self._peers):
@@ -267,22 +296,30 @@ class PrimaryState:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether a quorum has stored the current configuration (during a change, of both voter sets)."""
+        """Whether a quorum has stored the current list of the volume's replicas.
+
+        While the voters are being changed, this needs a quorum of both the old and the new ones. In
+        `available` mode, no quorum is needed.
+        """
         return quorum.has_joint_quorum(
             self.configuration, self._nodes_at_revision(self.configuration.revision)
         )
 
     @property
     def is_configuration_committed(self) -> bool:
-        """Whether no reconfiguration is in progress and a quorum has accepted the current configuration."""
+        """Whether a quorum has stored the current list of replicas, and no change of voters is in progress.
+
+        Only then may the next change begin.
+        """
         return self.configuration.previous is None and self.is_accepted
 
     @property
     def has_become_consistent(self) -> bool:
-        """Whether the volume has switched to `consistent` mode during this ballot.
+        """Whether the volume has finished switching to `consistent` mode (quorum writes) since this node was
+        elected.
 
-        The primary then needs a new ballot, so that later writes outweigh anything that an isolated volume
-        replica writes alone.
+        The primary must then be elected again with a new fencing token, so that its later writes win over
+        anything that an isolated node writes alone in the old mode.
         """
         return (
             not self._ballot_range.consistent
@@ -296,7 +333,9 @@ class PrimaryState:
         }
 
     def is_caught_up(self, node: NodeId, now: Instant) -> bool:
-        """Return whether the node is responding and lags behind the primary by less than `lag_max_s`."""
+        """Return whether a standby has the data, responds, and is less than `lag_max_s` seconds behind the
+        primary.
+        """
         peer = self._peers.get(node)
         if peer is None or peer.stored_segment < 0 or now.boot_s - peer.last_contact_s > self._config.lease_s:
             return False

@@ -36,18 +36,23 @@ def is_eligible_voter(context: Context, service: ServiceId, node: NodeId) -> boo
 
 
 def may_bootstrap(origin: VolumeOrigin, node: NodeId) -> bool:
-    """Return whether `node` is the one that the last deploy or forced failover chose to start the volume."""
+    """Return whether `node` may become a volume's first primary without a vote.
+
+    Only the node named in `origin` may, which was chosen when the volume was first deployed or by the last
+    forced failover.
+    """
     return node == origin.bootstrap_node
 
 
 def unconfirmed_before_bootstrap(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus]
 ) -> list[NodeId]:
-    """Return the nodes that must still confirm that they know no configuration before a volume is
-    bootstrapped.
+    """Return the nodes that must still respond before a volume may be created as new and empty.
 
-    If the bootstrap node has restarted since it was named and has no configuration, it may have created one
-    and then lost its disk. It must not start again with an empty volume.
+    If the node that was chosen to create it has restarted since and knows nothing of the volume, it may have
+    created it and then lost its disk. Starting again would discard the data, so all eligible nodes must be
+    asked first. The result is those that are missing from the responses in `statuses`, or is empty if there
+    is no such risk.
     """
     entry, first = (
         context.presence.entry(service.origin.bootstrap_node),
@@ -60,7 +65,7 @@ def unconfirmed_before_bootstrap(
 
 
 def includes_tie_breaker(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
-    """Return whether `acks` includes the first voter, which decides a tie between two halves."""
+    """Return whether the nodes in `acks` include the volume's first voter, whose half wins an even split."""
     return voter_set.voters[0] in acks
 
 
@@ -76,17 +81,20 @@ def has_quorum(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
 
 
 def required_voter_sets(configuration: VolumeConfiguration) -> list[VoterSet]:
-    """Return the voter sets that must each reach a quorum.
+    """Return the sets of a volume's voters in each of which a write or an election needs a quorum.
 
-    During a reconfiguration these are the new and the old set. A set in `available` mode needs no quorum.
+    Normally this is the current set. While the voters are being changed, it is both the new and the old set.
+    A set in `available` mode needs no quorum and is left out.
     """
     return [voter_set for voter_set in configuration.voter_sets if voter_set.consistency == "consistent"]
 
 
 def has_joint_quorum(configuration: VolumeConfiguration, acks: Collection[NodeId]) -> bool:
-    """Return whether `acks` is a quorum of every required voter set in the configuration.
+    """Return whether the nodes in `acks` suffice to elect a volume's primary, renew its lease or change
+    voters.
 
-    Such a quorum can elect a primary, renew its lease, or commit a configuration.
+    They must be a quorum of the voters and, while the voters are being changed, of the old voters too. A set
+    of voters in `available` mode needs no quorum, so the result may be true for any `acks`.
     """
     return all(has_quorum(voter_set, acks) for voter_set in required_voter_sets(configuration))
 
@@ -94,9 +102,10 @@ def has_joint_quorum(configuration: VolumeConfiguration, acks: Collection[NodeId
 def newest_configuration(
     statuses: Iterable[VoterStatus], epoch: int | None = None
 ) -> VolumeConfiguration | None:
-    """Return the newest configuration in the statuses, committed or not, or None if there is none.
+    """Return the newest list of a volume's replicas that any of the nodes reported, or None if there is none.
 
-    If `epoch` is given, only configurations of that epoch are considered.
+    It need not have been accepted by a quorum. If `epoch` is given, only lists from that epoch count; each
+    forced failover begins a new one.
     """
     configurations = [
         one.configuration
@@ -107,20 +116,26 @@ def newest_configuration(
 
 
 def node_with_newest_state(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> NodeId:
-    """Return the node with the highest position, whose state has all confirmed writes. Ties go to `me`."""
+    """Return the node whose copy of a volume has the most recent write, from which a new primary continues.
+
+    `promises` holds the status of each node that voted for the candidate `me`. If they form a quorum, that
+    copy has all confirmed writes. Ties go to `me`.
+    """
     return max(promises, key=lambda node: (promises[node].contents.position, node == me))
 
 
 def is_fenced_off(ballot: VolumeBallot, promised: VolumeBallot) -> bool:
-    """Return whether a voter that promised `promised` must reject messages of `ballot`, because it is
-    lower.
+    """Return whether a voter must reject a primary's fencing token `ballot`.
+
+    It must if the token is lower than `promised`, the highest one that the voter has accepted.
     """
     return ballot < promised
 
 
 def is_lease_binding(until_s: float, now_s: float) -> bool:
-    """Return whether the primary may still rely on a voter's lease, so that the voter must not promise to
-    others.
+    """Return whether a lease that a voter granted to a volume's primary until `until_s` is still in force.
+
+    While it is, the voter must not vote for another node.
     """
     return now_s < until_s
 
@@ -139,9 +154,11 @@ def lease_start_s(configuration: VolumeConfiguration, acked_s: Mapping[NodeId, f
 
 
 def is_durable(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
-    """Return whether a write stored on the nodes in `acks` is certain to be found by the next primary.
+    """Return whether a write that is stored on the nodes in `acks` is certain to be found by the next
+    primary.
 
-    With a witness, all voters must store it, because any single voter plus the witness forms a quorum.
+    Normally a quorum must store it. If there is a witness (a voter without data), all other voters must store
+    it, because any one of them and the witness could elect the next primary.
     """
     if voter_set.witness is not None:
         return all(node in acks for node in voter_set.voters)
@@ -149,12 +166,14 @@ def is_durable(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
 
 
 def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, int]) -> int:
-    """Return the highest segment number of this ballot that can no longer be lost.
+    """Return the number of the last segment (batch of writes) that is on enough nodes to survive a failover.
+
+    In `available` mode, one node is enough.
 
     Args:
-        stored: The highest segment number that each node has stored.
+        stored: The number of the current primary's last segment that each node has stored, or -1.
     Returns:
-        The segment number, or -1 if not even the ballot's initial state is durable.
+        The segment number, or -1 if not even the data with which this primary began are on enough nodes.
     """
     for number in sorted(stored.values(), reverse=True):
         acks = [node for node, reached in stored.items() if reached >= number]
@@ -164,10 +183,15 @@ def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, 
 
 
 def viable_voter_set(proposed: VoterSet, responsive: Collection[NodeId]) -> VoterSet | None:
-    """Return `proposed` with a responsive tie-breaker, or None if `responsive` cannot commit writes in it.
+    """Check that a volume could keep working with the `proposed` voters, given the nodes that are
+    `responsive`.
 
-    Joint consensus needs a quorum of the new voter set as soon as a change begins. A change to a voter set
-    that depends on a dead node would therefore block both writes and elections.
+    A change of voters needs a quorum of the new set as soon as it begins, so depending on a dead node would
+    block both writes and elections.
+
+    Returns:
+        The set with a responsive voter moved to the front as tie-breaker, or None if the responsive nodes
+        could not confirm writes in it. A set in `available` mode is returned unchanged.
     """
     if proposed.consistency != "consistent":
         return proposed
@@ -177,10 +201,13 @@ def viable_voter_set(proposed: VoterSet, responsive: Collection[NodeId]) -> Vote
 
 
 def may_finish_reconfiguration(voter_set: VoterSet, other: VoterSet, acks: Collection[NodeId]) -> bool:
-    """Return whether a joint configuration may be reduced to `voter_set`, dropping the set `other`.
+    """Return whether a change of a volume's voters may end with only `voter_set` voting, and `other` dropped.
+
+    It may once enough nodes of `voter_set` have all earlier writes that the next primary is certain to find
+    them.
 
     Args:
-        acks: The nodes that have all writes from before the reconfiguration began.
+        acks: The nodes that have all writes from before the change began.
     """
     if voter_set.witness is not None and other.witness is not None:
         # With a witness in both sets, every confirmed write is on the nodes that are voters in both.
@@ -189,12 +216,11 @@ def may_finish_reconfiguration(voter_set: VoterSet, other: VoterSet, acks: Colle
 
 
 def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[VoterWatermark]) -> bool:
-    """Return whether the voter has less than it was once known to have, as after a restore from an old disk.
+    """Return whether a volume's voter reports less than it once had, as after a restore from an old disk.
 
-    Such a voter may have forgotten promises too, so its vote does not count.
-
-    `watermarks` hold the progress that each voter was known to have reached. A voter without any
-    configuration also counts as stale.
+    Such a node may also have forgotten its earlier votes, so its vote does not count. `status` is its report,
+    and `watermarks` hold the progress that each voter is known to have reached. A node that has no list of
+    the volume's replicas at all also counts as stale.
     """
     if status.configuration is None:
         return True
@@ -205,11 +231,12 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
 
 
 def may_rejoin(configuration: VolumeConfiguration, node: NodeId, *, leased: bool) -> bool:
-    """Return whether a node without any stored configuration may accept this one.
+    """Return whether a node that knows nothing about a volume may accept this list of replicas from its
+    primary.
 
-    If the node is a voter in it, the node has lost its disk, and perhaps a higher promise. It may then accept
-    only if the primary holds a lease from other voters (`leased`), which shows that the primary is still
-    current.
+    If the list names the node as a voter, the node must have lost its disk, and may have forgotten a vote for
+    a newer primary. It may then accept only if the primary holds a lease from other voters (`leased`), which
+    shows that the primary is still current.
     """
     return leased or node not in configuration.voting
 
@@ -217,10 +244,11 @@ def may_rejoin(configuration: VolumeConfiguration, node: NodeId, *, leased: bool
 def can_recover_corrupt_primary(
     configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]
 ) -> bool:
-    """Return whether an election may count the vote of the last primary although its data were corrupted.
+    """Return whether an election may count the vote of a volume's last primary, whose data were corrupted.
 
-    This holds if all voting nodes responded and another node has everything that the primary had. The
-    primary's promises are intact, so there is nothing to wait for, even if no quorum exists without it.
+    It may if all voting nodes have responded (`statuses`), the other voters have lost nothing, and some node
+    has every write that the primary had. The election can then proceed even if there is no quorum without
+    that vote.
     """
     node = configuration.ballot.node
     primary, trusted = statuses.get(node), trusted_voters(statuses)

@@ -16,10 +16,11 @@ class DescribeVolume(CoreRequest, frozen=True):
 
 
 class ForceFailover(WriteRequest, frozen=True):
-    """A user's request to continue a volume from the data on `node`, without a quorum.
+    """A user's request to make `node` the primary of a service's volume without a quorum.
 
-    It writes a signed record with a new epoch. Newer writes that other volume replicas confirmed become a
-    branch. The response and the errors are those of any other change to a service.
+    It is meant for when the other nodes are permanently lost. The volume continues from the data on `node`;
+    if other nodes turn out to have newer writes, those are saved aside as a branch. Response:
+    `ServiceWritten`.
     """
 
     service: ServiceId
@@ -38,10 +39,12 @@ class SuspendProgram(CoreRequest, frozen=True):
 
 
 class HandOverVolumes(CoreRequest, frozen=True):
-    """A request to stop all programs with volumes and hand this node's primary roles and votes to others.
+    """A request to move this node's roles as volume primary and voter to other nodes, before a shutdown or
+    sleep.
 
-    Response: None, when the handover is done or no other node can take over. The node accepts no new roles
-    until it has slept or restarted, or the request is repeated with `leaving` = False.
+    All local programs with a volume are stopped. The response is None, and comes when the handover is done or
+    no other node can take over. The node accepts no new roles until it has slept or restarted, or until the
+    request is repeated with `leaving` set to False.
     """
 
     leaving: bool = True

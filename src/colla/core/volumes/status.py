@@ -79,11 +79,13 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
 def election_blocker(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
 ) -> str:
-    """Return why the online nodes cannot elect a primary even if all respond, or "" if they can.
+    """Return, as text for users, why the online nodes cannot elect a primary for a volume, or "" if they can.
+
+    Typical reasons are a missing quorum, a full disk, or a disk that has lost data.
 
     Args:
-        wait_for_newer: With `available` consistency, whether to wait for offline nodes that may have newer
-            data.
+        statuses: What each responding node has reported about its copy.
+        wait_for_newer: In `available` mode, whether to wait for offline nodes that may have newer data.
     """
     online = eligible_online_nodes(context, service.id)
     configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
@@ -130,16 +132,19 @@ def election_blocker(
 
 
 class StatusQueryTimeout(Timer, frozen=True):
-    """A timer that ends a round of status queries without waiting for the remaining responses."""
+    """A timer that stops waiting for nodes to report a volume's status, and uses the responses so far.
+
+    `nonce` is the id of the query.
+    """
 
     nonce: int
 
 
 class StatusQueryRound(msgspec.Struct):
-    """One round of asking all eligible nodes for their status of a service's volume, with the `answers` so
-    far.
+    """A query in progress that asks all eligible online nodes about their copies of a service's volume.
 
-    `request` is the id of the waiting API request, if any.
+    `queried` lists the nodes that were asked, and `answers` holds their responses so far. `request` is the id
+    of the API request that waits for the result, or None for a background refresh.
     """
 
     service: ServiceId
@@ -149,9 +154,10 @@ class StatusQueryRound(msgspec.Struct):
 
 
 class VolumeStatusCollector:
-    """Queries volume replicas for their status and caches the results.
+    """Asks other nodes about their copies of a volume, and caches the answers for a short time.
 
-    Implements `supervision.VolumeView`.
+    The scheduler uses this to place a service near its data (`supervision.VolumeView`), and gateways and
+    users to learn why a volume is unavailable.
     """
 
     def __init__(self, context: Context) -> None:
@@ -164,9 +170,11 @@ class VolumeStatusCollector:
     # `VolumeStatusReceived`.
 
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None:
-        """Return the nodes on which the program could start without copying its volume, best first.
+        """Return the nodes on which the service's program could start without copying its volume, best first.
 
-        Returns None until the volume replicas have reported their status.
+        Voters come first, and among them the primary and then those with the newest data. For a volume that
+        does not exist yet, the result is the node that was chosen to create it. If no recent status is
+        cached, this starts a query and returns None; a `VolumeStatusReceived` event follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -187,9 +195,10 @@ class VolumeStatusCollector:
         )
 
     def unavailable_reason(self, service: Service, now: Instant, *, ask: bool) -> str:
-        """Return why the volume is not writable, or "" if it is writable or its status is unknown.
+        """Return, as text for users, why the service's volume cannot be written, based on its cached status.
 
-        If `ask` is true, a stale status is refreshed in the background.
+        The result is "" if it can be written, and also if no recent status is cached. If `ask` is true, an
+        old or missing status is refreshed in the background.
         """
         answers = self._answers(service.id, now, ask=ask)
         return "" if answers is None else self._build_status(service.id, answers).trouble
@@ -209,7 +218,11 @@ class VolumeStatusCollector:
 
     @handles(DescribeVolume)
     def on_describe(self, request_id: int, request: DescribeVolume, now: Instant) -> None:
-        """Query all eligible nodes, and respond with the volume's status when the round ends.
+        """Start collecting the status of a service's volume from all eligible online nodes, for an API
+        request.
+
+        The request is answered with `VolumeStatus` when all have responded, or on timeout. This also works
+        for a removed service.
 
         Raises:
             CollaError: `not_a_member` or `not_found`.

@@ -50,13 +50,16 @@ ENTRY_PREFIX = "pen/"  # pinned
 
 
 class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
-    """The voter's durable metadata, which is stored apart from the volume's data.
+    """The voting state that this node keeps on disk for one volume, separately from the volume's data.
 
-    `lineages` describes the current state and the state that is being received. `dismissed_ms` is when
-    replication to this node ended because it was surplus or had no space, and `trashed_ms` is when the volume
-    stopped being needed. Both are Unix time in milliseconds, or 0.
-
-    `promised` is the highest ballot promised, and `watermarks` hold each voter's highest known progress.
+    Attributes:
+        promised: The highest ballot (a primary's fencing token) that it has accepted. It rejects lower ones.
+        configuration: The newest list of the volume's replicas that it has, or None.
+        lineages: The write histories of the local data and of the data that are being received.
+        watermarks: The furthest progress that each voter is known to have reached.
+        dismissed_ms: When replication to this node ended because it was surplus or had no space (Unix time in
+            milliseconds), or 0.
+        trashed_ms: When the volume was removed or became disallowed here (Unix time in milliseconds), or 0.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -68,9 +71,11 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeVoter:
-    """This node's volume replica of one service, acting as a Paxos acceptor and as a standby.
+    """This node's copy of one service's volume, which votes in primary elections and follows the primary.
 
-    `on_changed` is called whenever a storage operation or a metadata write has finished.
+    It acts as a Paxos acceptor and as a standby, and runs one storage operation at a time. `state` is the
+    voting state from disk. `on_changed` is called whenever a storage operation or a write of that state has
+    finished.
     """
 
     def __init__(
@@ -117,10 +122,11 @@ class VolumeVoter:
     def run_operation(
         self, effect: Callable[[ServiceId, int], VolumeEffect], then: Callable[[str, Instant], None]
     ) -> None:
-        """Start the storage operation that `effect` builds from a service id and an effect id.
+        """Start an asynchronous storage operation on this node's copy of the volume.
 
-        `then` is called with the failure reason, or with "" on success. It is not called if the volume
-        replica was fenced again in the meantime.
+        `effect` builds the operation from the service id and an operation id. When it ends, the known
+        contents are updated, and `then` is called with the failure reason, or with "" on success. If another
+        operation has been started in the meantime, the outcome is ignored and `then` is not called.
         """
 
         def ended(outcome: EffectOutcome, now: Instant) -> None:
@@ -139,7 +145,11 @@ class VolumeVoter:
         self._context.outbox.put(effect(self.service, self._pending_operation))
 
     def fence(self) -> None:
-        """Stop accepting writes from any node, and let the last promised node read the state."""
+        """Start freezing this node's copy of the volume, so that it accepts no writes from any primary.
+
+        An election needs this to compare copies reliably. Only the candidate that this node last voted for
+        may read the copy. `fenced` becomes true when the operation has succeeded.
+        """
 
         def done(why: str, now: Instant) -> None:
             self.fenced = not why
@@ -149,19 +159,26 @@ class VolumeVoter:
         self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
 
     def record_failure(self, why: str, now: Instant) -> None:
-        """Record a storage failure, which suspends use of the volume replica for a while.
+        """Record that a storage operation failed for the reason `why`. An empty `why` means success and is
+        ignored.
 
-        An empty `why` is ignored.
+        For the next `disk_failure_backoff_s` seconds, this node does not run for primary or start replicating
+        this volume.
         """
         if why:
             self._failure, self._failure_s = why[:REASON_CHARS_MAX], now.boot_s
 
     def recent_failure(self, now: Instant) -> str:
-        """Return the reason of the last storage failure while its backoff lasts, and otherwise ""."""
+        """Return why a storage operation failed within the last `disk_failure_backoff_s` seconds, or "" if
+        none did.
+        """
         return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else ""
 
     def store(self, state: StoredVoterState, now: Instant) -> None:
-        """Set the voter's metadata and persist it if it changed. Later effects wait until it is durable."""
+        """Set this node's voting state for the volume, and write it to disk if it has changed.
+
+        Ordinary messages and operations that are issued afterward wait until the write is durable.
+        """
 
         def done(outcome: EffectOutcome, now: Instant) -> None:
             self.durable = state
@@ -180,8 +197,8 @@ class VolumeVoter:
 
     @property
     def lineage(self) -> Lineage:
-        """The history of the local data: what each primary wrote, oldest first, or `()` if there
-        is no data.
+        """The write history of this node's copy: what each primary wrote, oldest first, or `()` if it has no
+        data.
         """
         at = self.contents.position
         if at == NO_POSITION:
@@ -190,22 +207,28 @@ class VolumeVoter:
         return (*ancestors, replace(last, number=at.number))
 
     def expect_lineage(self, lineage: Lineage) -> None:
-        """Remember the write history of the data that the local volume replica is about to receive.
+        """Remember the write history (`lineage`) of the data that this node is about to receive or write.
 
-        The caller must call `store` before the state arrives.
+        The history of the current data is kept too, so that either can be identified after a crash. Only
+        memory changes, so the caller must call `store` before the data arrive.
         """
         lineages = {one[-1].ballot: one[-BALLOT_RANGES_MAX:] for one in (self.lineage, lineage) if one}
         self.state = replace(self.state, lineages=tuple(lineages.values()))
 
     def revision(self, ballot: VolumeBallot) -> int:
-        """Return the revision of the durable configuration if it belongs to `ballot`, and otherwise -1."""
+        """Return the version number of the list of the volume's replicas that this node has on disk.
+
+        The result is -1 if it has no list from the primary with the fencing token `ballot`.
+        """
         configuration = self.durable.configuration
         return configuration.revision if configuration is not None and configuration.ballot == ballot else -1
 
     def raise_watermarks(self, observed: Iterable[VoterWatermark]) -> None:
-        """Raise the highest progress that each voter is known to have reached, in memory only.
+        """Merge `observed` into the record of the furthest progress that each of the volume's voters has
+        reached.
 
-        A voter that later reports less than this watermark has been restored from an old disk.
+        A voter that later reports less has been restored from an old disk. Entries for nodes that no longer
+        vote are dropped. Only memory changes; `store` writes the result to disk.
         """
         highest = (
             {node: VoterWatermark(node) for node in self.state.configuration.voting}
@@ -226,10 +249,12 @@ class VolumeVoter:
         self.state = replace(self.state, watermarks=tuple(highest.values()))
 
     def record_progress(self, renewal: LeaseRenew, now: Instant, *, at_once: bool = False) -> None:
-        """Record the voter progress and response counts from a lease renewal of the accepted ballot.
+        """Record, from the primary's heartbeat, how far each voter has got and how many writes were
+        acknowledged.
 
-        They are persisted periodically, or immediately if `at_once` is true or the ballot's first response
-        was sent.
+        This later reveals restored disks, and helps decide which diverged copy survives. It is written to
+        disk periodically, but immediately if `at_once` is true or this primary has acknowledged its first
+        write to a client. Nothing happens if this node has not yet accepted that primary's history.
         """
         configuration, ballot_range, ballot = (
             self.state.configuration,
@@ -255,10 +280,11 @@ class VolumeVoter:
             self.store(self.state, now)
 
     def status(self, awake_s: float, now: Instant) -> VoterStatus:
-        """Return the status that this voter reports to other nodes.
+        """Return what this node reports about its copy of the volume in elections and status queries.
 
         Args:
-            awake_s: The boot clock time at which this node started or last woke up.
+            awake_s: The boot clock time at which this node started or last woke up. It is used to judge
+                whether the copy may have missed writes.
         """
         state, bound_to = self.state, self.leased_to(now)
         if bound_to is None and now.boot_s - self._last_prepared_s < self._config.candidate_grace_s:
@@ -277,8 +303,10 @@ class VolumeVoter:
     # Promises.
 
     def leased_to(self, now: Instant) -> NodeId | None:
-        """Return the other node that may still be serving on a lease that this voter acknowledged, or
+        """Return the other node that may still be acting as primary on a lease that this node granted, or
         None.
+
+        Until that lease expires, this node must not vote for anyone else.
         """
         node, until_s = self._lease
         return (
@@ -288,8 +316,11 @@ class VolumeVoter:
         )
 
     def on_prepare(self, ballot: VolumeBallot, now: Instant) -> None:
-        """Promise the ballot, unless it is too low, has been given up, or another node's lease is still
-        valid.
+        """Vote for the candidate for primary whose fencing token is `ballot`, if that is allowed.
+
+        The vote is written to disk, and the local copy stops accepting writes from the old primary. Nothing
+        happens if a higher token was accepted, if this token's primary has stepped down, or if another node's
+        lease is still valid. The caller sends the response.
         """
         if (
             ballot >= self.state.promised
@@ -306,27 +337,37 @@ class VolumeVoter:
             self.fence()
 
     def on_step_down(self, ballot: VolumeBallot) -> None:
-        """Release the lease of `ballot`, because its primary has stepped down."""
+        """End the lease of the primary with the fencing token `ballot`, because it has stepped down.
+
+        This node can then vote for another at once. Nothing happens unless that is the last token that it
+        accepted.
+        """
         if ballot == self.state.promised:
             self._stepped_down, self._lease, self._last_prepared_s = ballot, (ballot.node, NEVER), NEVER
 
     @property
     def has_primary_stepped_down(self) -> bool:
-        """Whether the primary of the last promised ballot is known to have stepped down."""
+        """Whether the primary that this node last voted for or followed is known to have given up its
+        role.
+        """
         return self._stepped_down == self.state.promised
 
     # Replication.
 
     @property
     def replacement_reason(self) -> str:
-        """Why this node has asked the primary to replace it, or "" if it has not."""
+        """Why this node has asked the primary to store the volume elsewhere, such as a full disk, or ""."""
         listed = (
             self.state.configuration is not None and self._context.me in self.state.configuration.data_nodes
         )
         return self._last_ack.trouble if listed and self._renewal and self._last_ack else ""
 
     def reject_if_fenced(self, ballot: VolumeBallot) -> bool:
-        """Send a `Nack` and return True if `ballot` is lower than this voter's promise."""
+        """Reject an outdated primary, and return whether it was rejected.
+
+        A primary is outdated if its fencing token `ballot` is lower than the highest that this node has
+        accepted. It is then sent a `Nack`, which makes it step down.
+        """
         if not quorum.is_fenced_off(ballot, self.state.promised):
             return False
         configuration = self.state.configuration
@@ -337,7 +378,12 @@ class VolumeVoter:
         return True
 
     def on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
-        """Record a lease renewal that was not rejected, and extend the lease. `follow_primary` acts on it."""
+        """Accept a heartbeat from the volume's primary, and extend the lease during which no rival gets a
+        vote.
+
+        If the primary is new, its fencing token is written to disk. The caller must have checked the token
+        with `reject_if_fenced`, and must call `follow_primary` to send the acknowledgment.
+        """
         ballot = renewal.ballot_range.ballot
         self._promise(ballot, now)
         if self._renewal is None or (renewal.sent_ms, renewal.revision) >= (
@@ -351,13 +397,16 @@ class VolumeVoter:
     def follow_primary(
         self, storage_refusal: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant
     ) -> None:
-        """Take the next step that the latest lease renewal requires, and acknowledge the renewal.
+        """Act as a standby on the primary's latest heartbeat, and acknowledge it if that has not been done.
 
-        `leaving` (this node is shutting down) and `lacks_keys` (it cannot decrypt the service's secrets)
-        are reported to the primary in the acknowledgment.
+        This accepts a new list of replicas, saves diverged local data aside, and starts or stops replication
+        as the list requires. If the local data should win over the primary's, the primary is rejected
+        instead.
 
         Args:
             storage_refusal: Given a size in bytes, returns why this node does not want to store it, or "".
+            leaving: Whether to tell the primary that this node is shutting down.
+            lacks_keys: Whether to tell the primary that this node cannot decrypt the service's secrets.
         """
         renewal, me = self._renewal, self._context.me
         if renewal is None:
