@@ -22,7 +22,10 @@ class BackgroundTasks:
         return len(self._active)
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `coroutine` as a tracked task and return the task."""
+        """Start `coroutine` as a task that can be canceled with the rest of this set, and return it.
+
+        The task leaves the set when it ends. If it raises an exception, the exception is logged.
+        """
         task = asyncio.create_task(coroutine)
         self._active[task] = None
         task.add_done_callback(self._on_task_done)

@@ -102,10 +102,11 @@ class CustomEnvironments:
         await asyncio.to_thread(shutil.rmtree, self._replicas.runtime_directory(kind), ignore_errors=True)
 
     async def enable_process_when_sandboxed(self) -> None:
-        """Poll for the bubblewrap sandbox, and offer the `process` environment as soon as it works.
+        """Let the group run ordinary programs on this node as soon as the bubblewrap sandbox starts to work.
 
-        This applies only if the environment was left out for lack of a sandbox (`awaits_sandbox`). Runs until
-        canceled.
+        The `process` execution environment is left out of the node's settings if bubblewrap is unusable at
+        setup, and `awaits_sandbox` is set instead. While that flag is set, this tests bubblewrap every 10
+        seconds. On success, it enables the environment and clears the flag. Runs until canceled.
         """
         while True:
             await asyncio.sleep(SANDBOX_POLL_S)
@@ -128,7 +129,14 @@ class CustomEnvironments:
                 )
 
     def check_contributed_kinds(self, contribution: Contribution) -> None:
-        """Raise `CollaError("bad_contribution")` if `contribution` lists an unknown environment kind."""
+        """Check that this node has every execution environment that its owner wants to offer.
+
+        A name in `contribution.environments` is accepted if it is built in, is a registered plug-in, or is
+        already offered.
+
+        Raises:
+            CollaError: `bad_contribution` for any other name.
+        """
         settings = self._settings.current
         known = (
             *BUILT_IN_KINDS,

@@ -121,7 +121,9 @@ class NodeDaemon:
 
     @classmethod
     async def open(cls, directory: Path) -> NodeDaemon:
-        """Load the group directory, open the storage and bind the node's UDP port.
+        """Create the node of a group directory: load its settings, open its storage and bind its UDP port.
+
+        The node takes no part in the group and serves no requests until `run` is called.
 
         Raises:
             CollaError: If the settings, keys or database cannot be read, or the port cannot be bound.
@@ -323,7 +325,12 @@ class NodeDaemon:
     # -- lifecycle ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until `stop_requested` is set, then notify the group and close all components."""
+        """Start the node's servers and background tasks, run until `stop_requested` is set, and shut down.
+
+        The shutdown moves this node's roles in replicated volumes to other nodes and stops its replicas. Both
+        steps are skipped if `keep_replicas` is set. It also tells the group that the node is stopping, and
+        closes all components.
+        """
         spawn, settings = self._tasks.spawn, self.settings.current
         contributed = settings.contribution
         timer: ShutdownTimer | None = None
@@ -466,13 +473,17 @@ class NodeDaemon:
             waited_s += NAMES_POLL_S if self.core.joined else 0.0
 
     async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
-        """Drain this node, hand over its volumes, leave the group and request shutdown.
+        """Remove this node from the group permanently, and make the daemon stop.
+
+        The node first waits for its replicas to move to other nodes, hands over its roles in replicated
+        volumes, and notifies the group. Each step has a time limit, and the node stops even if a step fails.
 
         Args:
             skip_drain: Do not wait for replicas to move to other nodes.
             force: Leave even if the group loses its last administrator.
+
         Raises:
-            CollaError: `last_administrator`, unless `force` is set.
+            CollaError: `last_administrator`, unless `force` is set. Nothing has changed then.
         """
         if self.core.joined:
             self.core.administering.leave(now(), force=force)
@@ -617,11 +628,19 @@ class NodeDaemon:
         self.runner.post(DialSlow(peer))
 
     def on_addresses_changed(self) -> None:
-        """Trigger an immediate check of this node's addresses."""
+        """Wake the task that compares this node's network addresses with those last reported to the group.
+
+        The network layer calls this when it notices a change, so that the task does not wait for its next
+        poll.
+        """
         self._addresses_dirty.set()
 
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
-        """Dispatch an incoming stream to the handler for its kind, or abort it if there is none."""
+        """Start a background task that serves a byte stream that another node has opened.
+
+        `kind` selects the handler: object downloads, tunnels to replicas, volume replication, snapshots,
+        installer queries or RPCs about replicas. A stream of an unknown kind is aborted.
+        """
         if kind == OBJECT_STREAM:
             self._tasks.spawn(serve_objects(stream, self.objects))
         elif kind == TUNNEL_STREAM:

@@ -37,7 +37,11 @@ DISK_FULL = DoctorCheck(
 
 
 def diagnose_core(core: Core) -> list[DoctorCheck]:
-    """Return `colla doctor` findings on full disks, duplicate node keys, clock skew and lost objects."""
+    """Return the problems that the node's state machine (`core`) knows of, for `colla doctor`.
+
+    They are full disks on this or another online node, two computers that use the same node key, clocks that
+    are wrong, and stored objects of which no copy can be found. The list is empty if all is well.
+    """
     checks = [DISK_FULL] if core.own.disk_full else []
     for node in filter(core.context.disk_full, core.context.online_peers()):
         text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
@@ -56,7 +60,11 @@ def diagnose_core(core: Core) -> list[DoctorCheck]:
 
 
 class CorruptionMonitor:
-    """Records corruption on the local disk, in object store chunks and in the files of replicas."""
+    """Remembers the corruption found on this node's disk since it started, for `colla doctor`.
+
+    It covers chunks in the object store and the unpacked program files of replicas. Each finding is also
+    passed to `notify`, which informs the node's owner.
+    """
 
     def __init__(self, notify: Callable[[LocalEvent], None]) -> None:
         self._notify = notify
@@ -64,7 +72,10 @@ class CorruptionMonitor:
         self._corrupt_artifacts: deque[ObjectId] = deque(maxlen=FINDINGS_MAX)
 
     def on_corrupt_chunk(self, corruption: ChunkCorruption) -> None:
-        """Record that the object store has quarantined a corrupt chunk, and raise a node event."""
+        """Remember a corrupt chunk of stored data for `colla doctor`, and notify the node's owner.
+
+        The object store calls this after it has set the chunk aside. Nothing is repaired here.
+        """
         self._corrupt_chunks.append(corruption)
         text = (
             f"Chunk {short_id(corruption.chunk)} on this disk is corrupt ({corruption.reason}). Run `colla "
@@ -89,7 +100,11 @@ class CorruptionMonitor:
         return len(corrupt)
 
     async def verify_periodically(self, replicas: ReplicaManager) -> None:
-        """Verify the files of replicas periodically. Runs until canceled."""
+        """Check the program files of running replicas regularly, and stop replicas whose files changed.
+
+        The pause is 10 minutes, or longer if checking would otherwise take more than 0.1 % of the time. Runs
+        until canceled.
+        """
         duration_s = 0.0
         while True:
             await asyncio.sleep(max(VERIFY_INTERVAL_S, duration_s / VERIFY_DUTY_CYCLE))
@@ -98,7 +113,11 @@ class CorruptionMonitor:
             duration_s = time.monotonic() - started_s
 
     def doctor_checks(self, core: Core, objects: ObjectStore) -> list[DoctorCheck]:
-        """Return one doctor check per recorded corruption, stating whether it has been repaired."""
+        """Return one `colla doctor` result for each recent case of corruption on this node's disk.
+
+        A chunk that is still missing from an object is reported as a problem. Chunks that were repaired or
+        are no longer needed, and modified program files, are reported as warnings.
+        """
         checks = []
         partial = {one.object for one in objects.list_objects() if not one.complete}
         for corruption in self._corrupt_chunks:

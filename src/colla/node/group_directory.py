@@ -139,13 +139,20 @@ def prepare_join(
     lan_discovery: bool = True,
     external_relay: str = "",
 ) -> Path:
-    """Create and return the directory of a node that will join the group when it starts.
+    """Create and return the directory, with keys and settings, of a node that joins the group when it starts.
 
-    If an earlier attempt to join this group was interrupted, its directory and keys are reused with the new
-    join token. The other arguments are as for `create_group`.
+    No other node is contacted yet. If an earlier attempt to join this group was interrupted, its directory
+    and keys are reused with the new join token.
 
     Args:
-        external_relay: The URL of a relay outside the group through which to connect, or "".
+        data_dir: The directory that contains all group directories.
+        join_token_text: The credential from the invite.
+        contribution: The resources and roles that this node offers to the group.
+        port: The UDP port for other nodes, or 0 to choose one at the first start.
+        gateway_port: The loopback HTTP port for opening services, or None to pick one.
+        lan_discovery: Whether to use multicast DNS and to request a port mapping from the router.
+        external_relay: The URL of a relay server outside the group through which to connect, or "".
+
     Raises:
         CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
             `already_joined`. The join token is checked before anything is created.
@@ -312,7 +319,11 @@ class GroupJoiner:
         self._unanswered_since_s: float | None = None
 
     def unanswered_s(self) -> float:
-        """Return for how many seconds no node has responded, or 0 if joining failed for another reason."""
+        """Return for how many seconds this node has been trying to join while no node of the group responds.
+
+        The result is 0 before joining starts, and if the last failed attempt had a cause other than silence.
+        It is meaningful only while the node has not joined.
+        """
         return 0.0 if self._unanswered_since_s is None else time.monotonic() - self._unanswered_since_s
 
     async def run(self, is_joined: Callable[[], bool]) -> None:

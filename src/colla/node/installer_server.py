@@ -59,9 +59,12 @@ ADDRESSES_MAX = 2
 
 
 class InstallerBundle(msgspec.Struct, frozen=True):
-    """The metadata of the file that installs colla on an invitee's machine, at the time it was read.
+    """The metadata of the file that installs colla on an invited person's machine, at the time it was read.
 
-    `requirements` describes in words the systems on which it runs.
+    Attributes:
+        file: Where the installer is on this node's disk.
+        mtime_ns: The file's modification time, which shows whether `sha256` must be computed again.
+        requirements: Text that describes the systems on which the installer runs.
     """
 
     file: Path
@@ -71,7 +74,11 @@ class InstallerBundle(msgspec.Struct, frozen=True):
     requirements: str
 
     def download_path(self, join_token: bytes) -> str:
-        """Return the secret URL path of the bundle for the join token with this public key."""
+        """Return the unguessable URL path at which the holder of one invite may download this installer.
+
+        `join_token` is the public key of the invite's credential. The path is a hash of that key and of the
+        installer's checksum, so it does not reveal the credential.
+        """
         return digest(b"colla bundle" + join_token + self.sha256.encode())[:10].hex()
 
 
@@ -92,7 +99,10 @@ class InstallerServer:
         self._connection_tasks = BackgroundTasks()
 
     async def run(self) -> None:
-        """Open and close the port as invites are created and expire. Runs until canceled."""
+        """Keep the download port open only while this node has an installer and an open invite to serve.
+
+        The condition is checked every five seconds. Runs until canceled.
+        """
         while True:
             await self._refresh()
             await asyncio.sleep(REFRESH_S)

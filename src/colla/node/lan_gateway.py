@@ -55,7 +55,11 @@ class NodeAccessTokens:
         self._showing = lru_cache(PROOF_CACHE_SIZE)(make_gateway_proof)
 
     def find_holder(self, password: str) -> TokenHolder | None:
-        """Return the details of the valid access token with this password, or None."""
+        """Check a password that a device in the LAN presented, and return what its access token allows.
+
+        The result has the token's name, the group's name, the permitted services and the expiry time. It is
+        None if no token has this password, or if the token has expired or was revoked.
+        """
         core = self._core()
         found = core.access_tokens.find_valid(self._key(password).public, now())
         if found is None:
@@ -72,7 +76,10 @@ class NodeAccessTokens:
         return TokenCaller(self._showing(self._key(password), self._core().identity.node, service))
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
-        """Return the names, by id, of all services to which some valid token grants access."""
+        """Return the services that a device in the LAN could open with any currently valid access token.
+
+        The result maps service IDs to names. A token that lists no services grants access to all of them.
+        """
         core = self._core()
         scopes = [one.grant.services for one in core.access_tokens.list_all(now()) if one.state == "valid"]
         named, grants_all = {service for one in scopes for service in one}, () in scopes
@@ -82,7 +89,11 @@ class NodeAccessTokens:
 
 
 class LanGatewayManager:
-    """Runs the HTTP gateway for devices in the LAN, and keeps its listeners and mDNS name up to date."""
+    """Runs the HTTP reverse proxy through which devices in the LAN that do not run colla open services.
+
+    It moves the listeners when this node's addresses change, and announces the name `colla.local` by
+    multicast DNS while an access token is valid for some service.
+    """
 
     def __init__(
         self, gateway: LanGateway, access_tokens: NodeAccessTokens, notify: Callable[[LocalEvent], None]
@@ -116,9 +127,14 @@ class LanGatewayManager:
             await asyncio.gather(self._gateway.close(), self._announce_mdns(()))
 
     async def build_access_links(self, password: str) -> tuple[str, dict[str, str]]:
-        """Return the login URL for the access token `password`, and its services' LAN URLs by name.
+        """Return the URLs to show to someone who is given an access token for a device in the LAN.
 
-        Both are empty if the token is invalid or this node has no LAN address.
+        Args:
+            password: The access token's secret.
+
+        Returns:
+            The URL that logs a browser in with the token, and the URL of each service that the token may
+            open, by service name. Both are empty if the token is invalid or this node has no LAN address.
         """
         await self._refresh()
         gateway, holder = self._gateway, self._access_tokens.find_holder(password)

@@ -105,7 +105,11 @@ class NodeEventLog:
         )
 
     def add(self, event: NodeEventInfo) -> None:
-        """Log an event, keep it, and send it to all subscribers."""
+        """Write a complete event to the log file, retain it in memory, and send it to all subscribers.
+
+        Unlike `publish`, this takes an event that already has its timestamp. A subscriber whose queue is full
+        loses its oldest event.
+        """
         log.info("%s: %s", event.kind, event.text)
         self._recent.append(event)
         self._event_added.set()
@@ -116,7 +120,11 @@ class NodeEventLog:
             queue.put_nowait(event)
 
     def list_warnings(self) -> list[str]:
-        """Return the texts of the recent events that are serious enough to show in `colla status`."""
+        """Return the texts of the retained events that `colla status` shows as warnings.
+
+        They report a repaired database or founding file, a listener that failed, or a gateway that changed
+        its port.
+        """
         return [event.text for event in self._recent if event.kind in WARNING_KINDS]
 
     def list_recent(self) -> list[NodeEventInfo]:

@@ -18,14 +18,21 @@ TRIM_INTERVAL_S = 120.0
 
 
 def limit_arenas() -> None:
-    """Limit glibc to two malloc arenas. Call this before any thread starts."""
+    """Limit glibc to two malloc arenas, which reduces the memory that the process keeps.
+
+    Call this before any thread starts. It does nothing if the C library has no `mallopt`.
+    """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(ARENA_MAX_PARAMETER, ARENAS)
 
 
 async def trim_periodically() -> None:
-    """Return freed memory to the OS shortly after startup and then periodically. Runs until canceled."""
+    """Return freed memory to the OS five seconds after startup and then every two minutes.
+
+    It first exempts all existing Python objects from garbage collection (`gc.freeze`). Without glibc's
+    `malloc_trim`, no memory is returned. Runs until canceled.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     # Imported objects live as long as the process, so exclude them from garbage collection.
     gc.collect()

@@ -79,9 +79,17 @@ STORING, COPYING, FETCHING, WRITING, CHECKING = "storing", "copying", "fetching"
 
 @dataclass(slots=True, eq=False)
 class ObjectTransfer:
-    """The progress of one running upload (`kind` is `put`), download (`get`) or `check` of stored files.
+    """The progress of one running upload, download or integrity check of files that the group stores.
 
-    `phase` is storing, copying, fetching, writing or checking. The byte counts refer to the current phase.
+    Attributes:
+        id: The ID that the first requester chose, or a random one.
+        kind: `put` (upload), `get` (download) or `check`.
+        name: The name of the file or directory, for display.
+        phase: `storing` on this node, `copying` to other nodes, `fetching` from them, `writing` the target,
+            or `checking`. The byte counts refer to this phase.
+        object: The content's ID, once an upload has computed it.
+        alias_ids: The IDs of later, identical requests that share this transfer.
+        task: The task that does the work.
     """
 
     id: str
@@ -122,7 +130,7 @@ class TransferRegistry:
         raise CollaError(
             "not_found",
             f"No transfer with this ID is running: {transfer_id!r}.",
-            "It may have finished already.",
+            "It may have finished already. Repeat its request to get the result.",
         )
 
     async def run(
@@ -131,11 +139,14 @@ class TransferRegistry:
         transfer: ObjectTransfer,
         work: Callable[[ObjectTransfer], Awaitable[Any]],
     ) -> Any:
-        """Run `work(transfer)` and return its result, or join the running transfer with the same `dedup_key`.
+        """Run `work(transfer)` in a background task and return its result.
+
+        If a transfer with the same `dedup_key` is already running, `work` is not called, and that transfer's
+        result is returned instead. The task continues if the caller is canceled.
 
         Raises:
-            CollaError: `busy` if too many transfers are running, `stopped` if it is stopped, or an error of
-                `work`.
+            CollaError: `busy` if too many transfers are running, `stopped` if someone cancels the transfer,
+                or an error of `work`.
         """
         running = self._running.get(dedup_key)
         if running is None:
@@ -184,7 +195,7 @@ class TransferRegistry:
 
 
 class ContentKeyWrapper:
-    """Wraps the content keys of encrypted objects for recipients, and unwraps them with this node's key."""
+    """Encrypts a stored file's symmetric key for each node that may read it, and decrypts the local copy."""
 
     def __init__(self, identity: NodeIdentity) -> None:
         self._identity = identity
@@ -193,7 +204,13 @@ class ContentKeyWrapper:
     def resolve_recipients(
         self, membership: MembershipView, names: Sequence[str], me: MemberId
     ) -> tuple[MemberId, ...]:
-        """Return the sorted IDs of the named members plus `me`. Raises `CollaError` (`unknown_member`)."""
+        """Convert the names of the members who may decrypt an object into sorted member IDs.
+
+        The local member, `me`, is always included, so that the uploader can read the object.
+
+        Raises:
+            CollaError: `unknown_member` if a name does not belong to a member.
+        """
         by_name = {member.name: member.id for member in membership.members()}
         for name in names:
             if name not in by_name:
@@ -232,7 +249,11 @@ class ContentKeyWrapper:
         return ObjectEncryption(members is None, members or (), keys)
 
     def unwrap(self, encryption: ObjectEncryption, object_id: ObjectId) -> bytes | None:
-        """Return the object's content key, or None if no valid key is wrapped for this node."""
+        """Decrypt and return the symmetric key of an encrypted object, using this node's private key.
+
+        `encryption` holds one encrypted copy of that key for each recipient node. The result is None if it
+        has no copy for this node, or if the copy cannot be decrypted.
+        """
         info = key_wrap_context(self._identity.group, object_id)
         for key in encryption.keys:
             if key.node == self._identity.node:
@@ -243,7 +264,10 @@ class ContentKeyWrapper:
         return None
 
     def nodes_without_key(self, membership: MembershipView, encryption: ObjectEncryption) -> list[NodeId]:
-        """Return the recipients' nodes for which the content key has not been wrapped yet."""
+        """Return the nodes that may read an object but have no copy of its key in `encryption`.
+
+        These are nodes of the recipient members that joined after the object was stored.
+        """
         key_holders = dict.fromkeys(key.node for key in encryption.keys)
         wanted = [
             one for one in membership.nodes() if encryption.to_group or one.member in encryption.members
@@ -332,7 +356,10 @@ class ObjectService:
     # -- putting --------------------------------------------------------------------------------------------
 
     async def put(self, options: PutOptions) -> PutResult:
-        """Store a file or directory as an object, copy it to other nodes, and publish its name, if any.
+        """Store a local file or directory in the group: first on this node, then as copies on others.
+
+        If `options.name` is set, the name is then made to refer to the new content. An identical upload that
+        is already running is awaited instead of being repeated.
 
         Raises:
             CollaError: `no_capacity` if no node accepts a copy of a named object, `name_taken`, `disk_full`,
@@ -449,10 +476,14 @@ class ObjectService:
                     return
 
     async def read(self, name: str, object_id: ObjectId) -> AsyncIterator[bytes]:
-        """Yield the decrypted contents of a named single-file object, fetching it first if needed.
+        """Yield the decrypted contents of the group's file `name`, downloading it first if needed.
+
+        Args:
+            object_id: The content ID of the version to read, or empty for the current version.
 
         Raises:
-            CollaError: `not_a_file` if the object is a directory, or the same errors as `get`.
+            CollaError: `not_a_file` if the object is a directory, `not_found`, `not_recipient` if this node
+                cannot decrypt it, or an error of the download.
         """
         version = self.get_version(name, object_id)
         key = self._content_key(name, version)
@@ -482,7 +513,12 @@ class ObjectService:
         author: NodeId,
         progressed: Callable[[TransferProgress], None] = lambda progress: None,
     ) -> None:
-        """Fetch any missing chunks of an object from other nodes, including `author`, which stored it first.
+        """Download an object's missing chunks from other nodes, unless this node already has all of them.
+
+        Args:
+            author: The node that first stored the object. It is asked after the nodes that should hold a
+                copy, and before the other online nodes.
+            progressed: Called with the progress of the download.
 
         Raises:
             CollaError: `fetch_failed`, `object_lost` or `disk_full`.
@@ -507,10 +543,14 @@ class ObjectService:
         self._post(ObjectStored(object_id, fetched.size))
 
     def get_version(self, name: str, object_id: ObjectId = NO_OBJECT) -> ObjectNameVersion:
-        """Return the current version of `name` or, if `object_id` is given, the version that refers to it.
+        """Look up which stored content the object name `name` refers to, without downloading anything.
+
+        Without `object_id`, this returns the name's current version. With it, this returns the current,
+        conflicting or earlier version whose content has that ID.
 
         Raises:
-            CollaError: `not_found` if there is no such version.
+            CollaError: `not_found` if there is no such version, or if the current one was requested and the
+                name has been removed.
         """
         entry = self.get_entry(name)
         versions = (entry.current, *entry.conflicts, *entry.earlier)
@@ -528,7 +568,11 @@ class ObjectService:
         return entry
 
     def can_decrypt(self, version: ObjectNameVersion) -> bool:
-        """Return whether this version needs no key or this node has its key."""
+        """Return whether this node could read the content of this version of a stored file or directory.
+
+        That is the case if the content is not encrypted or this node has its key. The result is also True for
+        a version that records the removal of the name.
+        """
         try:
             self._content_key("", version)
         except CollaError:
@@ -573,7 +617,10 @@ class ObjectService:
         return found.holders
 
     async def share(self, name: str, members: tuple[str, ...]) -> ObjectNamed:
-        """Add recipients to an encrypted object. If `members` is empty, share it with the whole group.
+        """Let more members decrypt the encrypted object `name`, by encrypting its key for their nodes.
+
+        `members` holds their names. If it is empty, the object is shared with the whole group. Existing
+        recipients keep their access.
 
         Raises:
             CollaError: `not_found`, `unknown_member`, `not_encrypted`, `not_allowed` if it belongs to a
@@ -589,7 +636,9 @@ class ObjectService:
             )
         if binding.encryption is None:
             raise CollaError(
-                "not_encrypted", f"{name!r} is not encrypted, so every member can already get it."
+                "not_encrypted",
+                f"{name!r} is not encrypted, so every member can already get it.",
+                "To restrict access, store it again with encryption.",
             )
         key = self._content_key(name, version)
         to: tuple[MemberId, ...] | None = None
@@ -598,9 +647,11 @@ class ObjectService:
         return await self._rewrap(version, key, to, replace=True)
 
     async def rewrap_for_new_nodes(self) -> int:
-        """Encrypt the keys of the local member's encrypted objects for recipients' nodes that joined later.
+        """Let newly joined nodes decrypt the objects that the local member shares with their owners.
 
-        Only the member's online node with the lowest ID does this.
+        For each such object, the key is encrypted again for all current nodes of the recipients. Objects with
+        conflicting versions, or whose key this node lacks, are skipped. To avoid concurrent updates, this
+        does nothing unless this is the member's online node with the lowest ID.
 
         Returns:
             The number of objects that were updated.
@@ -639,7 +690,12 @@ class ObjectService:
     # -- checking -------------------------------------------------------------------------------------------
 
     async def check(self, transfer_id: str = "") -> ScrubResult:
-        """Verify every chunk stored on this node now. Corrupt chunks are fetched again from other nodes."""
+        """Verify every chunk of object data on this node against its hash now, and return the result.
+
+        Corrupt chunks are set aside. Those that this node needs are downloaded again later, in the
+        background. Chunks that no object uses are deleted. `transfer_id` lets the caller track or cancel the
+        check.
+        """
         transfer = ObjectTransfer(transfer_id, "check", "", CHECKING, total_bytes=self._objects.total_bytes())
 
         async def work(running: ObjectTransfer) -> ScrubResult:
@@ -663,7 +719,7 @@ class ObjectService:
 
 
 def no_capacity_error(placed: ObjectPlaced) -> CollaError:
-    """Build the `no_capacity` error for an object of which no node accepted a copy."""
+    """Return the error for an upload of which no node accepted a copy, with the reasons from `placed`."""
     reason = "; ".join(dict.fromkeys(placed.reasons)) or "no online node stores objects"
     return CollaError(
         "no_capacity",
@@ -679,5 +735,8 @@ def _require_binding(version: ObjectNameVersion) -> ObjectNameBody:
 
 
 def is_excluded(path: str) -> bool:
-    """Return whether a deploy skips this path because it is version control data, a virtualenv or a cache."""
+    """Return whether a deployment leaves out this file path, which is relative to the service's directory.
+
+    It does if any component is `.git`, `.hg`, `.svn`, `.venv`, `__pycache__` or `.DS_Store`.
+    """
     return any(part in EXCLUDED_NAMES for part in path.split("/"))

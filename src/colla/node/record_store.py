@@ -152,8 +152,11 @@ class RecordStore:
         return durable
 
     def persist(self, effect: Persist) -> asyncio.Future[PersistOutcome]:
-        """Queue the effect's writes, and return a future that resolves once they are durable or have
-        failed.
+        """Queue the database writes in `effect` as one atomic change, and return a future for the outcome.
+
+        The future yields `Persisted` once the writes are on disk, or `PersistFailed`. It does not raise.
+        Outcomes arrive in the order of the calls. After one failure, all later calls fail until `load` is
+        called.
         """
         future: asyncio.Future[PersistOutcome] = asyncio.get_running_loop().create_future()
         if self._closed:

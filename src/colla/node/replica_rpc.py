@@ -151,7 +151,11 @@ class ReplicaRpc:
     async def fetch_failures(
         self, service: ServiceId, nodes: Sequence[NodeId]
     ) -> dict[NodeId, list[ReplicaFailureRecord]]:
-        """Return the service's recent replica failures on each node; empty for nodes that do not respond."""
+        """Ask each of `nodes` how its replicas of the service failed, and return the reports by node.
+
+        A node reports at most two failures: the first and the last of the version that failed most recently.
+        The list is empty for a node that refuses or does not respond within two seconds.
+        """
         responses = await asyncio.gather(
             *(self._quick_call(node, ReplicaRpcRequest(service, "endings")) for node in nodes)
         )
@@ -161,8 +165,9 @@ class ReplicaRpc:
         }
 
     async def fetch_capacity(self, service: ServiceId, node: NodeId) -> ExecutorCapacity | None:
-        """Return the capacity that `node` has for a new version of the service, or None without a
-        response.
+        """Ask `node` which resources it has free to run a new version of the service.
+
+        Returns None if the node refuses or does not respond within two seconds.
         """
         return next(
             (line.capacity for line in await self._quick_call(node, ReplicaRpcRequest(service, "room"))), None
@@ -310,7 +315,11 @@ class ReplicaRpc:
                 stream = await self._links.open_stream(node, REPLICA_RPC_STREAM)
         except (LinkError, TimeoutError) as error:
             reason = str(error) or "timed out"
-            raise CollaError("unreachable", f"The node is not responding: {reason}.") from None
+            raise CollaError(
+                "unreachable",
+                f"The node is not responding: {reason}.",
+                "Check that it is online with `colla node ls`, then try again.",
+            ) from None
         try:
             await stream.write(msgspec.json.encode(rpc_request) + b"\n")
             async for raw in _lines(stream, LINE_BYTES_MAX):
@@ -319,14 +328,23 @@ class ReplicaRpc:
                     raise CollaError("not_allowed", line.error)
                 yield line
         except (LinkError, ValueError, *DECODE_ERRORS) as error:
-            raise CollaError("unreachable", f"The node stopped responding: {error}.") from None
+            raise CollaError(
+                "unreachable",
+                f"The node stopped responding: {error}.",
+                "Check that it is online with `colla node ls`, then try again.",
+            ) from None
         finally:
             await stream.abort()
 
     # -- server ---------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Read one request from a peer's stream and respond until done or until the peer disconnects."""
+        """Answer another node's request about local replicas: logs, stats, exec, failures or capacity.
+
+        Any member may ask for the capacity. The other requests are refused unless `peer` belongs to the
+        service's owner or an administrator, and exec also needs the consent of this node's owner. If the peer
+        disconnects, the response and any running command end.
+        """
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 raw = await anext(_lines(stream, REQUEST_BYTES_MAX), b"")
@@ -376,7 +394,7 @@ class ReplicaRpc:
             return "The owner of this node does not allow others to run commands in replicas."
         if self._active_requests[rpc_request.method] > CONCURRENT_REQUESTS_MAX[rpc_request.method]:
             what = "is running too many commands" if is_exec else "is handling too many requests"
-            return f"This node {what} at once."
+            return f"This node {what} at once. Try again later."
         return ""
 
     async def _handle_locally(

@@ -90,13 +90,21 @@ class TrackedReplica(msgspec.Struct, frozen=True):
 
     @property
     def labels(self) -> dict[str, str]:
-        """The labels that the environment stores with the replica."""
+        """This record as key-value labels, which the runtime stores with the replica, as Docker does.
+
+        `from_labels` reads them back after the node restarts. The label `keeps` marks a replica that has a
+        volume.
+        """
         labels = {"service": self.service.hex(), "version": str(self.version), "object": self.object}
         return labels | {"keeps": "yes"} if self.has_volume else labels
 
     @classmethod
     def from_labels(cls, kind: str, labels: dict[str, str]) -> TrackedReplica | None:
-        """Parse a replica's labels, or return None if colla did not set them."""
+        """Rebuild the record of a running replica from its stored labels, after the node has restarted.
+
+        `kind` names the execution environment (runtime) that reported the labels. Returns None if a label is
+        missing or malformed.
+        """
         try:
             service = ServiceId(parse_hex(labels["service"], RANDOM_ID_BYTES, "service id"))
             return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
@@ -129,7 +137,11 @@ class PrepareProgressLogger:
         self._last_logged_s = time.monotonic()
 
     def on_progress(self, line: protocol.PrepareProgress) -> None:
-        """Log a progress update. File and byte counts are logged at most every `PROGRESS_EVERY_S`."""
+        """Log a runtime's report about preparing a service's files, such as unpacking an image.
+
+        A description of the current activity is always logged. File and byte counts are logged at most every
+        five seconds.
+        """
         if line.activity:
             log.info("preparing %s: %s", self._service, line.activity)
         if time.monotonic() - self._last_logged_s > PROGRESS_EVERY_S:
@@ -138,7 +150,11 @@ class PrepareProgressLogger:
 
 
 class ReplicaManager:
-    """Runs this node's replicas in execution environments, and supervises those environments."""
+    """Starts and stops the service instances (replicas) on this node through execution environments.
+
+    An execution environment is a helper process that runs one kind of service, such as `container` or `wasm`.
+    The manager starts these processes and restarts them when they exit.
+    """
 
     def __init__(
         self,
@@ -189,7 +205,10 @@ class ReplicaManager:
         self._empty = asyncio.Event()
 
     async def set_kinds(self, kinds: tuple[str, ...]) -> None:
-        """Run exactly these execution environments, such as `container`. Removing one stops its replicas."""
+        """Start and stop runtimes, such as `container`, so that exactly those in `kinds` are enabled.
+
+        New ones start in the background. Stopping one also stops its replicas.
+        """
         for kind in [kind for kind in self._supervisors if kind not in kinds]:
             await self._cancel_supervisor(kind)
             client = self._clients.pop(kind, None)
@@ -212,7 +231,10 @@ class ReplicaManager:
         self.publish_kinds()
 
     async def wait_all_attached(self, timeout_s: float) -> None:
-        """Wait until all execution environments are connected or one fails, for at most `timeout_s`."""
+        """Wait during startup until all enabled runtimes are connected, or until one fails to start.
+
+        After `timeout_s` seconds, this returns without an error.
+        """
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._all_attached.wait(), timeout_s)
 
@@ -235,7 +257,7 @@ class ReplicaManager:
         return client.info if client is not None else None
 
     def get_environment_error(self, kind: str) -> str:
-        """Return why an environment failed to start, or "" if no error is known."""
+        """Return why the latest attempt to start the runtime `kind` failed, or "" if it did not fail."""
         return self._errors.get(kind, "")
 
     def attached_kinds(self) -> tuple[str, ...]:
@@ -243,9 +265,10 @@ class ReplicaManager:
         return tuple(sorted(self._clients))
 
     async def close(self, *, keep_replicas: bool, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
-        """Disconnect from all environments in parallel.
+        """Stop managing the execution environments (helper processes that run replicas), at shutdown.
 
-        Replicas keep running if `keep_replicas` is set. Otherwise they have `grace_s` seconds to exit.
+        With `keep_replicas`, the node only disconnects from them, and the replicas keep running. Otherwise
+        the environments are shut down in parallel, and their replicas have `grace_s` seconds to exit.
         """
         for kind in list(self._supervisors):
             await self._cancel_supervisor(kind)
@@ -260,7 +283,13 @@ class ReplicaManager:
     # -- effects --------------------------------------------------------------------------------------------
 
     async def launch(self, effect: LaunchReplica) -> CoreEvent:
-        """Unpack the service's files and start a replica. Return `ReplicaLaunched` or `LaunchFailed`."""
+        """Unpack a service's files and start a replica on this node, as the state machine requested.
+
+        Returns:
+            `ReplicaLaunched` once the replica has started, which does not mean that it is ready.
+            `LaunchFailed` with a reason if its runtime is unavailable, lacks a needed feature or could not
+            start it.
+        """
         specification = effect.specification
         client = self._clients.get(specification.environment)
         if client is None:
@@ -318,14 +347,23 @@ class ReplicaManager:
 
         async def get_capture_socket() -> str:
             if tracked.kind not in self._clients:
-                raise CollaError("environment_gone", f"The environment {tracked.kind} is not running.")
+                raise CollaError(
+                    "environment_gone",
+                    f"The environment {tracked.kind} is not running.",
+                    "It restarts automatically. Run `colla node logs` to see why it stopped.",
+                )
             return await self._clients[tracked.kind].follow(replica)
 
         if tracked.has_volume and self._volumes and replica in self._tracked:
             self._volumes.attach(tracked.service, replica, get_capture_socket)
 
     async def stop(self, effect: StopReplica) -> CoreEvent:
-        """Stop a replica and delete its runtime files. Return `ReplicaStopped` or `StopFailed`."""
+        """Stop a replica on this node and delete its runtime files, as the node's state machine requested.
+
+        Returns:
+            `ReplicaStopped`, also if the replica did not exist. `StopFailed` if its runtime is unavailable or
+            reports an error, in which case the replica may still be running.
+        """
         tracked = self._tracked.get(effect.replica)
         clients = list(self._clients.values())
         if tracked is not None:
@@ -347,9 +385,12 @@ class ReplicaManager:
         return ReplicaStopped(effect.id, effect.replica)
 
     async def survey(self, effect: SurveyReplicas) -> CoreEvent:
-        """List the replicas in all environments. Return `ReplicasSurveyed` or `SurveyFailed`.
+        """Ask all connected runtimes which replicas exist here, so the state machine can correct its view.
 
         This also deletes replicas that have exited, and program files that no replica uses.
+
+        Returns:
+            `ReplicasSurveyed` with the live replicas, or `SurveyFailed` if a runtime could not list them.
         """
         found: list[SurveyedReplica] = []
         for kind, client in list(self._clients.items()):
@@ -402,7 +443,10 @@ class ReplicaManager:
         return endpoint
 
     def find_by_token(self, token: str) -> tuple[ReplicaId, ServiceId] | None:
-        """Return the replica and service that a workload API token belongs to, or None."""
+        """Identify the local replica that presented `token`, its secret for calling this node's API.
+
+        Returns the IDs of the replica and of its service, or None if no replica on this node has that token.
+        """
         for replica, tracked in self._tracked.items():
             if hmac.compare_digest(
                 self._derive_token(replica).encode(), token.encode("utf-8", "surrogateescape")
@@ -415,7 +459,10 @@ class ReplicaManager:
         return blake3(self._secret + replica, derive_key_context=TOKEN_CONTEXT).hexdigest()
 
     def list_for_service(self, service: ServiceId) -> list[tuple[ReplicaId, EnvironmentClient]]:
-        """Return the service's local replicas, each with the client of its environment."""
+        """Return a service's running replicas on this node, each with the client for its runtime.
+
+        Replicas whose runtime is disconnected are left out.
+        """
         return [
             (replica, self._clients[tracked.kind])
             for replica, tracked in self._tracked.items()
@@ -423,7 +470,11 @@ class ReplicaManager:
         ]
 
     def list_failures(self, service: ServiceId) -> tuple[ReplicaFailureRecord, ...]:
-        """Return the first and last local failure of the service version that failed most recently."""
+        """Return how replicas of the service have failed on this node since the node started.
+
+        Only the service version that failed most recently is covered, with its first failure and, if there
+        were more, its last. The result is empty if no failure is remembered.
+        """
         return self._failures.get(service, ())
 
     def _record_failure(self, replica: ReplicaId, text: str, output: tuple[str, ...] = ()) -> None:
@@ -474,10 +525,14 @@ class ReplicaManager:
     async def stop_idle_environments(
         self, must_stay_running: Callable[[str], bool] = lambda kind: False
     ) -> None:
-        """Periodically stop idle built-in environments to free memory. Runs until canceled.
+        """Free memory by stopping the processes of built-in runtimes that had no replica for 30 seconds.
 
-        An environment restarts with its next replica. Kinds for which `must_stay_running` is true are kept
-        running.
+        A stopped runtime starts again with its next replica. Plug-in runtimes are never stopped. Runs until
+        canceled.
+
+        Args:
+            must_stay_running: Returns whether the runtime with this name must be ready for a fast failover.
+                Such a runtime is not stopped, and is started again if it was.
         """
 
         def unneeded(kind: str) -> bool:
@@ -500,10 +555,14 @@ class ReplicaManager:
                     log.warning("could not suspend or resume the environment %s: %s", kind, error)
 
     async def prefetch_periodically(self, expected: Callable[[], list[SignedSpecification]]) -> None:
-        """Install the dependencies of services that may fail over to this node. Runs until canceled.
+        """Prepare services that may fail over to this node in advance, so that they would start faster.
+
+        Preparing means unpacking the files and installing dependencies or images. It is done once for each
+        version of at least 256 KiB that uses the `process` runtime or has a volume. Failures are only logged.
+        Runs until canceled.
 
         Args:
-            expected: Returns the specifications of those services.
+            expected: Returns the specifications of the services that may fail over to this node.
         """
         sightings: dict[ObjectId, int] = {}
         while True:
@@ -539,7 +598,9 @@ class ReplicaManager:
         ):
             self.publish_kinds()
             raise CollaError(
-                "environment_gone", f"The sandbox of the environment {before.kind} has just changed."
+                "environment_gone",
+                f"The sandbox of the environment {before.kind} has just changed.",
+                "Try again. `colla environment ls` shows its isolation.",
             )
 
     async def _supervise_environment(self, kind: str) -> None:
@@ -613,7 +674,11 @@ class ReplicaManager:
             self._clients[kind] = client
 
     def publish_kinds(self) -> None:
-        """Report the connected execution environments and their isolation to the node's state machine."""
+        """Tell the node's state machine which execution environments (runtimes) can run replicas now.
+
+        The event also says how strongly each one isolates programs, and which cannot enforce resource limits.
+        Callers of `wait_attached` are woken as well.
+        """
         self._kinds_changed.set()
         isolation = tuple((kind, self._clients[kind].info.isolation) for kind in self.attached_kinds())
         unbounded = tuple(
@@ -624,9 +689,10 @@ class ReplicaManager:
     # -- files ----------------------------------------------------------------------------------------------
 
     async def verify(self) -> list[ObjectId]:
-        """Verify the program files of running replicas, and return the IDs of the corrupt file trees.
+        """Compare the unpacked program files of running replicas with the objects from which they came.
 
-        The affected replicas are stopped and reported as exited, so that they get replaced.
+        Replicas whose files differ are stopped and reported as exited, so that they get replaced. Returns the
+        IDs of the objects whose unpacked files differed.
         """
         using: dict[Path, list[ReplicaId]] = {}
         for replica, tracked in self._tracked.items():

@@ -79,7 +79,12 @@ class NodeResolver:
         self._rtt_cache: dict[NodeId, float] = {}
 
     def locate(self, host_name: str) -> ResolvedService | None:
-        """Resolve `SERVICE[.GROUP]` or `PORT.SERVICE` from the cache. Return None if it is unknown."""
+        """Return the service that a host name refers to, with its cached replica locations, at once.
+
+        The name is `SERVICE` or `SERVICE.GROUP`, or `PORT.SERVICE` for one of the service's extra ports. The
+        result is None if there is no such service or port. For an active service, the call also makes this
+        node keep the locations up to date for a while.
+        """
         service = self._find_service(host_name)
         return self._describe_location(service) if service is not None else self._locate_port(host_name)
 
@@ -99,7 +104,11 @@ class NodeResolver:
         return None
 
     def locate_domain(self, domain: str) -> ResolvedService | None:
-        """Return the public service that claims `domain`, or None if none does or the claim is disputed."""
+        """Return the public service that lists the DNS name `domain`, with its cached replica locations.
+
+        If several services list it, the earliest one wins. The result is None if no public service lists it,
+        or if the winner would take it from another member's service that is restricted to specific nodes.
+        """
         services = self._core().catalog.services()
         claimants = [
             one for one in services if one.specification.public and domain in one.specification.domains
@@ -107,9 +116,10 @@ class NodeResolver:
         return self._describe_location(claimants[0]) if claimants and not is_disputed(claimants) else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
-        """Resolve a service after refreshing its replica locations for at most `timeout_s` seconds.
+        """Ask the group where the service `host_name` runs, and return the service with those locations.
 
-        Returns None if the service is unknown. If the refresh fails, the cached locations are used.
+        If the lookup fails or takes more than `timeout_s` seconds, the cached locations are used. No lookup
+        is made for a stopped service. Returns None if the service is unknown.
         """
         service = self._find_service(host_name)
         if service is None:
@@ -134,7 +144,11 @@ class NodeResolver:
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
-        """Record that a connection to this replica failed, because its cached location may be stale."""
+        """Tell this node's cache of replica locations that the gateway could not connect to a replica.
+
+        For an active service with a volume, this also queries the nodes that store the volume, so that an
+        error page can say why the service is unavailable.
+        """
         self._core().user.report_failure(service, replica, now())
         if (known := self._core().catalog.service(service)) is not None:
             self._describe_volume_error(known, refresh=True)
@@ -211,7 +225,10 @@ class NodeResolver:
 
 
 class NodeTunnels:
-    """Opens and serves tunnels to replicas: directly on this node, or over the encrypted link."""
+    """Opens and serves tunnels, which are byte streams from a gateway or another service to a replica.
+
+    A local replica is connected directly. A remote one is reached over the encrypted connection to its node.
+    """
 
     def __init__(
         self, core: Callable[[], Core], links: Links, endpoint_of: EndpointLookup, volumes: VolumeManager
@@ -232,8 +249,10 @@ class NodeTunnels:
         """Open a byte stream to a replica on `node`, which may be this node.
 
         Args:
-            caller: On whose behalf the connection is made. The replica's node verifies this claim.
+            caller: Who makes the connection: a member, a service, the holder of an access token, or an
+                anonymous client. The replica's node verifies this identity.
             port: An index into the service's extra ports, or None for its main port.
+
         Raises:
             TunnelError: The node or replica cannot be reached, or the caller is refused.
         """
@@ -248,7 +267,11 @@ class NodeTunnels:
         return stream
 
     async def serve(self, peer: NodeId, stream: ByteStream) -> None:
-        """Serve a tunnel that `peer` opened, until it closes."""
+        """Relay bytes between a stream from the node `peer` and the local replica that it asks for.
+
+        The caller's right to use the service is checked, and HTTP requests get headers that identify the
+        caller.
+        """
         await serve_tunnel(stream, functools.partial(self._accept_tunnel, peer))
 
     async def _accept_tunnel(self, peer: NodeId, header: TunnelHeader) -> ByteStream:
@@ -288,9 +311,10 @@ class NodeTunnels:
 def wrap_in_output_gate(
     volumes: VolumeManager, service: ServiceId, replica: ReplicaId, stream: ByteStream
 ) -> ByteStream:
-    """Wrap a replica's stream so that its output waits until its volume writes are replicated.
+    """Wrap a connection to a replica so that output is held until earlier volume writes are replicated.
 
-    Returns the stream unchanged if the service has no volume.
+    A client thus never sees a response whose data a failover could lose. The stream is returned unchanged if
+    this node stores no volume of the service.
     """
     if not volumes.has_hosted_replica(service):
         return stream
@@ -331,15 +355,15 @@ async def _connect_port(
 
 
 def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> str:
-    """Return the `X-Colla-*` HTTP header lines that identify the caller of a tunnel to the service.
+    """Return the `X-Colla-*` HTTP header lines that tell a service who is calling it.
 
-    The identity claimed in `header` is verified against the group's signed records. A caller who fails
-    verification or may not use the service is treated as anonymous.
+    `peer` is the node that forwarded the connection, and `header` names the service and the supposed caller.
+    That identity is verified against the group's signed records. A caller who fails verification or may not
+    use the service is treated as anonymous, and gets only the header with the group's name.
 
     Raises:
-        RequestRejectedError: If the peer or service is unknown, or the caller is anonymous and the service is
-        not
-            public.
+        RequestRejectedError: If the peer or service is unknown, or if the caller is anonymous and the service
+            is not public.
     """
     target, member = core.catalog.service(header.service), core.membership.owner_of(peer)
     reason = "This service is only for members of its group. Access it through a member's local gateway."
@@ -435,10 +459,12 @@ class GatewayListeners:
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
     async def open_local(self, port: int, *, fixed: bool) -> None:
-        """Open the loopback gateway on `port`.
+        """Start the HTTP proxy on the loopback interface through which the node's owner opens services.
 
-        If the port is taken, a free port is used and a node event is raised. If `fixed` is set, `CollaError`
-        is raised instead.
+        Args:
+            port: The preferred TCP port.
+            fixed: What to do if `port` is taken. If True, raise `CollaError`. If False, use any free port and
+                notify the owner.
         """
         wanted = port
         try:
@@ -461,16 +487,27 @@ class GatewayListeners:
         return self._contributed if isinstance(self._contributed, LanGatewayManager) else None
 
     async def links_home(self, host_name: str) -> bool:
-        """Return whether the service's front page has absolute links to the URL it is configured with."""
+        """Fetch the front page of the service `host_name`, and return whether it links to its base URL.
+
+        The base URL is the absolute URL at which the program believes that it is served. Such links may not
+        work for other users, so a deployment warns about them. The result is False if the service has no base
+        URL or the page cannot be fetched.
+        """
         return await self._local.links_to_base_url(host_name)
 
     def create_login_link(self, host_name: str = "") -> str:
-        """Return a short-lived, one-time login URL for a service, or for the dashboard by default."""
+        """Return a short-lived, one-time URL that authenticates a browser to this node's loopback gateway.
+
+        The browser is then sent to the service named `host_name`, or to the dashboard if that is empty.
+        """
         port = self.address.rpartition(":")[2]
         return f"http://localhost:{port}{LOGIN_PATH}?code={self._local.authenticator.create_login_code()}&to={host_name}"
 
     async def contribute(self, gateway: str) -> None:
-        """Open or move the gateway for other hosts to `ADDRESS:PORT`, or close it if `gateway` is empty.
+        """Set where this node accepts HTTP requests from other hosts for the group's services.
+
+        `gateway` is `ADDRESS:PORT`, or empty to accept none. Nothing happens if it is unchanged. Otherwise
+        the old listener is closed first, and stays closed if the new one cannot be opened.
 
         Raises:
             CollaError: `bad_gateway` or `port_in_use`.
@@ -492,7 +529,7 @@ class GatewayListeners:
         self._contribution = gateway
 
     async def close(self) -> None:
-        """Close both gateways."""
+        """Close the loopback HTTP gateway, and the gateway for other hosts if there is one."""
         await self._close_contributed()
         await self._local.close()
 

@@ -41,7 +41,10 @@ class ShutdownTimer:
         self._started_s = time.monotonic()
 
     def remaining_s(self, deadline_s: float) -> float:
-        """Return the seconds until `deadline_s` after the timer's start, but at least `STEP_S_MIN`."""
+        """Return the seconds left for a step that must end `deadline_s` after this timer's creation.
+
+        The result is at least 0.2, so that a step is still attempted after its deadline.
+        """
         return max(STEP_S_MIN, self._started_s + deadline_s - time.monotonic())
 
     async def wait_for(self, description: str, work: Awaitable[object], deadline_s: float) -> None:
@@ -64,7 +67,11 @@ class ShutdownTimer:
 
 
 def schedule_forced_exit(directory: Path) -> None:
-    """Start timers that exit this process after `PROCESS_BY_S` seconds if it is still running."""
+    """Make sure that this process ends within 7.5 seconds, even if the orderly shutdown hangs.
+
+    Timer threads log a warning, remove the PID file in the group directory `directory`, and exit with status
+    0.
+    """
 
     def log_and_remove_pid_file() -> None:
         log.warning("%sshutdown is stuck, possibly on the disk; forcing exit", STOPPING_LOG_PREFIX)
@@ -82,7 +89,11 @@ def schedule_forced_exit(directory: Path) -> None:
 
 
 def kill_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
-    """Kill the node process `pid` with SIGKILL, and its replicas too unless `keep_replicas` is set."""
+    """Kill the node process `pid` with SIGKILL, and remove the PID file from its group directory `directory`.
+
+    This is the last resort of `colla down`. The node's replicas are killed too, unless `keep_replicas` is
+    set.
+    """
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
     if not keep_replicas:

@@ -53,14 +53,16 @@ def _has_logind() -> bool:
 async def hand_over_on_sleep(
     has_volume_replicas: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]
 ) -> None:
-    """Call `hand_over(True)` before each system sleep and `hand_over(False)` after each wake-up.
+    """Delay each system suspend until this node has moved its roles in replicated volumes to other nodes.
 
-    Sleep is delayed until the call returns. Monitoring starts once this node has a volume replica. Returns
-    immediately if logind is not available.
+    This spares the group a failover by timeout when a laptop sleeps. It runs until canceled, but returns if
+    systemd-logind is not available.
 
     Args:
-        hand_over: Moves this node's primary leases and votes on volumes to other nodes if passed True, and
-            resumes taking part if passed False.
+        has_volume_replicas: Returns whether this node takes part in any volume. Monitoring starts once it
+            does.
+        hand_over: Called with True before a suspend, to give up this node's primary roles and quorum votes.
+            Called with False after waking up, to take part again.
     """
     if not _has_logind():
         return

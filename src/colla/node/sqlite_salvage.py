@@ -61,7 +61,11 @@ class WriteAheadLog:
             self._read(database)
 
     def has_lost_writes(self) -> bool:
-        """Return whether a frame that had already been synced to disk is corrupt."""
+        """Return whether the write-ahead log is so corrupt that SQLite would drop committed writes.
+
+        That is the case if a valid frame follows a transaction that contains an invalid one. Damage in only
+        the last transaction is normal after a crash, and does not count.
+        """
         first_invalid = next((index for index, frame in enumerate(self.frames) if not frame.valid), None)
         if first_invalid is None:
             return False

@@ -84,10 +84,14 @@ WorkloadHandler = Callable[[web.Request, ReplicaId, ServiceId], Awaitable[web.St
 
 
 def build_workload_access(run_directory: Path, token: str = "") -> WorkloadApiAccess:
-    """Return the socket paths and the token that a replica needs to reach the group.
+    """Return what a service's program needs to call this node: two Unix socket paths and its token.
+
+    One socket serves the HTTP API for programs. The other forwards connections to other services and to the
+    Internet.
 
     Args:
         run_directory: The node's runtime directory for environments and replicas.
+        token: The secret that identifies the replica, or empty if only the paths are needed.
     """
     directory = choose_socket_directory(run_directory / SOCKET_DIRECTORY, len(API_SOCKET))
     return WorkloadApiAccess(

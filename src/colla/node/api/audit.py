@@ -49,7 +49,8 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
 def secret_rotation_warnings(core: Core) -> tuple[str, ...]:
     """Return a warning for each service whose secrets a former node of the group could read.
 
-    Only services that the local member owns are included, or all services for an administrator.
+    Each warning names the nodes and the command that replaces the secrets. Only services that the local
+    member owns are included, or all services for an administrator.
     """
     roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
     if me is None or not roster.former_nodes:

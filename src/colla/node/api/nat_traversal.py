@@ -89,10 +89,11 @@ async def prepare_invite(node: NodeComponents, external_relay: str) -> None:
 
 
 def add_reachability(node: NodeComponents, text: str) -> str:
-    """Return the join token `text` with information for diagnosing a failed join added.
+    """Return the encoded join token `text` (an invite's credential) with connectivity details added.
 
-    The additions are whether any node of the group accepts connections from the Internet, and the URL of the
-    relay outside the group, if one is set.
+    The joining node uses them to explain or work around a failed connection. They are whether any node of the
+    group accepts connections from the Internet, and the URL of the relay server outside the group, if one is
+    set.
     """
     reachable = node.links.is_reachable() or bool(_list_reachable_peers(node))
     external_relay = node.settings.current.external_relay
@@ -102,7 +103,11 @@ def add_reachability(node: NodeComponents, text: str) -> str:
 
 
 def connectivity_warning(node: NodeComponents) -> str:
-    """Return advice for the inviter about joins from outside the LAN, or "" if none is needed."""
+    """Return text to show with a new invite about how someone outside this LAN will be able to connect.
+
+    It says what a configured third-party relay server can see, or which extra steps are needed because of
+    NAT. It is "" if no such relay is in use and some node of the group accepts connections from the Internet.
+    """
     if _is_registered_at_external_relay(node):
         url = node.settings.current.external_relay
         return f"If the invitee agrees, you connect through {url}, which sees {EXTERNAL_RELAY_METADATA}."
@@ -197,7 +202,10 @@ def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | Non
 def explain_no_response(
     join_token: JoinTokenPayload, own_addresses: Iterable[str], *, reachable: bool
 ) -> str:
-    """Explain why no node responds to a join, and whether it can help if the inviter dials back.
+    """Return text for a user whose attempt to join gets no response, which gives the likely cause.
+
+    The cause is inferred from the addresses in the invite (`join_token`). If NAT on both sides rules out a
+    direct connection, even one that the inviter dials, the text also says what to do instead.
 
     Args:
         own_addresses: The addresses of the joining node.
@@ -231,7 +239,12 @@ def explain_no_response(
 
 
 def check_reachability(node: NodeComponents) -> types.DoctorCheck:
-    """Check whether this node, or another online node, accepts connections from the Internet."""
+    """Return the `colla doctor` result on whether new nodes can connect to the group from the Internet.
+
+    It is `ok` if this node or another online node accepts such connections, or if this node uses a relay
+    server outside the group. Otherwise it is a warning with advice. Only known state is used, and nothing is
+    probed.
+    """
     port, configured_address, opening = (
         node.links.port,
         node.core.contribution.address,
@@ -284,7 +297,11 @@ def check_reachability(node: NodeComponents) -> types.DoctorCheck:
 
 
 def check_external_relay(node: NodeComponents) -> list[types.DoctorCheck]:
-    """Return a `colla doctor` check of the configured relay outside the group, or [] if none is set."""
+    """Return the `colla doctor` result for the third-party relay server that forwards this node's packets.
+
+    The list is empty if no such relay is configured. Otherwise its one item is a warning if the relay does
+    not work, or else says how many connections use it and what it can see.
+    """
     url = node.settings.current.external_relay
     if not url:
         return []

@@ -211,9 +211,14 @@ def parse_object_id(text: str) -> ObjectId:
 
 @dataclass(frozen=True)
 class ApiRoute(Generic[B, A]):
-    """One API endpoint.
+    """One endpoint of the node's local HTTP API.
 
-    `path` is relative to the version prefix. `errors` lists the error codes documented for this route.
+    Attributes:
+        path: The URL path after the version prefix, with parameters such as `{name}`.
+        summary: The one-line description in the OpenAPI document.
+        handler: The function that serves it. An async generator produces a streamed response.
+        request_type: The type into which the body or query string is decoded, or None if there is no input.
+        errors: The error codes that are documented for it.
     """
 
     method: str
@@ -243,15 +248,24 @@ class RouteTable(list[ApiRoute[Any, Any]]):
     """
 
     def get(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that registers a GET handler, which may fail with the codes `errors`."""
+        """Return a decorator that adds a function to this table as the handler of GET requests for `path`.
+
+        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
+        """
         return self._make_decorator("GET", path, errors)
 
     def post(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that registers a POST handler, which may fail with the codes `errors`."""
+        """Return a decorator that adds a function to this table as the handler of POST requests for `path`.
+
+        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
+        """
         return self._make_decorator("POST", path, errors)
 
     def delete(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that registers a DELETE handler, which may fail with the codes `errors`."""
+        """Return a decorator that adds a function to this table as the handler of DELETE requests for `path`.
+
+        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
+        """
         return self._make_decorator("DELETE", path, errors)
 
     def _make_decorator(self, method: str, path: str, errors: tuple[str, ...]) -> Callable[[H], H]:
@@ -279,9 +293,10 @@ class LocalApiServer:
         self._app_runner: web.AppRunner | None = None
 
     async def start(self) -> None:
-        """Write the API token and listen on the socket.
+        """Write a new secret token for clients to the group directory, and listen on the Unix socket.
 
-        A stale socket is replaced. That is safe because the database lock excludes a second node process.
+        If the disk is full, the token from the previous start is reused. A stale socket is replaced. That is
+        safe because the database lock excludes a second node process.
         """
         application = web.Application(middlewares=[self._auth_middleware], client_max_size=BODY_BYTES_MAX)
         base = f"/{types.API_VERSION}"
@@ -377,7 +392,14 @@ async def respond_or_report_error(
         return _json_response(types.ApiError("bad_request", error.reason), error.status, error.headers)
     except Exception as error:
         log.exception("%s %s failed", request.method, request.path)
-        return _json_response(types.ApiError("internal", f"Internal error in colla: {error!r}."), 500)
+        return _json_response(
+            types.ApiError(
+                "internal",
+                f"Internal error in colla: {error!r}.",
+                "Run `colla node logs` to see the traceback.",
+            ),
+            500,
+        )
 
 
 async def _parse_request(route: ApiRoute[Any, Any], request: web.BaseRequest) -> Any:

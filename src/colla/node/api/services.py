@@ -76,7 +76,11 @@ async def _refresh_locations(call: ApiCall[Any], service: Service) -> None:
 
 @routes.get("services")
 async def list_services(call: ApiCall[None]) -> tuple[types.ServiceInfo, ...]:
-    """List all services, except those in the trash."""
+    """List all services, except those in the trash.
+
+    The trash holds removed services that can still be restored. The result is sorted by name. For active
+    services whose replica locations this node has not cached, the group is asked first.
+    """
     core = call.core
     for service in core.catalog.services():
         # Look up the locations of services that this node does not watch yet.
@@ -248,7 +252,14 @@ async def _collect_failures(
 
 @routes.post("placement-check", "no_capacity")
 async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.EmptyResponse:
-    """Check whether any online node could run a service, before its files are uploaded."""
+    """Check whether any online node could run a service, before its files are uploaded.
+
+    An empty response means that some node could, or that the check was skipped because more than 32 online
+    nodes run services. Nothing is reserved.
+
+    Raises:
+        CollaError: `no_capacity`, with the reason why each node is unsuitable.
+    """
     core, context, me = call.core, call.core.context, call.core.context.require_member()
     fields = msgspec.structs.asdict(call.body.specification)
     wanted = SignedSpecification(
@@ -387,7 +398,16 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     *_SERVICE_WRITE_ERRORS,
 )
 async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResponse:
-    """Create a service, or update the caller's service of the same name."""
+    """Create a service, or update the caller's service of the same name.
+
+    The service's files must already be uploaded. The request also sets the number of replicas, and may start
+    the service. Before a service with a volume is updated, a snapshot of the volume is attempted, unless the
+    request undoes a failed update. If the snapshot fails, the response carries a warning.
+
+    Raises:
+        CollaError: For example `bad_replicas`, or `in_trash` if the service was removed and must be restored
+            or deleted permanently first.
+    """
     body = call.body
     default_replicas = 3 if body.specification.environment == STATIC_ENVIRONMENT else 1
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:

@@ -76,7 +76,11 @@ def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
 
 
 def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
-    """Yield `(record, event kind, description)` for each creation or revocation of an access token."""
+    """Yield an audit log entry for each creation or revocation of an access token (a password for a device).
+
+    Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`
+    or `token_revoked`), and a description for display.
+    """
     for one in core.access_tokens.list_all(now()):
         token_info = _describe_token(core, one)
         description = f"the access token {short_id(one.id)} ({token_info.name})"

@@ -279,13 +279,16 @@ async def forecast_volume_failover(
     failed_node: NodeId,
     master_forecast: types.FailureForecastInfo | None,
 ) -> types.FailureForecastInfo | None:
-    """Predict what happens to a stateful service if `failed_node` fails now.
+    """Predict what would happen to a service with a volume if `failed_node` failed now. Nothing is changed.
 
     Args:
-        master_forecast: The forecast of the node that schedules the service, which ignores the volume. None
-            if the service does not run on `failed_node`.
+        master_forecast: The prediction of the node that schedules the service, which says where it could
+            restart but ignores the volume. None if the service does not run on `failed_node`.
+
     Returns:
-        The forecast extended by quorum and data loss, or None if the service is not affected.
+        A prediction that also says whether the volume would keep a quorum and whether writes could be lost.
+        None if the service does not run on `failed_node`, and either the volume has no primary or that node
+        has no part in it.
     """
     status, name = await _fetch_volume_status(call, service), call.core.node_name
     if master_forecast is None:
@@ -344,9 +347,10 @@ async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
 async def snapshot_before_change(
     call: ApiCall[Any], service: Service, trigger: SnapshotTrigger
 ) -> tuple[str, str]:
-    """Try to take a snapshot of the service's volume before an update, restore or import.
+    """Try to take a snapshot of the service's volume, so that an update, restore or import can be undone.
 
-    A failure yields a warning instead of an error, so that a broken service can still be repaired.
+    `trigger` names that operation and is stored with the snapshot. A failure yields a warning instead of an
+    error, so that a broken service can still be repaired.
 
     Returns:
         `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty or

@@ -37,7 +37,13 @@ class LinkError(ConnectionError):
 
 
 class PathInfo(msgspec.Struct, frozen=True):
-    """The network path that a link currently uses."""
+    """How the packets of a connection to another node are routed.
+
+    Attributes:
+        direct: False if they go through a relay server.
+        address: The peer's `ip:port`, or `relay:URL`.
+        rtt_ms: The smoothed round-trip time in milliseconds.
+    """
 
     direct: bool
     """False if the packets go through a relay."""
@@ -48,7 +54,12 @@ class PathInfo(msgspec.Struct, frozen=True):
 
 
 class LinkCounters(msgspec.Struct):
-    """Traffic counters for all links since the process started. Byte counts exclude protocol overhead."""
+    """Traffic counters for all connections (links) to other nodes since the process started.
+
+    A frame is a reliably delivered message, and a datagram an unreliable one. `bytes_in` and `bytes_out`
+    cover both, while `stream_bytes_in` and `stream_bytes_out` cover bulk transfers. Byte counts exclude
+    protocol overhead. `drops` counts rejected or lost messages, connections and streams by reason.
+    """
 
     frames_in: int = 0
     frames_out: int = 0
@@ -99,7 +110,7 @@ class LinkEvents(Protocol):
     """Callbacks for link events. They run on the event loop and must neither block nor raise."""
 
     def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Handle a new link to `peer`.
+        """Handle a new connection to the node `peer`, whose group membership may not be verified yet.
 
         `addresses` lists the peer's current addresses, the one in use first.
         """
@@ -114,14 +125,15 @@ class LinkEvents(Protocol):
         ...
 
     def on_dial_slow(self, peer: NodeId) -> None:
-        """Handle a dial that did not connect quickly.
+        """Handle an attempt to connect to `peer` that is still running after a fraction of a second.
 
-        If the peer dials back, NAT hole punching may succeed.
+        A NAT may be blocking it. If the peer is asked to dial this node at the same time, hole punching may
+        succeed.
         """
         ...
 
     def on_addresses_changed(self) -> None:
-        """Handle a change in the result of `Links.my_addresses` or `Links.is_reachable`."""
+        """Handle a change in this node's own addresses, or in whether the Internet can reach it."""
         ...
 
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
@@ -156,7 +168,11 @@ class Links(Protocol):
         ...
 
     async def open_stream(self, peer: NodeId, kind: str) -> LinkStream:
-        """Open a bulk stream of type `kind` to `peer`, dialing first if needed. Raises `LinkError`."""
+        """Open a two-way byte stream to `peer`, connecting first if needed.
+
+        `kind` names the protocol, which selects the peer's handler. Raises `LinkError` if the stream cannot
+        be opened.
+        """
         ...
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
@@ -186,7 +202,10 @@ class Links(Protocol):
         ...
 
     def path(self, peer: NodeId) -> PathInfo | None:
-        """Return the network path that the link to `peer` currently uses, or None if there is no link."""
+        """Return the current route to `peer`: direct or relayed, its address and its round-trip time.
+
+        The result is None if the peer is not connected.
+        """
         ...
 
     def counters(self) -> LinkCounters:

@@ -113,10 +113,11 @@ def normalize_relay_url(text: str) -> str | None:
 
 
 async def resolve_public_relay(text: str) -> str | None:
-    """Return a safe URL for an untrusted relay, or None unless it is public and outside this node's networks.
+    """Check the untrusted URL of a relay server, and return the form of it that is safe to connect to.
 
-    For `http`, the host name is replaced by the checked IP address, to prevent DNS rebinding. For `https`,
-    the name is preserved because the certificate is issued for it.
+    The result is None if the URL is invalid, its host cannot be resolved, or any of the host's addresses is
+    not public or lies in this node's own networks. For `http`, the host name is replaced by a checked IP
+    address, to prevent DNS rebinding. For `https`, the name is kept because the certificate is issued for it.
     """
     url = normalize_relay_url(text)
     if url is None:

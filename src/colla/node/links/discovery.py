@@ -46,7 +46,11 @@ class _AnnouncedEndpoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encrypt_announcement(group: GroupId, node: NodeId, port: int, ips: Sequence[str]) -> bytes:
-    """Encrypt a node's ID and addresses for mDNS, under the group ID and a fresh random salt."""
+    """Encrypt a node's ID and addresses for announcing them in the LAN by multicast DNS.
+
+    The key is derived from the group's ID and a random salt, which starts the result, so only those who know
+    the group can identify the node. Only the first eight of `ips` are included.
+    """
     salt = secrets.token_bytes(SALT_BYTES)
     packed = tuple(ipaddress.ip_address(ip).packed for ip in ips[:IPS_MAX])
     return salt + _cipher(group, salt).encrypt(
@@ -118,9 +122,9 @@ class LanDiscovery:
         return True
 
     async def refresh(self) -> bool:
-        """Restart discovery if the local IP addresses changed or the last start failed.
+        """Start multicast DNS discovery if it is not running, or restart it if the local IPs changed.
 
-        Return whether it runs.
+        Call this periodically. Returns whether discovery is running afterward.
         """
         current_ips = (self._only_ip,) if self._only_ip else local_ips()[0]
         if self._zeroconf is not None and current_ips == self._ips:

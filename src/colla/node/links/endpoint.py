@@ -67,7 +67,11 @@ def _pack_into(self: Any, size: int, format: str, value: Any) -> None:
 
 
 def patch_slow_copy() -> bool:
-    """Patch iroh's byte-by-byte copying if this version needs it, and return whether it does. Idempotent."""
+    """Speed up sending by replacing the byte-by-byte buffer copy in the iroh library's Python binding.
+
+    Returns True if the installed version is known to be slow and is now patched, and False if it was left
+    alone. Calling this again is harmless.
+    """
     if version("iroh") not in SLOW_VERSIONS:
         return False
     _builder.write = _write

@@ -96,10 +96,10 @@ UNKNOWN_INCARNATION = bytes(INCARNATION_BYTES)
 
 
 class LinkVerdict(enum.Enum):
-    """The dialed node's decision on whether to use an incoming connection as the link.
+    """The dialed node's answer to whether a new connection becomes the only one between two nodes.
 
-    `DUPLICATE` means that the two nodes already have a link. `BUSY` means that a limit on connections from
-    unknown nodes is reached.
+    `GRANTED` means that it does. `DUPLICATE` means that the nodes already have, or are agreeing on, another
+    one. `BUSY` means that a limit on connections from unknown nodes is reached.
     """
 
     GRANTED = 1
@@ -152,7 +152,10 @@ class LinkReply(msgspec.Struct, frozen=True):
 
 
 def decode_hello(data: bytes) -> LinkHello:
-    """Decode a `LinkHello`. Raises `ValueError` if `data` is not one."""
+    """Decode the first message that the dialing node sends on a new connection.
+
+    Raises `ValueError` if it is malformed.
+    """
     if len(data) != HELLO_BYTES:
         raise ValueError("the hello message has the wrong length")
     magic, incarnation, known_incarnation, serial, forced = _HELLO.unpack(data)
@@ -162,7 +165,10 @@ def decode_hello(data: bytes) -> LinkHello:
 
 
 def decode_reply(data: bytes) -> LinkReply:
-    """Decode a `LinkReply`. Raises `ValueError` if `data` is not one."""
+    """Decode the dialed node's answer to whether a new connection is kept.
+
+    Raises `ValueError` if it is malformed.
+    """
     if len(data) != REPLY_BYTES:
         raise ValueError("the reply has the wrong length")
     verdict, incarnation, serial, observed_address = _REPLY.unpack(data)
@@ -205,25 +211,37 @@ class LinkNegotiation:
         self.up = False
 
     def make_hello(self, *, forced: bool) -> LinkHello:
-        """Return the first message for a connection that this node dialed.
+        """Return the first message on a dialed connection, which proposes it as the only one to the peer.
 
-        `forced` asks the peer to use this connection even if it believes that another one exists.
+        If this node has the lower ID, it also gives the connection a new number, and rejects the peer's own
+        dials until `on_reply` or `withdraw` is called. `forced` asks the peer to use this connection even if
+        it believes that another one exists.
         """
         if self.arbiter:
             self.serial = self._offered = self._next_serial()
         return LinkHello(self._incarnation, self.peer_incarnation, self.serial, forced)
 
     def withdraw(self) -> None:
-        """Forget the connection that this node proposed with `make_hello`, because the dial failed."""
+        """Forget the connection proposed with `make_hello`, so that the peer's dials are accepted again.
+
+        Call this when the dial ends. It does nothing if no proposal is pending.
+        """
         self._offered = 0
 
     def on_hello(self, hello: LinkHello) -> LinkReply:
-        """Decide on a connection that the peer dialed. If the reply grants it, it becomes the link."""
+        """Decide whether a connection that the peer dialed becomes the only connection between the two nodes.
+
+        `hello` is the peer's first message, and the result is the reply to send. It is `DUPLICATE` if another
+        connection takes precedence. Otherwise it is `GRANTED`, and this connection is recorded as the current
+        one.
+        """
         return self._decide_as_arbiter(hello) if self.arbiter else self._follow_arbiter(hello)
 
     def on_reply(self, reply: LinkReply) -> bool:
-        """Process the peer's reply to this node's hello, and return whether that connection becomes
-        the link.
+        """Process the peer's answer on a connection that this node dialed, and return whether to use it.
+
+        The result is False if the peer refused it, or if the nodes have meanwhile agreed on a newer one.
+        Otherwise it is recorded as the current connection.
         """
         if reply.verdict is not LinkVerdict.GRANTED:
             self.withdraw()
@@ -267,7 +285,7 @@ class LinkNegotiation:
 
 
 class PeerLinkState:
-    """The state that `IrohLinks` holds for one peer, whether or not a link is up."""
+    """What this node holds for one other node: its addresses, queued messages and any connection."""
 
     __slots__ = (
         "accept_timer",
@@ -322,7 +340,11 @@ class PeerLinkState:
         self.accept_timer: asyncio.TimerHandle | None = None
 
     def add_reported_addresses(self, addresses: Iterable[str], now: float) -> None:
-        """Remember unverified addresses of the peer, limiting the rate at which new ones are accepted."""
+        """Remember network addresses at which the peer is said to be reachable, for future dials.
+
+        They are unverified, so only a limited number of new ones are accepted per minute and the rest are
+        ignored. This keeps others from using this node to scan a network. `now` is the event loop's time.
+        """
         reported = dict.fromkeys(addresses)
         self.addresses_added_at = [at for at in self.addresses_added_at if at > now - NEW_ADDRESS_WINDOW_S]
         new = [one for one in reported if one not in self.addresses][
@@ -332,15 +354,20 @@ class PeerLinkState:
         self.remember_addresses(one for one in reported if one in new or one in self.addresses)
 
     def remember_addresses(self, addresses: Iterable[str]) -> None:
-        """Remember addresses ahead of the older ones, and signal any new one to a dial in progress."""
+        """Put `addresses` first in the peer's bounded list of addresses to dial, evicting the oldest.
+
+        If any of them is new, a dial in progress restarts so that it tries that one too.
+        """
         fresh = tuple(dict.fromkeys(addresses))
         if any(address not in self.addresses for address in fresh):
             self.address_added.set()
         self.addresses = tuple(dict.fromkeys(fresh + self.addresses))[:ADDRESSES_MAX]
 
     def has_sent_to(self, ip: str, since: float) -> bool:
-        """Return whether packets for this peer may have been sent to `ip` after the event loop time
-        `since`.
+        """Return whether packets for this peer may have gone to `ip` after the event loop time `since`.
+
+        If so, a NAT may admit packets from `ip` as replies, so a connection from there does not prove that
+        this node is publicly reachable.
         """
         recently_sent = self.link is not None or self.dial_task is not None or self.last_sent_at > since
         return recently_sent and (self.ip == ip or any(a.rpartition(":")[0] == ip for a in self.addresses))
@@ -404,9 +431,18 @@ async def connect_known(
     alpn: bytes,
     relays: Collection[str] = (),
 ) -> iroh.Connection:
-    """Dial like `connect_any`, restarting with the current `addresses()` whenever `address_added` is set.
+    """Connect to `peer` at all of its known addresses at once, and start over when a new one is learned.
 
-    iroh cannot add addresses to an attempt in progress, and a wrong first guess costs seconds.
+    iroh cannot add addresses to an attempt in progress, and a wrong first guess costs seconds. The caller
+    must set a timeout.
+
+    Args:
+        addresses: Returns the peer's current addresses.
+        address_added: Set by the caller when there is a new address.
+        relays: The URLs of the relay servers that this node uses. Others are tried only if they are public.
+
+    Raises:
+        LinkError: Every address failed.
     """
     while True:
         address_added.clear()
@@ -501,10 +537,11 @@ HelloHandler = Callable[[iroh.Connection, iroh.BiStream, LinkHello, str], Awaita
 
 
 class LinkListener:
-    """Accepts incoming connections and reads their hello, with a timeout and concurrency limits.
+    """Accepts incoming QUIC connections and reads their first message (the hello), within limits.
 
     The limits apply in total and per IP address. The callback `on_hello(connection, control, hello, origin)`
-    returns whether the connection is used. `origin` is `ip:port` or `RELAYED`.
+    answers the hello and returns whether the connection is kept. `control` is the connection's first stream,
+    and `origin` is the peer's `ip:port` or "relay".
     """
 
     def __init__(self, on_hello: HelloHandler, background: BackgroundTasks, counters: LinkCounters) -> None:
@@ -552,7 +589,10 @@ class LinkListener:
 
 
 class IrohLinks:
-    """The `Links` implementation over iroh (QUIC). Create it with `bind`."""
+    """The node's network layer: at most one encrypted QUIC connection to each peer, opened on demand.
+
+    It implements `Links` with the iroh library. Create it with `bind`.
+    """
 
     def __init__(
         self,
@@ -601,7 +641,11 @@ class IrohLinks:
     # -- the `Links` interface --------------------------------------------------------------------------
 
     def send(self, peer: NodeId, frame: bytes, *, datagram: bool) -> None:
-        """Queue one frame for `peer`, dialing if needed. See `Links.send`."""
+        """Queue one message (`frame`) for `peer` without blocking, and connect to the peer if needed.
+
+        With `datagram`, the message is sent unreliably if it fits into a packet. It is silently dropped, and
+        counted, if it is too long, the queue is full, or the peer is unknown or unreachable.
+        """
         if len(frame) > FRAME_BYTES_MAX:
             logger.error("a frame of %d bytes for %s is too long and was dropped", len(frame), short_id(peer))
             self._counters.count_drop("too_long")
@@ -627,13 +671,19 @@ class IrohLinks:
             self._dial_for_pending(peer_state)
 
     def add_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Remember addresses at which `peer` may be reached. See `Links.add_addresses`."""
+        """Remember network addresses of `peer` for future dials, without connecting now.
+
+        Only a limited number of new addresses per minute are accepted, and the rest are ignored.
+        """
         peer_state = self._track_peer(peer)
         if peer_state is not None:
             peer_state.add_reported_addresses(addresses, self._loop.time())
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:
-        """Connect to `peer` and return whether a link is up in time. See `Links.dial`."""
+        """Connect to `peer` if necessary, and return whether a connection exists within `timeout_s`.
+
+        `addresses` are tried in addition to those already known. Concurrent calls share one attempt.
+        """
         peer_state = self._track_peer(peer)
         if peer_state is None:
             return False
@@ -652,7 +702,11 @@ class IrohLinks:
         return peer_state.link is not None
 
     async def open_stream(self, peer: NodeId, kind: str) -> IrohStream:
-        """Open a bulk stream to `peer`, dialing first if needed. Raises `LinkError`."""
+        """Open a two-way byte stream to `peer`, connecting first if needed.
+
+        `kind` names the protocol, which selects the peer's handler. Raises `LinkError` if the stream cannot
+        be opened.
+        """
         if not await self.dial(peer, ()):
             raise LinkError(f"node {short_id(peer)} cannot be reached")
         link = self._peers[peer].link
@@ -661,7 +715,11 @@ class IrohLinks:
         return await link.open_stream(kind)
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
-        """Set whether `peer` is verified to be a node of the group. Other peers get strict limits."""
+        """Set whether `peer` has been verified to be a node of the group.
+
+        An unverified peer may send only a few small messages, may open no streams, and is disconnected after
+        10 seconds. Revoking the verification also aborts the peer's open streams.
+        """
         peer_state = self._track_peer(peer) if accepted else self._peers.get(peer)
         if peer_state is None or peer_state.accepted == accepted:
             return
@@ -678,7 +736,11 @@ class IrohLinks:
             self._background.spawn(link.abort_streams())
 
     def close_link(self, peer: NodeId, reason: str) -> None:
-        """Send the queued frames and close the link to `peer`. See `Links.close_link`."""
+        """Close the connection to `peer` in the background, after up to a second for queued messages.
+
+        The peer is told `reason`. If there is no connection, any dial in progress is canceled and the queued
+        messages are dropped.
+        """
         peer_state = self._peers.get(peer)
         if peer_state is None:
             return
@@ -708,7 +770,10 @@ class IrohLinks:
         return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.dial_failed))
 
     def path(self, peer: NodeId) -> PathInfo | None:
-        """Return the network path that the link to `peer` currently uses, or None if there is no link."""
+        """Return the current route to `peer`: direct or relayed, its address and its round-trip time.
+
+        The result is None if the peer is not connected.
+        """
         peer_state = self._peers.get(peer)
         paths = peer_state.link.paths() if peer_state is not None and peer_state.link is not None else ()
         return paths[0] if paths else None
@@ -718,9 +783,7 @@ class IrohLinks:
         return msgspec.structs.replace(self._counters, drops=dict(sorted(self._counters.drops.items())))
 
     def close_idle(self, keep: Collection[NodeId]) -> None:
-        """Close the links that have been idle for `LINK_IDLE_S` seconds, except those to the peers in
-        `keep`.
-        """
+        """Close the connections that have been unused for 30 seconds, except to the peers in `keep`."""
         idle_since = self._loop.time() - LINK_IDLE_S
         for peer_state in list(self._peers.values()):
             link = peer_state.link
@@ -738,7 +801,10 @@ class IrohLinks:
             self.close_link(peer, reason)
 
     async def close(self) -> None:
-        """Flush and close every link, and release the UDP port. See `Links.close`."""
+        """Try briefly to send the queued messages, close all connections and release the UDP port.
+
+        Idempotent.
+        """
         endpoint, self._endpoint = self._endpoint, None
         if endpoint is None:
             return
@@ -758,9 +824,11 @@ class IrohLinks:
     # -- relays and addresses of this node ---------------------------------------------------------------
 
     async def use_relay(self, url: str) -> bool:
-        """Make this node reachable through a relay, and return whether a relay is connected within 5 s.
+        """Register with the relay server at `url`, through which nodes can reach this one indirectly.
 
-        Connection attempts continue until `drop_relay` is called.
+        Returns whether any relay, not necessarily this one, is connected within five seconds. Attempts
+        continue until `drop_relay` is called. If the URL is invalid or eight relays are in use, nothing is
+        added and the result is False.
         """
         return await self._reachability.use_relay(url)
 
@@ -977,7 +1045,11 @@ class IrohLinks:
         )
 
     def on_link_ended(self, link: IrohLink, reason: str) -> None:
-        """Handle a link that failed or was closed by the peer. Each link calls this at most once."""
+        """Clean up after a connection failed or the peer closed it, and report the disconnection.
+
+        If messages are still queued, the peer is dialed again. The call is ignored if a newer connection has
+        replaced `link`.
+        """
         peer_state = self._peers.get(link.peer)
         if peer_state is None or peer_state.link is not link:
             return
@@ -997,7 +1069,11 @@ class IrohLinks:
         self._events.on_link_closed(peer_state.node_id, reason)
 
     def on_frame(self, link: IrohLink, frame: bytes, *, datagram: bool) -> None:
-        """Pass a received message to the node, or disconnect an unverified peer that is over its limits."""
+        """Pass a message (`frame`) that arrived on the connection `link` to the node.
+
+        It is ignored if a newer connection has replaced `link`. If the peer is not verified as a member and
+        exceeds its traffic limits, the message is dropped and the connection is closed.
+        """
         peer_state = self._peers.get(link.peer)
         if peer_state is None or peer_state.link is not link:
             return

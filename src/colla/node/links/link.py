@@ -110,7 +110,7 @@ class AddressQuotas:
         self._known: OrderedDict[str, tuple[LinkTokenBucket, LinkTokenBucket]] = OrderedDict()
 
     def allow_link(self, ip: str, now: float) -> bool:
-        """Charge one new link to `ip`, and return whether its rate limit allows it."""
+        """Return whether an unverified peer at `ip` may open another connection, and if so, count it."""
         return self._buckets_for(ip, now)[0].take(1, now)
 
     def allow_bytes(self, ip: str, size: int, now: float) -> bool:
@@ -141,7 +141,7 @@ class UntrustedAllowance:
         self._frames_left = UNTRUSTED_FRAMES_MAX
 
     def take(self, size: int) -> bool:
-        """Charge one frame of `size` bytes, and return whether it is within the allowance."""
+        """Count a message of `size` bytes, and return whether the unverified peer is within its limits."""
         self._bytes_left -= size
         self._frames_left -= 1
         return self._bytes_left >= 0 and self._frames_left >= 0
@@ -238,9 +238,9 @@ class FrameSplitter:
 
 
 def encode_header(kind: str) -> bytes:
-    """Return the header that starts a bulk stream of type `kind`.
+    """Return the first bytes of a new stream: a length byte, then the protocol name `kind` in UTF-8.
 
-    Raises `ValueError` if `kind` is empty or too long.
+    Raises `ValueError` if `kind` is empty or longer than 64 bytes.
     """
     encoded = kind.encode()
     if not 0 < len(encoded) <= KIND_BYTES_MAX:
@@ -249,7 +249,10 @@ def encode_header(kind: str) -> bytes:
 
 
 async def read_header(receiving: iroh.RecvStream) -> str:
-    """Read the header of an incoming bulk stream and return its kind. Raises `ValueError` or `IrohError`."""
+    """Read the protocol name with which a peer starts a new stream, and return it.
+
+    Raises `ValueError` if it is malformed, or `IrohError` if the stream fails.
+    """
     length = (await receiving.read_exact(1))[0]
     if not 0 < length <= KIND_BYTES_MAX:
         raise ValueError(f"invalid stream kind length: {length} bytes")
@@ -341,8 +344,10 @@ class IrohStream:
                 await receiving.stop(code)
 
     def release_handles(self, close_reason: str) -> tuple[iroh.SendStream | None, iroh.RecvStream | None]:
-        """Cancel pending operations, and detach and return iroh's stream handles, without notifying
-        the peer.
+        """Close the stream locally, without telling the peer, and return iroh's send and receive halves.
+
+        Pending reads and writes raise `LinkError(close_reason)`. A half that has already ended is returned as
+        None. The halves must be let go of, because each one keeps the node's UDP socket open.
         """
         sending, receiving = self._sending, self._receiving
         self._sending = self._receiving = None
@@ -390,7 +395,7 @@ class LinkOwner(Protocol):
 
 
 class IrohLink:
-    """An established connection to one peer.
+    """An established QUIC connection to one other node, which carries messages, datagrams and byte streams.
 
     `closed` is set as soon as nothing more may be sent or delivered.
     """
@@ -457,7 +462,11 @@ class IrohLink:
         return True
 
     async def open_stream(self, kind: str) -> IrohStream:
-        """Open a bulk stream, waiting while too many are open. Raises `LinkError`."""
+        """Open a two-way byte stream to the peer for the protocol named `kind`.
+
+        If 100 outgoing streams are open, this waits for one to close. Raises `LinkError` after 10 seconds, or
+        if the connection fails.
+        """
         header = encode_header(kind)
         try:
             async with asyncio.timeout(OPEN_STREAM_TIMEOUT_S):
@@ -517,7 +526,10 @@ class IrohLink:
         return not self._streams and not len(self._queue)
 
     def paths(self) -> tuple[PathInfo, ...]:
-        """Return the connection's open network paths, the one in use first."""
+        """Return the connection's network routes, the one in use first.
+
+        Each says whether it is direct or relayed, and gives the remote address and the round-trip time.
+        """
         found = sorted(self._connection.paths(), key=lambda path: not path.is_selected)
         return tuple(
             PathInfo(
@@ -531,9 +543,10 @@ class IrohLink:
     # -- closing ----------------------------------------------------------------------------------------
 
     async def close_gracefully(self, reason: str, last_frames: FrameQueue) -> None:
-        """Send `last_frames` for at most 1 s, then close the connection with `reason`.
+        """Try for up to a second to deliver the queued messages in `last_frames`, then close the connection.
 
-        `LinkOwner.on_link_ended` is not called.
+        The peer is told `reason`, and undelivered messages are dropped. The `on_link_ended` callback is not
+        called, because the caller already knows.
         """
         self.closed = True
         self._close_reason = reason
@@ -548,7 +561,11 @@ class IrohLink:
         await self._background.cancel_and_wait()
 
     def fail(self, code: int, reason: str) -> None:
-        """Close the link at once with the QUIC error `code`. The peer and `on_link_ended` get `reason`."""
+        """Close the connection at once with the QUIC error `code`, without sending queued messages.
+
+        `reason` goes to the peer and to the `on_link_ended` callback. Nothing happens if the connection is
+        already closed.
+        """
         if self.closed:
             return
         self._close_connection(code, reason)

@@ -66,7 +66,15 @@ Returns (external IP, external port, granted seconds).
 
 
 class PortMapping(msgspec.Struct, frozen=True):
-    """The result of asking the router to forward a port. Fields that do not apply are empty."""
+    """The result of asking the LAN's router to forward a port. Fields that do not apply are empty.
+
+    Attributes:
+        address: The public `ip:port` that is forwarded.
+        method: The protocol that succeeded: `PCP`, `NAT-PMP` or `UPnP`.
+        guessed_address: The router's public IP with the local port, if the router forwards nothing.
+        double_nat_ip: The router's external IP, if it is not public because there is another NAT behind it.
+        address6: The `[ipv6]:port` that the router's firewall admits.
+    """
 
     address: str = ""
     """The public `ip:port` that is forwarded to this node."""

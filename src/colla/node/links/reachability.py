@@ -75,9 +75,10 @@ class Reachability:
             self._online_task.cancel()
 
     def addresses(self) -> tuple[str, ...]:
-        """Return the addresses at which others may reach this node, most promising first.
+        """Return the addresses at which other nodes may reach this node, most promising first.
 
-        Empty after `release`.
+        The order is: configured by the owner, forwarded by the router, observed by peers, local, and through
+        a relay. The result is empty after `release` has been called at shutdown.
         """
         if self._endpoint is None:
             return ()
@@ -118,9 +119,10 @@ class Reachability:
         )
 
     def on_unsolicited_connection(self, ip: str) -> None:
-        """Record a connection from `ip`, which this node had not contacted.
+        """Note an incoming connection from `ip`, to which this node had not recently sent anything.
 
-        A public `ip` proves reachability.
+        If `ip` is public, this proves that no NAT or firewall blocks this node, and `is_reachable` is true
+        for as long as the node's local addresses stay the same. Other addresses are ignored.
         """
         if is_public_ip(ip.strip("[]")) and not self.is_reachable():
             self._reachable_ips = local_ips()[0]
@@ -146,9 +148,11 @@ class Reachability:
         return tuple(self._relays)
 
     async def use_relay(self, url: str) -> bool:
-        """Add a relay and return whether a relay is connected within 5 s.
+        """Register with the relay server at `url`, through which nodes can reach this one indirectly.
 
-        Attempts continue until `drop_relay`.
+        Returns whether any relay, not necessarily this one, is connected within five seconds. Attempts
+        continue until `drop_relay` is called. If the URL is invalid or eight relays are in use, nothing is
+        added and the result is False.
         """
         wanted = normalize_relay_url(url)
         endpoint = self._endpoint
@@ -187,8 +191,10 @@ class Reachability:
             self._on_changed()
 
     def is_new_external_address(self, address: str) -> bool:
-        """Return whether `address`, at which a peer observed this node, is neither local nor already
-        known.
+        """Return whether `address`, the `ip:port` at which a peer sees this node, is worth advertising.
+
+        It is not if it is malformed, belongs to one of this computer's own interfaces, or is already
+        advertised.
         """
         host = address.rpartition(":")[0].strip("[]")
         try:

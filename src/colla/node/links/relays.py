@@ -317,7 +317,7 @@ async def _handle_connectivity_check(_: web.Request) -> web.Response:
 
 
 class RelayUser(Protocol):
-    """The part of a node's links that adds and removes relays."""
+    """The network layer's methods to start and stop using a relay server, which forwards packets."""
 
     async def use_relay(self, url: str) -> bool: ...
     async def drop_relay(self, url: str) -> None: ...
@@ -348,15 +348,19 @@ class RelayManager:
 
     @property
     def external_relay_address(self) -> str:
-        """The `relay:URL` address of the configured external relay, or "" if none is in use."""
+        """The `relay:URL` address of the relay server outside the group that this node's settings name.
+
+        It is "" if none is configured, or if its URL has not been found to lead to a public address.
+        """
         url = self._checked_urls.get(self._settings.current.external_relay)
         return RELAY_PREFIX + url if url else ""
 
     async def start(self, url: str) -> None:
-        """Start this node's relay if `url` is not empty, and start looking for other members' relays.
+        """Start the background task that connects this node to the relay servers that members offer.
 
-        If the relay cannot start, for example because its port is taken, the node still starts. The relay is
-        retried periodically, and `problem` gives the reason.
+        If `url` is not empty, this node also runs a relay server, on that URL's port. If the server cannot
+        start, for example because the port is taken, no error is raised. It is retried periodically, and
+        `problem` gives the reason.
         """
         self._url = url
         await self._ensure_server()

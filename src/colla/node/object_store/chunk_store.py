@@ -148,7 +148,12 @@ class FetchFailedError(CollaError):
 
 @dataclass(frozen=True, slots=True)
 class ChunkCorruption:
-    """A report that a chunk is corrupt or missing, with the objects that are now incomplete."""
+    """A report that a piece of stored object data (a chunk) is corrupt or missing on this node's disk.
+
+    Attributes:
+        reason: What is wrong with it, as a phrase for messages.
+        objects: The objects that contain the chunk, and are therefore incomplete now.
+    """
 
     chunk: ChunkId
     reason: str
@@ -213,7 +218,10 @@ class ChunkIndex:
         return not left
 
     def extend(self, local_object: LocalObject, chunks: Iterable[Chunk]) -> None:
-        """Add `chunks` to the object's chunk list and reference them. A size of 0 means not yet known.
+        """Record that `local_object` contains `chunks`, and add a reference to each one that is new to it.
+
+        This protects the chunks from deletion, whether or not they are on disk yet. A chunk size of 0 means
+        not yet known.
 
         Raises:
             BadManifestError: A chunk is listed with two different sizes.
@@ -261,9 +269,10 @@ class ChunkStore:
     # -- opening ---------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Create or scan the store's directory and report missing chunks.
+        """Create the store's directories, or build the in-memory index from the files that they contain.
 
-        Call this once, first, and then `sweep`.
+        Temporary files are deleted. An object that has lost chunks is marked incomplete, and each lost chunk
+        is reported to the corruption callback. Call this once, before any other method.
         """
         with translate_disk_errors(self.directory):
             self._make_directories()
@@ -343,10 +352,11 @@ class ChunkStore:
     # -- chunks ----------------------------------------------------------------------------------------------
 
     def add(self, chunk: ChunkId, data: bytes) -> bool:
-        """Durably store `data`, whose hash must be `chunk`. An existing corrupt copy is repaired.
+        """Write the chunk `data`, whose hash must be `chunk`, to disk. An existing corrupt copy is repaired.
 
         Returns:
-            False if nothing references the chunk anymore. It is not stored in that case.
+            True if the chunk is stored now. False if it was discarded because no object or upload needs it
+            anymore.
 
         Raises:
             QuotaExceededError: The chunk does not fit into the quota.
@@ -370,6 +380,8 @@ class ChunkStore:
 
     def read(self, chunk: ChunkId, *, from_disk: bool = False) -> bytes:
         """Return a chunk's data after verifying its hash. `from_disk` bypasses the OS page cache.
+
+        A corrupt chunk is moved aside and reported, and the objects that contain it are marked incomplete.
 
         Raises:
             ChunkMissingError: The chunk is not stored here.
@@ -415,10 +427,13 @@ class ChunkStore:
     # -- objects ---------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
-        """Check in advance that a new object of `total_bytes` can fit into the quota and on the disk.
+        """Refuse a new object of `total_bytes` early if it cannot fit into the quota or on the disk.
+
+        The check is optimistic: it assumes that all chunks already stored could be part of the object. It
+        reserves no space.
 
         Raises:
-            CollaError: `quota_exceeded` or `disk_full` if it cannot.
+            CollaError: `quota_exceeded` or `disk_full`.
         """
         if total_bytes > max(self.quota_bytes, self._index.present_bytes):
             raise QuotaExceededError(total_bytes, self.quota_bytes)
@@ -428,9 +443,9 @@ class ChunkStore:
             raise disk_too_full_error(total_bytes, free_bytes)
 
     def begin(self, object_id: ObjectId) -> bool:
-        """Durably register an object for fetching, so that its chunks are retained.
+        """Record on disk that an object is being downloaded, so that its chunks survive a restart.
 
-        Return True if it is new.
+        Returns False, and does nothing, if the object is already known here, whether complete or not.
         """
         with self._lock, translate_disk_errors(self.directory):
             if object_id in self._index.objects:
@@ -442,10 +457,11 @@ class ChunkStore:
             return True
 
     def missing(self, object_id: ObjectId) -> list[Chunk]:
-        """Return the chunks to fetch next, or an empty list if the object is complete.
+        """Return the chunks of an object to download next, or an empty list if none is missing.
 
-        The manifest comes first (with size 0, meaning unknown), then the manifests of any parts, then the
-        data chunks.
+        An object's manifest is the chunk that lists its other chunks, so it is returned first, with size 0
+        for unknown. Then come any further manifests of a large directory, and then the data. Call this again
+        after each download.
 
         Raises:
             BadManifestError: The object's manifest is invalid.
@@ -536,11 +552,16 @@ class ChunkStore:
         return self._index.present_bytes
 
     def manifest(self, object_id: ObjectId) -> Manifest:
-        """Read, verify and decode the object's manifest. Raises like `read`, or `BadManifestError`."""
+        """Read and decode the object's manifest, which lists its files and chunks.
+
+        Raises `ChunkMissingError`, `CorruptChunkError` or `BadManifestError`.
+        """
         return decode_manifest(self.read(ChunkId(object_id)))
 
     def directory_manifests(self, object_id: ObjectId) -> Iterator[DirectoryManifest]:
-        """Yield the manifests that make up a directory object, in path order.
+        """Yield the listings of files and chunks (manifests) of a stored directory, in path order.
+
+        A small directory has one listing, and a large one is split into several.
 
         Raises:
             CollaError: The object is a single file, or a manifest is missing or invalid.
@@ -552,7 +573,11 @@ class ChunkStore:
             for part in manifest.parts:
                 yield decode_part(self.read(part.manifest.id), part)
         else:
-            raise CollaError("not_a_directory", "The object is a single file, not a directory.")
+            raise CollaError(
+                "not_a_directory",
+                "The object is a single file, not a directory.",
+                "Read it without a path, or store a directory instead.",
+            )
 
     # -- helpers ---------------------------------------------------------------------------------------------
 

@@ -148,12 +148,18 @@ class ObjectMaterializer:
     def export(
         self, object_id: ObjectId, target: Path, *, replace: bool, write: Callable[[Path], None] | None = None
     ) -> None:
-        """Write the object to `target` as writable files that are not tracked afterward. Raises like
-        `materialize`.
+        """Atomically write a stored object to `target` as an ordinary, writable file or directory.
+
+        Unlike with `materialize`, no record of the target is kept. Nothing is written if the object is
+        unencrypted and `target` already has its contents.
 
         Args:
+            replace: Overwrite an existing `target` instead of raising `target_exists`.
             write: For an encrypted object, a function that writes the decrypted files to the path that it is
                 given.
+
+        Raises:
+            CollaError: `target_exists`, a missing or corrupt chunk, or a disk error.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with self._lock_for(target), translate_disk_errors(target):
@@ -187,7 +193,10 @@ class ObjectMaterializer:
         return intact
 
     def remove(self, target: Path) -> None:
-        """Remove a materialized target, even if it is read-only. A missing target is ignored."""
+        """Delete the read-only file or directory that `materialize` wrote to `target`, and the record of it.
+
+        The stored object is not affected. A missing target is ignored.
+        """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with self._lock_for(target), translate_disk_errors(target):
             remove_tree(target)
@@ -415,9 +424,12 @@ def _read_boot_id() -> str:
 
 
 class EncryptedObjectIndex(msgspec.Struct, frozen=True, array_like=True):
-    """The list of files at the start of an encrypted object.
+    """The list of file names and sizes at the start of an encrypted object's plaintext.
 
-    A single file is one entry with the path `file`.
+    Attributes:
+        version: The format version of this list.
+        directory: Whether the object is a directory. If not, it has one entry, with the path `file`.
+        entries: The files, in the order in which their contents follow.
     """
 
     version: Annotated[int, Meta(ge=1)]

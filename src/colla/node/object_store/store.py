@@ -118,9 +118,14 @@ OnProgress = Callable[[TransferProgress], None]
 
 
 class StoredObject(msgspec.Struct, frozen=True):
-    """An object that is durably stored on this node, with its size in bytes and its number of files.
+    """A file or directory that is durably stored on this node as a content-addressed object.
 
-    For an encrypted object, `content_bytes` is the size before encryption and `key` is the content key.
+    Attributes:
+        size: The stored size in bytes, after any encryption.
+        files: The number of files.
+        content_bytes: The size of the original files. It is set only by an upload, as are the remaining
+            fields.
+        key: The symmetric key of an encrypted object, or empty.
     """
 
     object: ObjectId
@@ -295,7 +300,11 @@ class PutJournal:
         self._descriptor = -1
 
     def add(self, chunk: ChunkId) -> None:
-        """Record and reference a chunk that is about to be stored."""
+        """Append a chunk's ID to this upload's journal file, before the chunk is stored.
+
+        This protects the chunk from deletion, even across a restart, so that an interrupted upload need not
+        write it again. A chunk that is already listed is ignored.
+        """
         if chunk not in self._chunks:
             self._chunk_store.retain(chunk)
             self._chunks[chunk] = None
@@ -325,7 +334,10 @@ class PutJournal:
             self._descriptor = -1
 
     def drop(self) -> None:
-        """Delete the journal and release its references to chunks."""
+        """Delete this upload's progress file and saved encryption key, once it has finished or is abandoned.
+
+        Its chunks are deleted too, unless a stored object or another upload uses them.
+        """
         self.pause()
         with translate_disk_errors(self.path):
             # Remove the journal first. A crash then only leaves chunks, which the next start removes.
@@ -361,9 +373,11 @@ class PutJournals:
         self.expire()
 
     def begin(self, put_key: str) -> PutJournal:
-        """Return the journal for an upload, reusing that of an interrupted attempt with the same `put_key`.
+        """Start an upload of local files, and return the journal in which it lists its stored chunks.
 
-        The caller has exclusive use of it.
+        `put_key` identifies the upload. The journal of an interrupted attempt with the same key is reused, so
+        that the upload resumes. If such an upload is still running, a separate journal is returned. Call
+        `end` afterward.
         """
         name = digest(put_key.encode()).hex()
         with self._lock:
@@ -377,7 +391,11 @@ class PutJournals:
         return journal
 
     def end(self, journal: PutJournal, *, resumable: bool) -> None:
-        """End an upload. Unless it is `resumable`, delete its journal and release its chunks."""
+        """Finish using the journal that lists the chunks stored by an upload.
+
+        If `resumable` is set, the journal and its chunks are kept for another attempt. Otherwise the journal
+        is deleted, with the chunks that nothing else uses.
+        """
         if resumable and journal.path.exists():
             journal.pause()
             return
@@ -387,7 +405,11 @@ class PutJournals:
         journal.drop()
 
     def expire(self, now_s: float | None = None) -> None:
-        """Delete idle journals that are too old or exceed `JOURNALS_MAX`. `now_s` is a Unix time."""
+        """Give up on interrupted uploads: delete their journals, and the chunks that nothing else uses.
+
+        This affects journals that have not been written for a day, and the oldest ones beyond 64. Running
+        uploads are spared. `now_s` is a Unix time and defaults to the present.
+        """
         now_s = time.time() if now_s is None else now_s
         with self._lock:
             ages = sorted((_modified_s(one.path, now_s), name) for name, one in self._journals.items())
@@ -442,7 +464,14 @@ class PutOperation:
         self._stopped.set()
 
     def run(self, path: Path, encrypted: bool, exclude: ExcludeFilter | None) -> StoredObject:
-        """Store the file or directory at `path` as a complete object. Blocking."""
+        """Store the file or directory at `path` on this node as one object, split into chunks. Blocking.
+
+        An interrupted earlier attempt for the same path is resumed.
+
+        Args:
+            encrypted: Encrypt the contents with a random key, which is returned in the result.
+            exclude: Returns whether to skip a path in the directory.
+        """
         journal = self._put_journals.begin(f"{'sealed' if encrypted else 'plain'} {os.fspath(path)}")
         resumable = False
         try:
@@ -508,9 +537,10 @@ class PutOperation:
 
 
 class ObjectStore:
-    """The asynchronous, content-addressed object store of a node. Create it with `ObjectStore.open`.
+    """Stores files and directories on this node as immutable objects, identified by content hash.
 
-    Methods raise `CollaError`. See `scan` and `chunk_store.py` for the causes.
+    Objects are split into chunks, which they can share. Disk I/O runs on the store's own threads. Create the
+    store with `ObjectStore.open`. Its methods raise `CollaError`.
     """
 
     def __init__(
@@ -651,7 +681,10 @@ class ObjectStore:
                 del self._pinned[object_id]
 
     async def delete_unless_pinned(self, object_id: ObjectId) -> bool:
-        """Delete the object and return True, or return False if it is pinned."""
+        """Delete the object from this node, unless an operation is protecting it with `pinned`.
+
+        Returns False if it is protected, and otherwise True, even if it was not stored here.
+        """
         if object_id in self._pinned:
             return False
         await self.delete(object_id)
@@ -754,13 +787,17 @@ class ObjectStore:
         key: bytes = b"",
         on_bytes: Callable[[int], None] = lambda count: None,
     ) -> None:
-        """Atomically write the object to `target` as writable files, decrypting it if `key` is given.
-
-        The files are not tracked afterward. Raises like `materialize`, or `BadManifestError` if `key` is
-        wrong.
+        """Atomically write a stored object to `target` as an ordinary, writable file or directory.
 
         Args:
+            replace: Overwrite an existing `target` that differs or, for an encrypted object, any existing
+                `target`.
+            key: The key with which to decrypt the object, or empty if it is not encrypted.
             on_bytes: Called with the size of each written piece, but only while decrypting.
+
+        Raises:
+            CollaError: `target_exists`, a disk error, a missing or corrupt chunk, or `BadManifestError` if
+                `key` is wrong.
         """
 
         def write(destination: Path) -> None:
@@ -780,9 +817,10 @@ class ObjectStore:
         )
 
     async def verify_materialized(self, object_id: ObjectId, target: Path) -> bool:
-        """Return whether the files that `materialize` wrote to `target` are still intact on disk.
+        """Return whether the files that `materialize` unpacked to `target` still have the object's contents.
 
-        Raises like `manifest`.
+        All of them are read from disk. Additional files are ignored. Raises `CollaError` if the object's own
+        list of files cannot be read.
         """
         return await self._run(lambda: self._materializer.verify(object_id, target))
 
@@ -793,9 +831,9 @@ class ObjectStore:
     # -- fetching: the steps of `transfer.fetch_object` ------------------------------------------------------
 
     async def begin_fetch(self, object_id: ObjectId) -> bool:
-        """Durably register an object for fetching, so that its chunks survive restarts.
+        """Record on disk that an object is being downloaded, so that its chunks survive a restart.
 
-        Return True if it is new.
+        Returns False, and does nothing, if the object is already known here, whether complete or not.
         """
         return await self._run(lambda: self._chunk_store.begin(object_id))
 
@@ -808,9 +846,10 @@ class ObjectStore:
         return await self._run(lambda: self._chunk_store.missing(object_id))
 
     async def add_chunk(self, piece: ChunkData) -> bool:
-        """Durably store a verified chunk.
+        """Write a downloaded chunk, whose hash the caller has verified, to disk.
 
-        Return False if nothing references it anymore. Raises `QuotaExceededError`.
+        Returns False if it was discarded because no object needs it anymore. Raises `QuotaExceededError` if
+        it does not fit.
         """
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._writers, self._chunk_store.add, piece.id, piece.data)
@@ -831,13 +870,21 @@ class ObjectStore:
         manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             if path:
-                raise CollaError("no_such_file", "The object is a single file, not a directory.")
+                raise CollaError(
+                    "no_such_file",
+                    "The object is a single file, not a directory.",
+                    "Read it without a path, or store a directory instead.",
+                )
             return [ChunkSlice(chunk, 0, chunk.size) for chunk in manifest.chunks]
         for directory in self._chunk_store.directory_manifests(object_id):
             for entry, slices in file_slices(directory):
                 if entry.path == path:
                     return slices
-        raise CollaError("no_such_file", f"The object has no file {path!r}.")
+        raise CollaError(
+            "no_such_file",
+            f"The object has no file {path!r}.",
+            "Check the path, which is relative to the stored directory.",
+        )
 
 
 # -- scrubbing -----------------------------------------------------------------------------------------------
@@ -878,7 +925,11 @@ class ChunkScrubber:
         self._sleep = sleep
 
     async def run(self) -> None:
-        """Scrub continuously until canceled, paced to take about `SCRUB_PERIOD_S` seconds per pass."""
+        """Keep checking all stored chunks against their hashes, so slowly that a pass takes about a week.
+
+        It continues from the position that was saved before a restart. About once an hour, it also deletes
+        abandoned uploads and unused chunks. Runs until canceled.
+        """
         cursor = self._load_cursor()
         saved_s = swept_s = self._clock()
         while True:
@@ -901,7 +952,10 @@ class ChunkScrubber:
             await self._sleep(max(0.0, size / self.rate_bytes_s() - (now_s - began_s)))
 
     def rate_bytes_s(self) -> float:
-        """Return the current target scrub rate in bytes per second."""
+        """Return how many bytes per second the background check of stored chunks should read.
+
+        This is the rate that covers all chunks in a week, but at least 64 KiB/s and at most 16 MiB/s.
+        """
         return min(max(self._store.total_bytes() / SCRUB_PERIOD_S, RATE_BYTES_S_MIN), RATE_BYTES_S_MAX)
 
     async def check_all(self, on_progress: OnProgress = lambda progress: None) -> ScrubResult:

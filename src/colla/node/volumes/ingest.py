@@ -66,7 +66,7 @@ class SidecarSocket:
         return self.pending.popleft()
 
     async def send(self, frames: bytes) -> None:
-        """Send already encoded messages to the sidecar."""
+        """Send already encoded messages (`frames`) to the process that reports a replica's file changes."""
         await self._loop.sock_sendall(self.socket, frames)
 
 
@@ -107,11 +107,19 @@ class ChangeIngest:
 
     @property
     def superseded(self) -> bool:
-        """Whether the volume has since changed to a state that this replica did not write."""
+        """Whether the running program's files are outdated, because the volume was changed from elsewhere.
+
+        That happens if another node wrote to the volume, or if it was restored, deleted or found corrupt,
+        after this object was created. The program's writes are then no longer accepted, and its responses are
+        not released.
+        """
         return self._generation != self.volume_replica.generation
 
     def resume(self) -> None:
-        """Start receiving the replica's file changes, if this node is primary and is not already doing so."""
+        """Start a background task that stores the running program's file changes in the volume.
+
+        This does nothing unless this node is the volume's primary, or if the task is already running.
+        """
         if self.volume_replica.role == "writes" and (self._session is None or self._session.done()):
             self._acknowledged_segment = (
                 self._acknowledged_segment or self.volume_replica.head.position.number
@@ -121,12 +129,21 @@ class ChangeIngest:
             )
 
     def on_replica_ready(self) -> None:
-        """Mark the writes made so far as startup writes, which do not count as acknowledged to a client."""
+        """Note that the program has finished starting, and ask for its writes so far to be captured.
+
+        The node counts the writes that were acknowledged to clients, to report what a failover may have lost.
+        These startup writes are excluded from that count. Nothing happens if a response has already requested
+        a capture.
+        """
         if not self._requested_barrier:
             self._startup_barrier = self._request_barrier()
 
     async def end(self) -> None:
-        """Finish after the replica has exited: wait until its last batch, if one arrives, is synced."""
+        """Store the last file changes of a program that has exited, and stop receiving changes from it.
+
+        This waits up to 10 seconds for changes that are still in the socket. If this node is still the
+        volume's primary, it then flushes the volume to disk. Finally it sets `finished`.
+        """
         volume_replica, self._ending = self.volume_replica, True
         await volume_replica.wait_until(lambda: not self._connected, LAST_BATCH_TIMEOUT_S)
         if self._session is not None and self._session.cancel():
@@ -142,13 +159,20 @@ class ChangeIngest:
     # -- output gate ----------------------------------------------------------------------------------------
 
     def gate_closed_reason(self) -> str:
-        """Return why no traffic may reach or leave the replica, such as a lost lease, or "" if it may."""
+        """Return why the running program must not get requests or send responses now, or "" if it may.
+
+        Traffic is blocked while this node has no valid lease as the volume's primary, or after the volume was
+        changed from elsewhere, because the program could then answer from outdated data.
+        """
         return self.volume_replica.gate.closed_reason(self.volume_replica.context.boot_s()) or (
             SUPERSEDED if self.superseded else ""
         )
 
     async def wait_replicated(self) -> None:
-        """Wait until the replica's writes so far are replicated, so that a response may be released.
+        """Wait until a quorum of the volume's nodes stores all file changes that the program has made.
+
+        The caller holds back a response of the program until then, so that a failover cannot lose data that a
+        client has seen.
 
         Raises:
             CollaError: `volume_unavailable` if this node stops being primary or the writes cannot be stored.
@@ -381,14 +405,18 @@ class ChangeIngest:
 
 
 async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:
-    """Wait until `predicate` is true, provided that this node remains the volume's primary.
+    """Wait until `predicate` is true, but fail if this node may no longer answer as the volume's primary.
+
+    It is used to wait for writes to be captured or replicated before they are acknowledged.
 
     Args:
-        generation: The value of `volume_replica.generation` when the caller began. It changes when the data
-            is replaced by a state that was not written here.
+        volume_replica: This node's stored copy of the volume.
+        generation: The value of `volume_replica.generation` when the caller began. That counter changes when
+            the data is replaced by a state that was not written here.
+
     Raises:
-        CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or the replica's
-            responses have been blocked for 15 s.
+        CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
+            been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
     reason, closed_s = "", 0
 

@@ -83,7 +83,10 @@ class ReadView:
         self.size_bytes = version.totals.size_bytes
 
     async def changes(self) -> AsyncIterator[FileChange]:
-        """Yield the volume's full contents in path order: each entry, followed by its non-zero pages.
+        """Yield the volume's full contents as the changes that would recreate it in an empty directory.
+
+        The metadata of each file, directory or link comes in path order. A file's metadata is followed by its
+        data, without the 4 KiB pages that hold only zeros.
 
         Raises:
             CollaError: The stored data is corrupt or cannot be read.
@@ -126,7 +129,7 @@ class VolumeManager:
             self._background.spawn(_delete(left))
 
     async def close(self) -> None:
-        """Fence all volume replicas, stop their background tasks and close their files."""
+        """Stop all writes and replication of the volumes on this node and close their files, at shutdown."""
         self.fence_all()
         await self._background.cancel_and_wait()
         for volume_replica in list(self._volume_replicas.values()):
@@ -134,8 +137,10 @@ class VolumeManager:
             await volume_replica.close()
 
     def get_volume_replica(self, service: ServiceId) -> VolumeReplica:
-        """Return the service's volume replica on this node, creating an in-memory one without data if
-        needed.
+        """Return the object for this node's copy of the service's volume, creating it on first use.
+
+        This does not touch the disk, and the node need not store the volume. The result's `exists` tells
+        whether it has an open file.
         """
         if service not in self._volume_replicas:
             self._volume_replicas[service] = VolumeReplica(
@@ -158,7 +163,10 @@ class VolumeManager:
     def perform(self, effect: VolumeEffect) -> None:
         """Start a volume operation that the node's state machine requested, and return immediately.
 
-        Any outcome is posted to the state machine as an event.
+        Changes to whether responses may be sent, and to the list of standbys, apply at once. The other
+        operations, such as becoming primary or copying a peer's data, run one at a time for each volume and
+        post a success or failure event. A request to stop writes and replication (`FenceVolume`) also
+        interrupts the running operation.
         """
         volume_replica = self.get_volume_replica(effect.service)
         if isinstance(effect, SetOutputGate):
@@ -180,7 +188,11 @@ class VolumeManager:
             raise TypeError(f"unsupported volume effect: {effect!r}")
 
     def fence_all(self) -> None:
-        """Stop all writes, replication and responses of local volumes, because their controller stopped."""
+        """Immediately stop all local volumes from accepting writes, replicating and releasing responses.
+
+        Call this when the node's state machine fails or stops, because nothing tracks then whether this node
+        is still primary. Each volume stays inactive until the state machine gives it a role again.
+        """
         for volume_replica in self._volume_replicas.values():
             self._fence_counts[volume_replica.service] += 1
             volume_replica.gate = GateState()
@@ -333,9 +345,11 @@ class VolumeManager:
     # -- replication streams --------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Serve a replication stream that `peer` opened.
+        """Serve a volume stream from the node `peer`: receive its writes, or send the volume or one page.
 
-        The stream is closed without reading or changing any data unless the core has authorized that peer.
+        The stream is closed without access to any data if the node's state machine has not authorized that
+        peer for the volume, if the request does not fit this node's current role, or if too many streams are
+        open.
         """
         volume_replica = None
         async with contextlib.aclosing(wire.ReplicationChannel(stream, self._context.upload)) as channel:
@@ -377,10 +391,14 @@ class VolumeManager:
     def attach(
         self, service: ServiceId, replica: ReplicaId, get_socket_path: Callable[[], Awaitable[str]]
     ) -> None:
-        """Start capturing the writes of a stateful replica that was just started or recovered.
+        """Start storing the file changes of a running service instance (`replica`) in the service's volume.
+
+        Call this after the instance was started, or found again after a restart of the node, and before it
+        gets requests. Changes are received only while this node is the volume's primary. A repeated call does
+        nothing.
 
         Args:
-            get_socket_path: Returns the socket path of the sidecar process that reports the replica's file
+            get_socket_path: Returns the socket path of the helper process that reports the instance's file
                 changes.
         """
         if replica not in self._ingests:
@@ -394,35 +412,47 @@ class VolumeManager:
             ingest.resume()
 
     def on_replica_ready(self, replica: ReplicaId) -> None:
-        """Record that the replica has finished starting and now serves requests."""
+        """Note that a service instance has started, so that its writes so far count as unacknowledged.
+
+        This does nothing for an instance without a volume.
+        """
         if ingest := self._ingests.get(replica):
             ingest.on_replica_ready()
 
     async def on_replica_ended(self, replica: ReplicaId) -> None:
-        """Record that the replica has exited, and wait until its last writes are synced and reported to the
-        core.
+        """Wait until the last file changes of an exited service instance are on this node's disk.
+
+        This does nothing for an instance without a volume.
         """
         if ingest := self._ingests.get(replica):
             await ingest.end()
 
     def has_hosted_replica(self, service: ServiceId) -> bool:
-        """Return whether a stateful replica of the service has run on this node since the node started."""
+        """Return whether an instance of the service has run here with a volume since the node started.
+
+        If so, the service's output must be held back until its writes are replicated.
+        """
         return service in self._latest_ingest
 
     def gate_closed_reason(self, service: ServiceId, replica: ReplicaId) -> str:
-        """Return why requests must not reach the replica, or "" if they may or if it has no volume."""
+        """Return why a running service instance must not get requests or send responses now, or "" if it may.
+
+        An instance is blocked if it could answer from outdated data, for example because this node's lease as
+        the volume's primary has expired. An instance without a volume is never blocked.
+        """
         ingest = self._ingests.get(replica)
         return ingest.gate_closed_reason() if ingest and ingest.volume_replica.service == service else ""
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
-        """Wait until everything the replica has written so far is committed, so its response may be sent.
+        """Wait until a quorum stores everything that a service instance has written to its volume so far.
 
-        Returns at once for a replica without a volume. Slow replication has no timeout.
+        Call this before forwarding the instance's response, so that a failover cannot lose data that a client
+        has seen. It returns at once for an instance without a volume. Slow replication has no timeout.
 
         Raises:
-            CollaError: `volume_unavailable` if this node stops being primary, capture fails, or responses
-                stay blocked for 15 s. The message is a sentence fragment. The caller must then discard the
-                pending response.
+            CollaError: `volume_unavailable` if this node stops being primary, the writes cannot be captured,
+                or the node may not respond for 15 seconds. The message is a sentence fragment. The caller
+                must then discard the pending response.
 
         Source: output commit (Remus, NSDI 2008).
         """
@@ -431,7 +461,11 @@ class VolumeManager:
             await ingest.wait_replicated()
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
-        """Return how the service's file changes are being captured, or None if it is not running here."""
+        """Return the latest report, with any error, on how the service's file writes are being detected.
+
+        The result is None if the service is not running with a volume on this node, or if no report has
+        arrived yet.
+        """
         ingest = self._latest_ingest.get(service)
         return ingest.capture_status if ingest and not ingest.finished else None
 
@@ -455,13 +489,18 @@ class VolumeManager:
 
     @contextlib.asynccontextmanager
     async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:
-        """Yield a stable view of the named branch (a saved state) or, by default, of the committed state.
+        """Provide a read-only view of the local copy of a volume that is stable while the context is open.
 
-        If this node does not know the commit position, the view shows the newest local state, which includes
-        every committed write.
+        Without `branch`, the view shows the newest local state, after waiting up to three seconds for a
+        quorum to store it. If that does not happen and this node is primary, it shows the newest state that a
+        quorum has stored instead.
+
+        Args:
+            branch: The name of an old state that was saved after a divergence or before a restore, to read
+                that state.
 
         Raises:
-            CollaError: `no_data` or `no_such_branch`.
+            CollaError: `no_data` if this node does not store the volume, or `no_such_branch`.
         """
         volume_replica = await self._open_existing(service)
         with volume_replica.pinned(
@@ -482,13 +521,15 @@ class VolumeManager:
                 yield ReadView(volume_replica, chosen)
 
     async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange], reason: str) -> str:
-        """Replace the volume's contents with `full_tree` and wait for the commit. Call this on the primary.
+        """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
 
-        The service is suspended only after the new contents have been read and validated.
+        This node must be the volume's primary. The new contents are first read and validated, and only then
+        is the service suspended. The previous contents are saved under a name (a branch), so that the restore
+        can be undone.
 
         Args:
             full_tree: The complete new contents. Any exception that it raises is propagated.
-            reason: The description of the branch that preserves the previous contents.
+            reason: The description to store with the previous contents.
 
         Returns:
             The name of that branch, or "" if the volume had never been written.
@@ -603,7 +644,9 @@ async def _stage(
         await flush()
     except MalformedMessageError as error:
         raise CollaError(
-            "bad_volume_data", f"The data cannot be stored in the volume: {error}.", "Nothing was changed."
+            "bad_volume_data",
+            f"The data cannot be stored in the volume: {error}.",
+            "Nothing was changed. Restore from another snapshot or archive.",
         ) from error
     return await volume_replica.run(partial(staged.commit, NO_POSITION))
 

@@ -39,7 +39,10 @@ COMMIT_NOTICE_DELAY_S = 0.2
 
 
 class ReplicationSender:
-    """Streams the primary's writes to one standby and reports its acknowledgments to the core."""
+    """Streams a volume's writes from the primary, which is this node, to one standby node.
+
+    It tells this node's state machine which writes the standby has stored, so that a quorum can be counted.
+    """
 
     def __init__(self, volume_replica: VolumeReplica, node: NodeId) -> None:
         self._volume_replica, self._node, self._ballot = volume_replica, node, volume_replica.ballot
@@ -48,8 +51,10 @@ class ReplicationSender:
         self._pause_s = RETRY_FIRST_S
 
     async def run(self) -> None:
-        """Replicate, reconnecting after failures, until canceled, the ballot changes or the local
-        disk fails.
+        """Bring the standby's copy of the volume up to date, and keep sending it new writes.
+
+        After a failure, this reconnects with backoff. It ends when it is canceled or when this node's term as
+        primary ends, which a local disk failure also causes.
         """
         volume_replica = self._volume_replica
         try:
@@ -137,7 +142,10 @@ def _committed_segment(volume_replica: VolumeReplica) -> int:
 
 
 async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
-    """Send the newest local state of the volume to a node that is fetching it."""
+    """Send this node's newest state of a volume to a peer that is catching up, for example to become primary.
+
+    Only the differences from the peer's own copy are sent. This returns once the peer has closed the stream.
+    """
     base = volume_replica.find_by_digest((await channel.receive(wire.ReceiverDigest)).digest)
     with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
         await _send_first_segment(volume_replica, channel, base, head)
@@ -231,9 +239,10 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
 
 
 async def fetch(volume_replica: VolumeReplica, source: NodeId, position: VolumePosition) -> None:
-    """Make the local copy of a volume identical to the one on the node `source`.
+    """Make the local copy of a volume identical to the one on `source`, by downloading the differences.
 
-    `position` is the place in the replication log (ballot and sequence number) that `source` must be at.
+    `position` identifies the wanted state by the primary's term and the sequence number of the last batch of
+    writes. The call fails if `source` is not at exactly that state.
     """
     async with volume_replica.connect(
         source, wire.FetchStateRequest(volume_replica.service, position)

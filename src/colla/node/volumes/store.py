@@ -108,12 +108,13 @@ class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
-    """One state of a volume in the local multi-version store.
+    """One state of a volume's files in this node's store, which keeps several states at once.
 
     Attributes:
         number: A counter that is local to this store. Version 0 is the empty tree.
-        position: Its place in the replication log (ballot and sequence number), which all nodes share.
-        totals: Its size, entry count and digest.
+        position: The identity of the state on all nodes: the term of the primary that wrote it, and the
+            sequence number of its last batch of writes.
+        totals: Its size, entry count and content hash.
         written_ms: When it was stored here (Unix time in milliseconds).
     """
 
@@ -144,9 +145,11 @@ class PageSpan(msgspec.Struct, frozen=True, array_like=True):
     """A range of a file's 4 KiB pages that is to be transferred, without the data itself.
 
     Attributes:
+        path: The file's path in the volume.
         first: The number of the first page.
-        delta_base: A file in the receiver's version that probably has similar data at the same offset, for
-            delta compression. Empty if there is none.
+        size_bytes: The length of the range.
+        delta_base: The path of a file in the receiver's copy that probably has similar data at the same
+            offset, for delta compression. Empty if there is none.
     """
 
     path: bytes
@@ -186,9 +189,10 @@ class CorruptStoreError(CollaError):
 
 
 class VolumeStore:
-    """The SQLite file that holds all versions of one volume replica.
+    """The SQLite file that holds this node's copy of a volume, as several numbered versions of its file tree.
 
-    Methods raise raw SQLite and OS errors, so call them inside `translate_store_errors`.
+    Writes accumulate in an uncommitted version until `commit` is called. Methods block and raise raw SQLite
+    and OS errors, so call them inside `translate_store_errors`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -222,8 +226,9 @@ class VolumeStore:
         self._closing.close()
 
     def sync(self) -> None:
-        """Flush all writes to disk, like `synchronous = FULL`, but from any thread and without blocking
-        writers.
+        """Flush the database's write-ahead log to disk, which makes all completed transactions durable.
+
+        Unlike the other methods, this may be called from any thread, so that writes can continue meanwhile.
         """
         getattr(os, "fdatasync", os.fsync)(self._wal_fd)
 
@@ -269,12 +274,14 @@ class VolumeStore:
         self.used_bytes = self._used_bytes()
 
     def write(self, changes: Iterable[FileChange], capacity_bytes: int) -> None:
-        """Apply `changes` to the open, uncommitted version.
+        """Apply file changes to the volume's uncommitted version. They become current with `commit`.
+
+        Either all of `changes` are applied or none.
 
         Raises:
             MalformedMessageError: A change does not fit the tree, for example because its parent directory is
-                missing.
-            CollaError: `disk_full` if the file would outgrow `capacity_bytes` or the disk is nearly full.
+                missing, or the volume has too many files.
+            CollaError: `disk_full` if the database would outgrow `capacity_bytes` or the disk is nearly full.
         """
         totals, rows = self.open_version.totals, self._db.total_changes
         self._sum = int.from_bytes(totals.digest)
@@ -306,10 +313,10 @@ class VolumeStore:
             raise disk_full_error()
 
     def commit(self, position: VolumePosition) -> VolumeVersion:
-        """Commit the pending changes as the newest version, at the replication log's `position`.
+        """Turn the changes made by `write` into the volume's newest version, and return that version.
 
-        Returns that version. Without pending changes, only its position changes. Call `sync` to make it
-        durable.
+        `position` labels it with the primary's term and a sequence number. If there are no changes, the
+        current version only gets this label. The commit is local, and is durable only after `sync`.
         """
         head = replace(self.metadata.head, position=position)
         if self.metadata.uncommitted is not None:
@@ -329,7 +336,10 @@ class VolumeStore:
                 self.metadata = replace(self.metadata, uncommitted=None)
 
     def clear(self) -> VolumeVersion:
-        """Make an empty tree the newest version and return it. Branches are preserved."""
+        """Discard uncommitted changes, make an empty file tree the volume's newest version, and return it.
+
+        Older versions that were saved under a name (branches) stay readable.
+        """
         with self.transaction():
             self.discard()
             self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
@@ -415,9 +425,11 @@ class VolumeStore:
             self._listed += sign * (len(path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES)
 
     def collect_garbage(self, wanted: Collection[int]) -> bool:
-        """Delete one batch of rows that only unused versions can see, and return whether more work remains.
+        """Do one step of freeing the disk space of old versions, and return whether to call this again.
 
-        Versions in `wanted`, branches, and versions newer than all of `wanted` are preserved.
+        A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
+        those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
+        a name (branches).
         """
         retained = sorted({0, *wanted, *(version.number for _, version in self.metadata.branches)})
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
@@ -456,10 +468,12 @@ class VolumeStore:
         return None if value is None else _decode_entry(path, value)
 
     def read(self, version: int, path: bytes, first: int, size_bytes: int) -> bytes:
-        """Read `size_bytes` of a file, starting at page number `first`. Holes read as zeros.
+        """Read `size_bytes` of the file `path` in version number `version`, from the 4 KiB page `first`.
+
+        Holes, and anything beyond the file's end, read as zeros.
 
         Raises:
-            CorruptPageError: A page does not match its hash.
+            CorruptPageError: A page does not match its hash. It is also added to `corrupt_pages`.
         """
         pages = [b""] * -(-size_bytes // PAGE_BYTES)
         for page, value, data in self._db.execute(
@@ -475,9 +489,13 @@ class VolumeStore:
         return b"".join([data.ljust(PAGE_BYTES, b"\0") for data in pages])[:size_bytes]
 
     def load_changes(self, version: int, plan: Iterable[PlannedChange]) -> list[FileChange]:
-        """Return the changes in `plan`, with the data of each page range read from `version`.
+        """Fill in the file data for a list of changes, reading it from the version with the number `version`.
 
-        Raises `CorruptPageError`.
+        Each `PageSpan` in `plan`, which only names a range of a file, becomes a `PageWrite` with that range's
+        data. The other changes are returned as they are.
+
+        Raises:
+            CorruptPageError: A page does not match its hash.
         """
         return [
             PageWrite(one.path, one.first, self.read(version, one.path, one.first, one.size_bytes))
@@ -487,7 +505,11 @@ class VolumeStore:
         ]
 
     def find_page(self, name: PageKey) -> bytes:
-        """Return the unverified data of the page (path, page number, hash), or `b""` if no version has it."""
+        """Return one 4 KiB page from any stored version, for a peer that must repair its own copy.
+
+        `name` is the file's path, the page number and the page's hash. The data is not verified here. The
+        result is `b""` if no version has that page.
+        """
         query = (
             "SELECT CAST(data AS BLOB) FROM items JOIN contents ON id = content WHERE path = ? AND page = ? "
             "AND value = ?"
@@ -520,14 +542,17 @@ class VolumeStore:
     def fill_inventory(
         self, version: VolumeVersion, into: VolumeInventory, *, invalidate_corrupt: bool
     ) -> Iterator[bool]:
-        """Add the entries and block hashes of `version` to `into`, yielding after each batch of rows.
+        """List the files of `version` and the hashes of their 64 KiB blocks in `into`, to compare copies.
+
+        This is a generator that yields True after each batch of work, so that other operations can run in
+        between. The list is complete only when the generator is exhausted.
 
         Args:
             invalidate_corrupt: Give blocks with known corrupt pages a hash that matches nothing, so that a
                 comparison transfers them again.
 
         Raises:
-            CorruptStoreError: The rows do not match the version's digest.
+            CorruptStoreError: The stored rows do not match the version's content hash.
         """
         total = count = 0
         for path, rows in groupby(self._rows(f"+{_VISIBLE}", version.number), lambda row: row[0]):
@@ -559,9 +584,10 @@ class VolumeStore:
             raise CorruptStoreError("its rows do not match their digest")
 
     def plan_changes(self, base: int, version: int) -> Iterator[PlannedChange]:
-        """Yield the changes that turn the older version `base` into `version`.
+        """Yield the differences that turn the older version number `base` into `version`, in path order.
 
-        Each page appears at most once.
+        They are deletions, file metadata, and the ranges of 4 KiB pages that changed, without their data. A
+        `base` of 0 yields the whole volume.
         """
         for path, keys in groupby(self._changed_keys(base, version), lambda key: key[0]):
             old, entry = self.get_entry(base, path), self.get_entry(version, path)
@@ -612,9 +638,11 @@ class VolumeStore:
 
 
 def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:
-    """Yield the changes that turn the tree `existing` into the tree `wanted`.
+    """Compare two listings of files and hashes, and yield the changes that turn `existing` into `wanted`.
 
-    Holes in files are preserved.
+    Deletions come first. Then comes the metadata of each new or changed entry, with the ranges of its 64 KiB
+    blocks that differ, without their data. New blocks that hold only zeros are skipped, so sparse files stay
+    sparse.
     """
     for path in sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True):
         yield PathDeletion(path)

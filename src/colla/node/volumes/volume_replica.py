@@ -147,7 +147,11 @@ class VolumeReplica:
     # -- waiting --------------------------------------------------------------------------------------------
 
     async def wait_until(self, predicate: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Wait until `predicate` is true now or at any `notify_waiters` call. Return False on timeout."""
+        """Wait until `predicate` is true and return True, or return False after `timeout_s` seconds.
+
+        The predicate is evaluated at once and then whenever `notify_waiters` reports a change of this
+        volume's state. With a `timeout_s` of None, there is no time limit.
+        """
         if predicate():
             return True
         future = asyncio.get_running_loop().create_future()
@@ -171,7 +175,10 @@ class VolumeReplica:
 
     @property
     def exists(self) -> bool:
-        """Whether the store file is open and not known to be corrupt."""
+        """Whether this node's database file for the volume is open and not known to be corrupt.
+
+        It is False before `open` is called, even if the file is on disk.
+        """
         return self._store is not None and not self._corrupt
 
     @property
@@ -192,19 +199,31 @@ class VolumeReplica:
 
     @property
     def capacity_bytes(self) -> int:
-        """The size that the store file may grow to, given this node's other volume replicas."""
+        """The size limit of this volume's database: the node's budget for volumes, less what others use."""
         return self.context.contributed_bytes() - self._total_used_bytes() + self.disk_bytes
 
     @property
     def contents(self) -> VolumeContents:
-        """A summary of what is durably stored here: the log position, sizes and saved branches."""
+        """A summary of this copy of the volume, which the node uses in elections and status reports.
+
+        It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
+        and the most recent named states that were saved after a divergence or before a restore.
+        """
         reported, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:]), self.synced
         return VolumeContents(
             synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
         )
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` on the store's thread. If it hits a corrupt page, repair that from a peer and retry."""
+        """Run the blocking function `work` on the thread of the volume's database, and return its result.
+
+        If it hits a corrupt page, that page is fetched from another node and `work` is run again. If the
+        database's structure is corrupt, this copy is taken out of service and reported to the node's state
+        machine.
+
+        Raises:
+            CollaError: The corruption could not be repaired, or the disk failed.
+        """
         repaired = None
         while True:
             try:
@@ -231,9 +250,11 @@ class VolumeReplica:
             return await asyncio.get_running_loop().run_in_executor(thread, work)
 
     async def open(self, *, create: bool) -> None:
-        """Open the store file if it is not open yet, creating it only if `create` is set.
+        """Open the volume's database file and start its background syncing, cleanup and verification.
 
-        A corrupt file is moved aside and reported to the core.
+        This does nothing if that has already happened. A corrupt file is renamed and reported to the node's
+        state machine, and then counts as missing. A missing file is created only if `create` is set.
+        Otherwise `exists` stays False.
         """
 
         def open_store() -> None:
@@ -283,13 +304,21 @@ class VolumeReplica:
     # -- fencing --------------------------------------------------------------------------------------------
 
     def fence(self) -> None:
-        """Immediately stop accepting, sending and acknowledging data until the core assigns a new role."""
+        """Immediately stop this copy of the volume from acting as a primary or a standby.
+
+        The tasks that accept writes or replicate are canceled, and no peer is authorized anymore. The stored
+        data is kept. The copy stays inactive until the node's state machine gives it a new role.
+        """
         self.role, self.ballot, self.authorized_peers = "fenced", NO_VOLUME_BALLOT, ()
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
     async def refresh_and_sync(self) -> None:
-        """Pick up any version that the store's thread committed for a canceled task, and sync it to disk."""
+        """Reload `head`, the newest version, from the volume's database, and flush that version to disk.
+
+        `head` can be out of date if a task was canceled while the database thread was committing for it. This
+        does nothing if the database is not open.
+        """
         if self.exists:
             self.advance(await self.run(lambda: self.store.metadata.head))
             await self.sync()
@@ -318,7 +347,12 @@ class VolumeReplica:
     # -- versions -------------------------------------------------------------------------------------------
 
     def advance(self, head: VolumeVersion) -> None:
-        """Record `head`, which the store has just committed, as the newest version."""
+        """Record that the volume's database has committed `head` as its newest version, and wake waiters.
+
+        The previous version stays readable for a short time, for peers that lag behind. If the contents
+        changed and were not written here as primary, `generation` is incremented, which marks a program that
+        runs here as out of date. Nothing happens if `head` is already the newest version.
+        """
         if head != self.head:
             ballot = self.head.position.ballot
             written_here = ballot == head.position.ballot and ballot.node == self.context.node
@@ -329,7 +363,11 @@ class VolumeReplica:
             self.notify_waiters()
 
     async def sync(self) -> None:
-        """Make the newest version durable on disk."""
+        """Flush the volume's newest version to disk, unless that has already happened.
+
+        If this node wrote it as the current primary, the node's state machine is told, so that this copy
+        counts toward the quorum.
+        """
         head = self.head
         if head != self.synced:
             await self._run_on(self._sync_thread, self.store.sync)
@@ -344,9 +382,10 @@ class VolumeReplica:
         yield self.committed
 
     def mark_committed(self, position: VolumePosition) -> None:
-        """Record that the primary has confirmed the replication log up to `position`.
+        """Record that a quorum stores the writes up to `position` (a primary's term and sequence number).
 
-        `committed` advances to the newest retained version at or before `position` that has the same ballot.
+        `committed` becomes the newest locally retained version of the same term that is not beyond
+        `position`. It never moves backward, and it stays unchanged if there is no such version.
         """
         for version in self._retained_versions():
             if version.position.ballot == position.ballot and version.position.number <= position.number:
@@ -355,7 +394,12 @@ class VolumeReplica:
         self.notify_waiters()
 
     def find_by_digest(self, digest: bytes, *pinned: VolumeVersion) -> VolumeVersion | None:
-        """Return a retained or `pinned` version whose contents have this digest, or None."""
+        """Return a locally readable version of the volume whose content hash is `digest`, or None.
+
+        A peer reports the hash of its copy, and a match lets this node send only the later changes. The
+        search covers the empty, newest, recent and last quorum-stored versions, and `pinned`, which are older
+        versions that the caller protects from deletion.
+        """
         return next(
             (
                 one
@@ -395,7 +439,12 @@ class VolumeReplica:
     async def read(
         self, version: VolumeVersion, plan: Iterator[PlannedChange], store: VolumeStore | None = None
     ) -> AsyncIterator[list[FileChange]]:
-        """Yield the changes in `plan` in batches, with their page data read from `version`."""
+        """Read the file data for a list of changes from `version`, and yield them with it, in batches.
+
+        Args:
+            plan: The changes, in which file data is only named by page ranges.
+            store: The database to read instead of this volume's own.
+        """
         batches, source = wire.PlanBatches(plan), store or self.store
         while not batches.exhausted:
             yield await self.run(lambda: source.load_changes(version.number, batches.current()))
@@ -404,16 +453,22 @@ class VolumeReplica:
     # -- branches -------------------------------------------------------------------------------------------
 
     async def save_branch(self, reason: str, acknowledged_writes: int = 0, until_ms: int = 0) -> str:
-        """Preserve the newest version as a branch, unless it already is one, and return the branch's name.
+        """Save the volume's newest state under a name (a branch), so that it survives being overwritten.
 
-        The name is the same on every node that has this state.
+        This is done before a restore, and before writes that diverged from the primary's are discarded. If
+        the state is already saved, nothing changes. At the limit of 256 branches, the oldest one that has an
+        expiry is deleted.
 
         Args:
+            reason: Why the state is saved, for display.
             acknowledged_writes: How many writes in the branch were acknowledged to clients.
             until_ms: The Unix time in milliseconds at which the branch expires, or 0 for never.
 
+        Returns:
+            The branch's name, which is the same on every node that has this state.
+
         Raises:
-            CollaError: `too_many` if there are `BRANCHES_MAX` branches and none of them has an expiry.
+            CollaError: `too_many` if the limit is reached and no branch has an expiry.
         """
         async with self._branch_lock:
             with self.pinned(self.head) as head:
@@ -501,9 +556,10 @@ class VolumeReplica:
             pass
 
     async def write(self, work: Callable[[int], T]) -> T:
-        """Run the store operation `work` on the store's thread, passing it the file's size limit in bytes.
+        """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
-        If the disk is full, free recent versions and retry once.
+        `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
+        versions that are kept for lagging peers are deleted, and it is run once more.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -536,7 +592,13 @@ class VolumeReplica:
                 pause_s = 10 * VERIFY_AFTER_S
 
     async def verify(self) -> None:
-        """Scrub the newest version: read all of it at a low rate, which repairs any corrupt pages."""
+        """Read all data of the volume's newest version at a low rate, to find disk corruption early.
+
+        Corrupt pages are repaired from other nodes.
+
+        Raises:
+            CollaError: `volume_corrupt` if corruption is found that cannot be repaired.
+        """
         with self.pinned(self.head) as head:
             await self.build_inventory(head, invalidate_corrupt=False)
             began_s = time.monotonic()

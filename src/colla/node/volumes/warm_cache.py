@@ -50,7 +50,10 @@ REFRESH_INTERVAL_S, AFTER_FAILURE_S = 5.0, 600.0
 
 
 class WarmCache:
-    """Keeps a plain-file copy of one standby's volume up to date, to speed up failover."""
+    """Keeps a standby's volume unpacked as plain files, so the service starts quickly after a failover.
+
+    The volume itself is stored in a database. The files are only a cache, for volumes of at least 32 MiB.
+    """
 
     def __init__(
         self,
@@ -85,7 +88,11 @@ class WarmCache:
         self.size_bytes = 0
 
     async def run(self) -> None:
-        """Create, update or discard the cache every few seconds, until canceled."""
+        """Every five seconds, bring the plain-file copy of the volume up to date if this node is a standby.
+
+        The copy is deleted instead if the service runs on this node, the volume is smaller than 32 MiB, or
+        disk space is short. After an error, this pauses for ten minutes. Runs until canceled.
+        """
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             try:
@@ -123,9 +130,13 @@ class WarmCache:
         self._delete_in_background(self._root)
 
     async def promote(self) -> VolumeVersion | None:
-        """Update the cached files and move them to the directory that the service will use.
+        """Update the plain-file copy of the volume and move it to where the service is about to run.
 
-        Returns the volume version that they match, or None if the cache is unusable.
+        That directory's old contents are deleted, and the cache is empty afterward.
+
+        Returns:
+            The volume version that the files match. None if there is no copy, the service is already running
+            here, or an error occurred. The volume must then be unpacked in full.
         """
         async with self._lock:
             if self._cached is None or not self._is_idle():

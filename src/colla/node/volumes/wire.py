@@ -52,14 +52,22 @@ class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StartReplication(ReplicationMessage, frozen=True, tag=0):
-    """Opens a stream on which the primary, elected with `ballot`, sends batches of writes to a standby."""
+    """The first message of a stream on which a volume's primary sends its writes to a standby.
+
+    `ballot` identifies the election that the primary won, like a Raft term. The standby closes the stream
+    unless it is following the primary of that ballot.
+    """
 
     service: ServiceId
     ballot: VolumeBallot
 
 
 class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
-    """Opens a stream to copy a peer's volume, which must be at `position` in the replication log."""
+    """The first message of a stream on which a node downloads a peer's copy of a volume to catch up.
+
+    `position` identifies the wanted state by the primary's term and the sequence number of its last batch of
+    writes. The peer closes the stream unless it is at exactly that state and has stopped accepting writes.
+    """
 
     service: ServiceId
     position: VolumePosition
@@ -79,7 +87,11 @@ class PageResponse(ReplicationMessage, frozen=True, tag=3):
 
 
 class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
-    """The digest of the receiver's current state, or empty bytes to request a block-by-block comparison."""
+    """A message in which the receiver of volume data reports the content hash of its existing copy.
+
+    If the sender has a version with that hash, it sends only the later changes. An empty `digest` asks for a
+    block-by-block comparison instead.
+    """
 
     digest: bytes
 
@@ -95,13 +107,23 @@ class TransferStart(ReplicationMessage, frozen=True, tag=5):
 
 
 class InventoryChunk(ReplicationMessage, frozen=True, tag=6):
-    """A compressed part of the receiver's list of files and block hashes."""
+    """A message with part of the list of files and block hashes in the receiver's copy of a volume.
+
+    The sender of the volume uses the list to find out which blocks to send. `frames` holds the encoded,
+    compressed list items.
+    """
 
     frames: bytes
 
 
 class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Ends a segment (an atomic batch of volume writes): its sequence number and the resulting digest."""
+    """Marks the end of a segment, which is a batch of volume writes that a receiver applies atomically.
+
+    Attributes:
+        number: The segment's sequence number.
+        digest: The content hash that the whole volume must have afterward. The receiver rejects the segment
+            otherwise.
+    """
 
     number: Count
     digest: bytes
@@ -124,7 +146,11 @@ class SegmentChunk(ReplicationMessage, frozen=True, tag=7):
 
 
 class CommitNotice(ReplicationMessage, frozen=True, tag=8):
-    """Tells a standby that the batches of writes up to sequence number `number` are committed."""
+    """Tells a standby that a quorum stores the primary's batches of writes up to sequence number `number`.
+
+    It is sent only if no new batch is there to carry this information. The number is -1 if it is not known
+    yet.
+    """
 
     number: int
 
@@ -230,7 +256,11 @@ class PlanBatches:
         self.exhausted = False
 
     def current(self) -> list[PlannedChange]:
-        """Return the current batch, filling it from the plan if needed."""
+        """Return the current batch of about 256 KiB of volume changes, filling it first if needed.
+
+        Repeated calls return the same batch until `advance` is called. `exhausted` is set once the iterator
+        has ended, so the last batch may be empty.
+        """
         while self._size_bytes < CHUNK_BYTES and not self.exhausted:
             if (one := next(self._plan, None)) is None:
                 self.exhausted = True
@@ -249,10 +279,19 @@ class PlanBatches:
 def encode_chunk(
     store: VolumeStore, base: int, version: int, plan: list[PlannedChange]
 ) -> tuple[bytes, bytes]:
-    """Return the compressed change list and page data for replicating the changes `plan` of `version`.
+    """Read and compress one batch of volume changes for sending to another node. Blocking.
 
-    The pages are delta-encoded against version `base`, which the receiver has. Blocking. Raises
-    `CorruptPageError` if a page of `version` is corrupt.
+    Args:
+        base: The number of a version that the receiver already has. Its data serves as the compression
+            dictionary, so that similar data costs few bytes.
+        version: The number of the version from which the new data is read.
+        plan: The changes, in which file data is only named by page ranges.
+
+    Returns:
+        The compressed list of changes, and the compressed file data.
+
+    Raises:
+        CorruptPageError: A page of `version` is corrupt.
     """
     encoded_plan: list[bytes | PageSpan] = []
     old, new = [], []
@@ -270,11 +309,14 @@ def encode_chunk(
 
 
 def decode_chunk(store: VolumeStore, chunk: SegmentChunk) -> list[FileChange]:
-    """Return the changes in a chunk that was delta-encoded against the store's newest version. Blocking.
+    """Decompress a batch of volume changes from another node, and return them unapplied. Blocking.
+
+    The sender used data that this node already has as the compression dictionary. That data is read from the
+    newest version in `store`.
 
     Raises:
-        MalformedMessageError: The chunk is invalid.
-        CorruptPageError: A local page that the chunk is based on is corrupt.
+        MalformedMessageError: The batch is invalid.
+        CorruptPageError: A local page that is needed for decompression is corrupt.
     """
     try:
         plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(chunk.plan))
@@ -311,9 +353,10 @@ def compress(data: bytes, reference: bytes = b"") -> bytes:
 
 
 def decompress(data: bytes, reference: bytes = b"") -> bytes:
-    """Reverse `compress`, given the same `reference`.
+    """Decompress zstd `data` from a peer, given the `reference` bytes that it used as the dictionary.
 
-    Raises `MalformedMessageError` for invalid or oversized input.
+    Raises:
+        MalformedMessageError: The data is invalid or would expand to more than 2 MiB.
     """
     try:
         if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:

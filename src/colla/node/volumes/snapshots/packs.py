@@ -60,7 +60,12 @@ HASH_BYTES: Final = 20
 
 
 class SnapshotPack(msgspec.Struct, frozen=True, array_like=True):
-    """An object that holds a sequence of encrypted snapshot blocks, and the key that decrypts them."""
+    """A reference to a pack, which is a stored object with many encrypted blocks of a snapshot's data.
+
+    Attributes:
+        object: The pack's ID in the object store.
+        key: The symmetric key that decrypts its blocks.
+    """
 
     object: Annotated[ObjectId, KEY]
     size_bytes: Count
@@ -86,16 +91,26 @@ class PackedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class IndexedFile(msgspec.Struct, frozen=True, array_like=True):
-    """One encoded file entry of a snapshot, with its blocks by block number. Missing blocks are all zeros."""
+    """One file, directory or link in the table of contents of a volume snapshot.
+
+    Attributes:
+        entry: Its path and metadata, as an encoded `FileEntry`.
+        blocks: Where each 64 KiB block of the file is stored, by the block's number in the file. A block that
+            is not listed holds only zeros.
+    """
 
     entry: bytes
     blocks: dict[Count, PackedBlock]
 
 
 class SnapshotIndex(msgspec.Struct, frozen=True):
-    """The table of contents of a snapshot: its packs, its files and the service's secrets at that time.
+    """The table of contents of a volume snapshot.
 
-    The secrets stay encrypted for the owner's nodes, so not every reader of the index can decrypt them.
+    Attributes:
+        packs: The stored objects that hold the encrypted blocks of file data.
+        entries: The files, directories and links, with the locations of their blocks.
+        secrets: The service's secrets at the time of the snapshot. They stay encrypted for the owner's nodes,
+            so not every reader of the index can decrypt them.
     """
 
     packs: tuple[SnapshotPack, ...] = ()
@@ -172,13 +187,18 @@ def _blocks(index: SnapshotIndex) -> Iterator[PackedBlock]:
 def reusable_blocks(
     previous: SnapshotIndex, stored: Collection[ObjectId]
 ) -> dict[bytes, tuple[SnapshotPack, PackedBlock]]:
-    """Find the blocks of the previous snapshot that the next one may reference instead of storing again.
+    """Find the blocks of file data that the next snapshot can share with the previous one.
 
-    A pack qualifies if it is in `stored` and `previous` references at least half of its bytes. At most
-    `REUSED_MAX` packs are used, and small packs are skipped when there are more than `SMALL_MAX` of them.
+    Blocks of up to 64 KiB are stored together in objects called packs. A pack is reused only if it still
+    exists and the previous snapshot uses at least half of its bytes. At most 512 packs are reused, and those
+    under 1 MiB are not if there are more than 24 of them.
+
+    Args:
+        previous: The table of contents of the previous snapshot.
+        stored: The IDs of the packs that some node still stores.
 
     Returns:
-        Block hash -> (pack, location in the pack). A block covers up to 64 KiB of a file.
+        The pack and the location in it for each reusable block, by the block's hash.
     """
     blocks = {block.hash: block for block in _blocks(previous)}
     used: Counter[SnapshotPack] = Counter()
@@ -199,9 +219,11 @@ def reusable_blocks(
 
 
 class SnapshotWriter:
-    """Stores a volume's contents as deduplicated, encrypted pack files with an index, as restic does.
+    """Writes a volume snapshot as deduplicated, encrypted blocks in pack files, as restic does.
 
-    Each pack is written to the file `scratch`, which the callback `store` turns into an object.
+    Each pack is written to the temporary file `scratch`, and the callback `store` then stores that file in
+    the group and returns its ID. Blocks whose hash is in `reusable` are referenced in older packs instead of
+    being written.
     """
 
     def __init__(
@@ -223,7 +245,10 @@ class SnapshotWriter:
         self._begin_pack()
 
     async def run(self, tree: TreeStream, size_bytes: int) -> SnapshotIndex:
-        """Store `tree`, whose approximate size is `size_bytes`, as packs and return the index.
+        """Store a volume's contents (`tree`) as encrypted pack files, and return a table of contents.
+
+        The caller must store that table. `size_bytes` is the approximate size of the contents, from which the
+        size of the packs is chosen.
 
         Raises:
             CollaError: `bad_volume_data`, `disk_full`, or an error of the `store` callback.
@@ -294,7 +319,11 @@ class SnapshotWriter:
 
 
 class SnapshotReader:
-    """Reads a snapshot's contents, given its index and an object store that has all of its packs."""
+    """Reads the files of a volume snapshot, given its table of contents (`index`).
+
+    All pack objects that the index lists, which hold the encrypted file data, must already be in the local
+    store `objects`.
+    """
 
     def __init__(self, index: SnapshotIndex, objects: ObjectStore) -> None:
         self._index, self._objects = index, objects
@@ -302,7 +331,9 @@ class SnapshotReader:
         self._chunks: dict[bytes, bytes] = {}
 
     async def read_tree(self) -> AsyncIterator[FileChange]:
-        """Yield the snapshot's entries and pages, verifying each block.
+        """Yield the snapshot's contents: each file's, directory's or link's metadata, then any data.
+
+        Each block of data is decrypted and verified against its hash.
 
         Raises:
             CollaError: `bad_volume_data`, or an error of `ObjectStore.read_chunk`.

@@ -33,13 +33,14 @@ secrets.
 
 
 class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The unencrypted metadata of a snapshot, which every member can read.
+    """The unencrypted metadata of a volume snapshot, which every member can read.
 
     Attributes:
         at_s: When it was taken (Unix time).
-        trigger: Why it was taken: on schedule, on request, or before the named operation.
+        trigger: Why it was taken: `hourly`, `manual`, or before an `update`, `restore` or `import`.
         version: The version of the service's specification at that time.
-        position: The place in the volume's replication log that it captures.
+        position: The last batch of writes that it contains, identified by the primary's term and a sequence
+            number.
     """
 
     at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
@@ -71,7 +72,11 @@ def _directory(service: ServiceId) -> str:
 
 
 def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapshot]:
-    """Return the service's snapshots, newest first."""
+    """Return the snapshots of a service's volume, newest first.
+
+    They are looked up in `names`, this node's copy of the group's directory of named objects. No data is
+    read. Names in the snapshot directory that lack valid snapshot metadata are skipped.
+    """
     found = []
     for entry in names.entries(_directory(service)):
         binding, node = next(
@@ -87,7 +92,11 @@ def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapsho
 
 
 def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> str:
-    """Return an unused object name for the next snapshot that `node` takes of the service."""
+    """Return an unused name, in the group's directory of stored objects, for the next snapshot of a service.
+
+    The name contains the ID of `node`, which takes the snapshot, so that nodes cannot collide. It ends in the
+    lowest free number.
+    """
     paths = (f"{_directory(service)}{node.hex()[:16]}/{number}" for number in itertools.count())
     return next(path for path in paths if names.find(path) is None)
 
@@ -102,11 +111,12 @@ def stored_bytes(snapshots: Iterable[VolumeSnapshot]) -> int:
 
 
 def select_expired(snapshots: Sequence[VolumeSnapshot], now_s: float, bytes_max: int) -> list[VolumeSnapshot]:
-    """Return the snapshots that the retention policy deletes. `snapshots` must be sorted newest first.
+    """Return which of a volume's `snapshots`, sorted newest first, the retention policy deletes.
 
-    A snapshot is retained if it was the newest one at a retained hour, day or week boundary, whatever its own
-    age, because the last snapshot before a mistake may be months old. While the total exceeds `bytes_max`,
-    the oldest are deleted as well, but at least two are retained.
+    These are kept: the snapshot that was the newest at the start of each of the last 24 hours, 7 days and 4
+    weeks, however old it is; the newest one; up to five from the last four weeks for each reason for taking
+    one (hourly, manual and so on); and any dated after `now_s`. While the kept ones use more than
+    `bytes_max`, the oldest are deleted too, until only two remain.
     """
     moments = [
         now_s,

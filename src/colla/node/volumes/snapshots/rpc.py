@@ -82,7 +82,10 @@ class SnapshotResponse(msgspec.Struct, frozen=True, tag="Reply"):
 
 
 class TreeChunk(msgspec.Struct, frozen=True, tag="Part"):
-    """A part of a volume's contents, encoded as capture protocol frames. An empty chunk marks the end."""
+    """One message in the transfer of a volume's full contents between nodes, for an export or a restore.
+
+    `frames` holds encoded file metadata and file data. It is empty in the message that marks the end.
+    """
 
     frames: bytes = b""
 
@@ -92,9 +95,14 @@ _DECODER = msgspec.msgpack.Decoder(SnapshotRequest | SnapshotResponse | TreeChun
 
 
 def authorize_request(core: Core, service: Service, requester: NodeId, *, accesses_data: bool = True) -> None:
-    """Check that the owner of the node `requester` may modify the service.
+    """Check that the node `requester` may manage the volume and the snapshots of `service`.
 
-    If `accesses_data` is set, the node must also be allowed to run the service.
+    The node must belong to the service's owner, to a member to whom the owner has delegated it, or to an
+    administrator.
+
+    Args:
+        accesses_data: Whether the operation reads or changes the volume's data. The node must then also be
+            one that is allowed to run the service.
 
     Raises:
         CollaError: `not_allowed` if a check fails.
@@ -127,7 +135,12 @@ class SnapshotChannel:
             await self._stream.write(encode_frame(message))
 
     async def receive(self, kind: type[RpcMessageT], timeout_s: float = RESPONSE_TIMEOUT_S) -> RpcMessageT:
-        """Return the next message, which must be of type `kind`."""
+        """Return the peer's next message, which must be of type `kind` and arrive within `timeout_s`.
+
+        Raises:
+            CollaError: The error that the peer sent instead, or `unreachable` after a timeout, a lost
+                connection or a message of another type.
+        """
         async with self._guard(timeout_s):
             message = await self._reader.read_frame(
                 _DECODER, FRAME_BYTES_MAX if kind is TreeChunk else CONTROL_BYTES_MAX

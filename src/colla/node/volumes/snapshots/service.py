@@ -82,16 +82,19 @@ restore from the trash.
 
 
 def purge_at_s(service: Service) -> float:
-    """Return the Unix time from which a service in the trash may be purged, or 0 if it is not in the
-    trash.
+    """Return the Unix time from which a removed service and its data may be deleted permanently.
+
+    A removed service stays restorable (in the trash) for 30 days. The result is 0 if the service is not in
+    the trash.
     """
     return service.trashed_ms / 1000 + TRASH_RETENTION_DAYS * DAY_S if service.trashed_ms else 0.0
 
 
 class SnapshotService:
-    """Takes, prunes, reads and restores volume snapshots, and purges expired services from the trash.
+    """Takes, deletes, reads and restores snapshots of service volumes, on this node or by RPC on another.
 
-    Methods raise `CollaError`.
+    It also permanently deletes removed services once they can no longer be restored. Methods raise
+    `CollaError`.
     """
 
     def __init__(
@@ -124,14 +127,25 @@ class SnapshotService:
     # -- periodic maintenance -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Remove leftover temporary files, then run maintenance every minute until canceled."""
+        """Once a minute, take hourly snapshots that are due, and delete expired snapshots and services.
+
+        It first deletes the temporary files of interrupted snapshots. Runs until canceled.
+        """
         await asyncio.to_thread(remove_tree, self._directory)
         while True:
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
             await self.run_maintenance(time.time(), time.monotonic())
 
     async def run_maintenance(self, wall_s: float, awake_s: float) -> None:
-        """Prune old snapshots, take hourly snapshots that are due, and purge expired services from the trash.
+        """Do one round of snapshot upkeep for all services. Failures are logged, and the next round retries.
+
+        For each volume of which this node is primary, it deletes the snapshots that the retention policy no
+        longer keeps, and takes a snapshot if the volume has changed and none was attempted in this clock
+        hour.
+
+        It also permanently deletes a service that was removed over 30 days ago, if the local member may do so
+        and the volume's nodes have been online for an hour. Nothing is deleted while this node's clock
+        appears to be wrong.
 
         Args:
             wall_s: The current Unix time.
@@ -344,9 +358,12 @@ class SnapshotService:
     # -- RPCs -----------------------------------------------------------------------------------------------
 
     async def read(self, node: NodeId, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
-        """Yield the contents of a snapshot or branch, read through `node`.
+        """Yield the full contents of a service's volume as file metadata and data, read through `node`.
 
-        An empty name reads the current volume.
+        Args:
+            node: The node that does the reading. It may be this node.
+            snapshot_name: The name of a snapshot, or of a diverged state (a branch) that `node` has saved. If
+                it is empty, the volume's current contents are read.
         """
         request = SnapshotRequest(service, "read", snapshot_name)
         async with contextlib.AsyncExitStack() as stack:
@@ -361,10 +378,15 @@ class SnapshotService:
     async def call(
         self, node: NodeId, request: SnapshotRequest, tree: TreeStream | None = None
     ) -> SnapshotResponse:
-        """Execute `request` on `node`, which may be this node, and return the response.
+        """Have `node` perform an operation on a service's volume, such as taking or restoring a snapshot.
+
+        `node` may be this node. Use `read` instead to get a volume's contents.
 
         Args:
             tree: The new volume contents, for a `replace` request that names no snapshot.
+
+        Raises:
+            CollaError: The node is unreachable, refuses the request, or fails to perform it.
         """
         if node == self._core().identity.node:
             return await self._execute(await self._authorize(node, request), request, tree)
@@ -392,7 +414,10 @@ class SnapshotService:
         return channel
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Serve one snapshot RPC on a stream that `peer` opened."""
+        """Authorize and perform one volume request from `peer`, such as taking or restoring a snapshot.
+
+        A refusal or failure is sent to the peer as the response. The stream is closed afterward.
+        """
         channel = SnapshotChannel(stream, self._core().node_name(peer))
         self._serving[peer] += 1
         try:

@@ -137,13 +137,17 @@ def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
 async def write_archive(
     target: Path, tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
 ) -> tuple[int, int]:
-    """Write a volume's contents and the service's secrets to the new tar archive `target`.
+    """Export a volume's contents (`tree`) and its service's secrets, unencrypted, to the new tar `target`.
+
+    The file appears atomically, and only its owner can read it.
 
     Args:
-        directories: The volume's paths as the service sees them. Entries outside them are moved aside in the
-            archive.
+        directories: The volume's directories as the service sees them. An entry outside them is put under
+            colla's metadata directory in the archive, so that extracting it cannot overwrite other files.
+
     Returns:
         The number of files, and the size of the archive in bytes.
+
     Raises:
         CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error.
     """
@@ -231,7 +235,10 @@ class VolumeArchive:
         self.size_bytes = sum(entry.size for entry, _ in self._members.values())
 
     async def read_tree(self) -> AsyncIterator[FileChange]:
-        """Yield the archive's contents as a stream of entries and pages."""
+        """Yield the archive's contents for restoring a volume: each entry's metadata, then any data.
+
+        The file with the service's secrets is left out. Its values are in `secrets`.
+        """
         with self._translate_errors():
             for entry, member in self._members.values():
                 yield entry

@@ -41,11 +41,13 @@ def bad_data_error(reason: str) -> CollaError:
 
 
 async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
-    """Validate a stream of volume contents and yield it in batches of about `BATCH_BYTES`.
+    """Check an untrusted stream of a volume's full contents, and yield its items in lists of about 1 MiB.
+
+    In a valid stream, each path is safe, occurs once and follows its parent directory. A file's data directly
+    follows its metadata, in order and within its size.
 
     Raises:
-        CollaError: `bad_volume_data` at the first change that is out of order or whose parent is not a
-        directory.
+        CollaError: `bad_volume_data` at the first item that breaks these rules.
     """
     kinds = {b"": DIRECTORY}
     last, offset = FileEntry(b"", DIRECTORY), 0
@@ -81,7 +83,12 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
 
 
 async def validated_changes(tree: TreeStream) -> AsyncIterator[FileChange]:
-    """Validate a stream of volume contents like `validated_batches`, but yield the changes one by one."""
+    """Yield the items of an untrusted stream of a volume's full contents unchanged, after checking them.
+
+    Raises:
+        CollaError: `bad_volume_data` if a path is unsafe, repeated or lacks its parent directory, or if file
+            data is out of order or exceeds the file's size.
+    """
     async for batch in validated_batches(tree):
         for change in batch:
             yield change
