@@ -584,7 +584,7 @@ class SecretText(msgspec.Struct, frozen=True):
     text: str
 
     def __repr__(self) -> str:
-        return "Hidden(…)"
+        return "SecretText(…)"
 
 
 class WrappedKey(msgspec.Struct, frozen=True, array_like=True):

@@ -61,7 +61,7 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     """The app's port according to the catalog, or 0."""
 
     def __repr__(self) -> str:
-        return "Circumstances(…)"
+        return "ComposeInputs(…)"
 
 
 class ComposeValueError(Exception):
