@@ -66,7 +66,7 @@ async def main(kind, runtime, artifact):
         name, pathlib.Path(runtime), isolation=isolation or "auto", allow_unsandboxed=True)
     await client.start(make_replica_spec(artifact, replica="ab" * 16, command=("python3", "app.py")))
     async for event in client.events():
-        if type(event).__name__ == "ReplicaReady":
+        if type(event).__name__ == "ReplicaReadyEvent":
             print(client.info.instance, flush=True)
             await asyncio.sleep(600)
 asyncio.run(main(*sys.argv[1:]))
