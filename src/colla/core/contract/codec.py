@@ -72,8 +72,7 @@ class MessageCodec:
         self._kinds = frozenset(str(kind.__struct_config__.tag) for kind in types)
 
     def frame(self, message: PeerMessage, proof: LivenessProof) -> bytes:
-        """Return the bytes to send over a link: a four-byte header with the two nonces in `proof`, then the
-        message.
+        """Return the bytes to send over a link: a header with the nonces in `proof`, then the message.
 
         The nonces let both nodes verify that messages get through in both directions.
 
@@ -84,8 +83,9 @@ class MessageCodec:
         return self._check_length(frame, message)
 
     def decode_frame(self, frame: bytes) -> tuple[PeerMessage, LivenessProof]:
-        """Decode bytes received over a link into the message and the header's nonces, which verify two-way
-        connectivity.
+        """Decode bytes received over a link into the message and the header's nonces.
+
+        The nonces let both nodes verify that messages get through in both directions.
 
         Raises:
             ValueError: If the frame is malformed or too long, or as `UnknownMessageError` if its type is

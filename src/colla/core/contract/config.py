@@ -130,8 +130,7 @@ class RecordConfig(msgspec.Struct, frozen=True):
 
 
 class QuotaConfig(msgspec.Struct, frozen=True):
-    """Limits on how much replicated metadata one node or member may write, so that nobody can fill the
-    others' disks.
+    """Limits on how much replicated metadata one node or member may write, to protect the others' disks.
 
     Every node enforces them on the records that it stores (decision 0021). Counts such as `services` and
     `names` apply to each authoring node, and `member_bytes` to all nodes of a member together. For
@@ -182,8 +181,7 @@ class QuotaConfig(msgspec.Struct, frozen=True):
 
 
 class MembershipConfig(msgspec.Struct, frozen=True):
-    """Limits and timeouts for checking that a peer belongs to the group, and for joining a group with an
-    invite.
+    """Limits and timeouts for checking that a peer belongs to the group, and for joining with an invite.
 
     `greeting_...` concerns the handshake on a new link, `proof_...` the chain of signed records with which an
     unknown peer proves its membership, and `untrusted_...` the rate limit on such peers. Each field has its
@@ -553,9 +551,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
 
 
 class CopiesConfig(msgspec.Struct, frozen=True):
-    """Settings for replicating objects (stored files and directories): the number of copies, and their
-    repair.
-    """
+    """Settings for replicating objects (stored files and directories): copy counts and repair."""
 
     copies: int = 3
     """The desired number of copies of each object."""
@@ -723,9 +719,7 @@ class AccessConfig(msgspec.Struct, frozen=True):
 
 
 class SecretsConfig(msgspec.Struct, frozen=True):
-    """Size limits for the encrypted secrets of services, and timeouts for getting their keys to the nodes
-    that run them.
-    """
+    """Size limits for the encrypted secrets of services, and timeouts for distributing their keys."""
 
     value_bytes_max: int = 32 * 1024
     """The largest secret value, in bytes. It fits in one record together with its wrapped keys."""

@@ -47,8 +47,8 @@ class LocalNodeState:
 
     @property
     def contribution(self) -> Contribution:
-        """The resources and functions that this node offers to the group: those configured, less what its
-        owner's role forbids.
+        """What this node offers to the group: the configured resources, less what its owner's role
+        forbids.
         """
         return self.configured if self.role is None else self.role.restrict_contribution(self.configured)
 
@@ -74,9 +74,7 @@ class LocalNodeState:
 
     @property
     def environments(self) -> tuple[str, ...]:
-        """The kinds of service, such as containers, for which this node has a working driver that its owner
-        has enabled.
-        """
+        """The kinds of service, such as containers, for which this node has a working and enabled driver."""
         return tuple(kind for kind in self._attached if kind in self.contribution.environments)
 
     def attach(
@@ -96,15 +94,15 @@ class LocalNodeState:
 
 
 class HeartbeatPartners(Protocol):
-    """Lets subsystems ask the failure detector to exchange heartbeats with specific nodes, to notice failures
-    sooner.
+    """Lets subsystems ask the failure detector to exchange heartbeats with specific nodes.
+
+    Their failure is then noticed sooner.
 
     If several subsystems ask for the same node, they share one heartbeat.
     """
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the nodes with which this node exchanges heartbeats for one `purpose`, replacing that purpose's
-        last list.
+        """Replace the list of nodes with which this node exchanges heartbeats for one `purpose`.
 
         `purpose` is a label for the caller, such as "master" or "executor". The lists of other purposes are
         unaffected.
@@ -113,8 +111,9 @@ class HeartbeatPartners(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The dependencies that all subsystems of a node's core share. All but `outbox`, `rng` and `partners` are
-    read-only.
+    """The dependencies that all subsystems of a node's core share.
+
+    All but `outbox`, `rng` and `partners` are read-only.
 
     Attributes:
         outbox: Collects the messages, disk writes and timers for the runtime to perform.
@@ -158,7 +157,7 @@ class Context:
         return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
 
     def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the service's `runs_on` setting lets the node schedule it, run it and receive its
+        """Return whether the service's `runs_on` setting lets the node schedule it, run it and get its
         secrets.
 
         Returns True if the service is not known here yet; callers check again when it becomes known.
@@ -167,8 +166,7 @@ class Context:
         return known is None or known.allows_node(node, self.membership.owner_of(node))
 
     def may_master(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the node, online or not, is authorized to be the service's master, which schedules
-        its replicas.
+        """Return whether the node, online or not, may be the service's master (its scheduler).
 
         The node's owner must be a member and not a guest, and the service's `runs_on` setting must allow the
         node.
@@ -200,8 +198,9 @@ class Context:
         return tuple(node for node in nodes if known.allows_node(node, self.membership.owner_of(node)))
 
     def may_run(self, node: NodeId, service: ServiceId | None = None, *, stranded: bool = False) -> bool:
-        """Return whether the node is online and is permitted to run replicas. Replicas on any other node
-        count as lost.
+        """Return whether the node is online and is permitted to run replicas.
+
+        Replicas on any other node count as lost.
 
         A guest's node is not permitted, and neither is one that the `runs_on` setting of `service`, if given,
         excludes.
@@ -223,8 +222,7 @@ class Context:
         return entry is not None and entry.announcement.disk_full
 
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
-        """Return the online nodes that offer storage, best first, for holding a copy of this object (a file
-        or directory).
+        """Return the online nodes that offer storage, best first, for this object (a file or directory).
 
         The ranking is by rendezvous hash, so all nodes agree on it. Nodes of distinct members come first, so
         that the copies do not all depend on one person.
@@ -248,8 +246,7 @@ class Context:
         return entry.announcement.start if entry is not None else 0
 
     def has_liveness_proof(self, node: NodeId, now: Instant) -> bool:
-        """Return whether the node recently proved that it receives this node's messages, by sending back a
-        nonce.
+        """Return whether the node recently proved that it receives this node's messages, by echoing a nonce.
 
         Without that proof, this node does not accept it as the scheduler of a service and ignores its
         instructions to start or stop replicas. That keeps a node that can send but not receive from staying

@@ -49,8 +49,7 @@ class WakeAt(Effect, frozen=True):
 
 
 class StoreRecord(msgspec.Struct, frozen=True, tag=True):
-    """A disk write that stores a signed record of the group's metadata, replacing any record in the same
-    slot.
+    """A disk write that stores a signed record of the group's metadata, replacing any in the same slot.
 
     `topic` is the category of metadata, such as membership, and `slot` is the record's storage key in it.
     """
@@ -68,8 +67,9 @@ class DropRecord(msgspec.Struct, frozen=True, tag=True):
 
 
 class StoreLocalEntry(msgspec.Struct, frozen=True, tag=True):
-    """A disk write that sets `name` to `value` in the node's own key-value store, which is never
-    replicated.
+    """A disk write that sets `name` to `value` in the node's own key-value store.
+
+    That store is never replicated.
     """
 
     name: str
@@ -93,8 +93,7 @@ class Persist(Effect, frozen=True):
 
 
 class LaunchReplica(Effect, frozen=True):
-    """Asks the runtime to start a replica (one running instance) of a service whose files are already on this
-    node.
+    """Asks the runtime to start a replica (one running instance) of a service whose files are on this node.
 
     Repeating it for the same `replica` id has no further effect. The outcome is a `ReplicaLaunched` or
     `LaunchFailed` event with the same `id`; readiness, failed health checks and exit are reported later.
@@ -124,8 +123,7 @@ class StopReplica(Effect, frozen=True):
 
 
 class SurveyReplicas(Effect, frozen=True):
-    """Asks the runtime to list the service instances that actually run on this node, such as containers and
-    processes.
+    """Asks the runtime to list the service instances that actually run on this node, such as containers.
 
     The core compares the list with what it expects. The outcome is a `ReplicasSurveyed` or `SurveyFailed`
     event with the same `id`.
@@ -174,8 +172,7 @@ class VolumeEffect(Effect, frozen=True):
 
 
 class FenceVolume(VolumeEffect, frozen=True):
-    """Asks the runtime to stop all changes to this node's copy of a volume, and then to report what the copy
-    holds.
+    """Asks the runtime to stop all changes to this node's copy of a volume, and to report what it holds.
 
     Replication and writing stop, and a download in progress fails. No write beyond the reported position was
     or will be acknowledged, so an election can rely on it. From then on the node `reader`, unless it is
@@ -188,8 +185,7 @@ class FenceVolume(VolumeEffect, frozen=True):
 
 
 class FetchVolumeState(VolumeEffect, frozen=True):
-    """Asks the runtime to replace this node's copy of a volume with that of the node `source`, to catch up
-    with it.
+    """Asks the runtime to replace this node's copy of a volume with that of the node `source`.
 
     The local copy must have been stopped with `FenceVolume`. The operation fails if `source` stops
     responding, or is not at `position`, the expected point in the volume's write history.
@@ -201,8 +197,7 @@ class FetchVolumeState(VolumeEffect, frozen=True):
 
 
 class ReplicateFromPrimary(VolumeEffect, frozen=True):
-    """Asks the runtime to make this node's copy of a volume a standby of the primary that was elected with
-    `ballot`.
+    """Asks the runtime to make this node's copy of a volume a standby of the primary elected with `ballot`.
 
     A ballot identifies one primary's term of office; changes from any other term or node are refused. The
     effect ends at once, and creates the copy if there is none. The first transfer atomically brings the copy
@@ -233,8 +228,9 @@ class BecomePrimary(VolumeEffect, frozen=True):
 
 
 class ReplicateToStandbys(VolumeEffect, frozen=True):
-    """Tells the runtime to which nodes this node, as a volume's primary, must replicate. It replaces the
-    previous list.
+    """Tells the runtime to which nodes this node, as a volume's primary, must replicate.
+
+    It replaces the previous list.
 
     The runtime brings each of the `standbys` up to date and keeps it so, retrying for as long as it is
     listed. It reports `SegmentStored` for every acknowledgment, and also after each connection with nothing
@@ -259,8 +255,7 @@ class SetOutputGate(VolumeEffect, frozen=True):
 
 
 class SaveBranch(VolumeEffect, frozen=True):
-    """Asks the runtime to keep a backup (a branch) of this node's copy of a volume before diverged data are
-    discarded.
+    """Asks the runtime to keep a backup (a branch) of this node's copy of a volume that has diverged.
 
     The copy must have been stopped with `FenceVolume`, and does not change. Nothing happens if that state is
     already saved.
@@ -278,8 +273,9 @@ class SaveBranch(VolumeEffect, frozen=True):
 
 
 class DropVolumeReplica(VolumeEffect, frozen=True):
-    """Asks the runtime to delete this node's copy of a volume, which must have been stopped with
-    `FenceVolume`.
+    """Asks the runtime to delete this node's copy of a volume.
+
+    The copy must have been stopped with `FenceVolume`.
 
     If `branches` is true, the saved backups of diverged states are deleted too.
     """
@@ -327,8 +323,9 @@ class KeepLinks(Effect, frozen=True):
 
 
 class Respond(Effect, frozen=True):
-    """Asks the runtime to answer the API request `id` with `result`, which is a `RequestRefusal` for an
-    error.
+    """Asks the runtime to answer the API request `id` with `result`.
+
+    For an error, `result` is a `RequestRefusal`.
 
     The response waits until all earlier disk writes are durable, unless `unbarriered` is set.
     """
@@ -382,8 +379,9 @@ class DurableState(msgspec.Struct):
     local_entries: dict[str, bytes] = {}
 
     def apply(self, writes: Iterable[DiskWrite]) -> None:
-        """Apply the disk writes, in order, to this in-memory state. Deleting something that is absent does
-        nothing.
+        """Apply the disk writes, in order, to this in-memory state.
+
+        Deleting something that is absent does nothing.
 
         Nothing is written to disk. Every real store must behave like this method.
         """

@@ -27,9 +27,7 @@ class CoreRequest(msgspec.Struct, frozen=True, tag=True):
     """
 
     def needs_disk(self) -> bool:
-        """Return whether the request has to write to disk, so that it must be refused when the disk
-        is full.
-        """
+        """Return whether the request has to write to disk, and so is refused when the disk is full."""
         return False
 
 
@@ -163,9 +161,7 @@ class ReplicaUnhealthy(CoreEvent, frozen=True):
 
 
 class ReplicaWroteOutsideVolume(CoreEvent, frozen=True):
-    """A service's program appears to store data in `directory`, which is not persistent and is lost when it
-    stops.
-    """
+    """A service's program appears to store data in `directory`, which is lost when the program stops."""
 
     replica: ReplicaId
     directory: str
@@ -192,8 +188,7 @@ class StopFailed(EffectOutcome, frozen=True):
 
 
 class SurveyedReplica(msgspec.Struct, frozen=True):
-    """One service instance that was found running on this node when the container and process drivers were
-    queried.
+    """One service instance that a container or process driver reported as running on this node.
 
     `version` is the version of the service that it runs, and `ready` says whether it can serve requests.
     """
@@ -205,24 +200,19 @@ class SurveyedReplica(msgspec.Struct, frozen=True):
 
 
 class ReplicasSurveyed(EffectOutcome, frozen=True):
-    """The answer to `SurveyReplicas`: all service instances, such as containers and processes, that run on
-    this node.
-    """
+    """The answer to `SurveyReplicas`: all service instances, such as containers, that run on this node."""
 
     replicas: tuple[SurveyedReplica, ...]
 
 
 class SurveyFailed(EffectOutcome, frozen=True):
-    """The runtime could not list the service instances that run on this node, as `SurveyReplicas` asked it
-    to.
-    """
+    """The runtime could not list the service instances that run on this node, as `SurveyReplicas` asked."""
 
     why: str
 
 
 class EnvironmentsChanged(CoreEvent, frozen=True):
-    """The set of working drivers that run services on this node, such as for containers or processes, has
-    changed.
+    """The set of working drivers that run services on this node, such as for containers, has changed.
 
     Attributes:
         kinds: All kinds of driver that are available now.
@@ -238,9 +228,7 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
 
 
 class ObjectFetched(EffectOutcome, frozen=True):
-    """The object (an immutable file or directory) that `FetchObject` asked for is verified and on this node's
-    disk.
-    """
+    """The object (an immutable file or directory) that `FetchObject` asked for is verified and on disk."""
 
     object: ObjectId
     size_bytes: int = 0
@@ -254,26 +242,20 @@ class FetchProgressed(EffectOutcome, frozen=True):
 
 
 class FetchFailed(EffectOutcome, frozen=True):
-    """The object (an immutable file or directory) could not be downloaded from any node that `FetchObject`
-    listed.
-    """
+    """The object (an immutable file or directory) could not be downloaded from any node in `FetchObject`."""
 
     object: ObjectId
     why: str
 
 
 class ObjectForgotten(EffectOutcome, frozen=True):
-    """This node's copy of the object (an immutable file or directory) was deleted, as `ForgetObject`
-    asked.
-    """
+    """This node's copy of the object (a stored file or directory) was deleted, as `ForgetObject` asked."""
 
     object: ObjectId
 
 
 class ObjectKept(EffectOutcome, frozen=True):
-    """The object (a stored file or directory) was not deleted as `ForgetObject` asked, since it is being read
-    or fetched.
-    """
+    """The object (a stored file or directory) was kept despite `ForgetObject`, because it is in use."""
 
     object: ObjectId
 
@@ -285,8 +267,8 @@ class PartialObjectLeft(CoreEvent, frozen=True):
 
 
 class ObjectStored(CoreEvent, frozen=True):
-    """A user of this node added an object (an immutable file or directory), which is now durable on this
-    node's disk.
+    """A user of this node added an object (an immutable file or directory), which is now durable on
+    its disk.
     """
 
     object: ObjectId
@@ -294,8 +276,7 @@ class ObjectStored(CoreEvent, frozen=True):
 
 
 class ObjectCorrupted(CoreEvent, frozen=True):
-    """A read found that this node's copy of an object (a stored file or directory) no longer matches its
-    hash.
+    """A read found that this node's copy of an object (a stored file or directory) is corrupt.
 
     The corrupt data were set aside, so the copy has to be fetched again from another node.
     """
@@ -347,8 +328,7 @@ class VolumeContentsChanged(CoreEvent, frozen=True):
 
 
 class VolumeReplicaFailed(CoreEvent, frozen=True):
-    """This node's copy of a service's volume has stopped accepting changes, because the disk is full or
-    failing.
+    """This node's copy of a service's volume accepts no more changes, because the disk is full or failing.
 
     If `corrupted` is true, the copy counts as empty, and the node does not vote in elections of the volume's
     primary until it has caught up from another node.
@@ -434,9 +414,7 @@ class MembershipChanged(InternalEvent, frozen=True):
 
 
 class PresenceChanged(InternalEvent, frozen=True):
-    """Nodes came online, went offline or changed their description of themselves, such as the resources they
-    offer.
-    """
+    """Nodes came online, went offline or changed their self-description, such as what they offer."""
 
     changes: tuple[PresenceChange, ...]
 
@@ -484,9 +462,7 @@ class RecordsChanged(InternalEvent, frozen=True):
 
 
 class CatalogChanged(InternalEvent, frozen=True):
-    """This node's list of the group's services has changed: these `services` were created, modified or
-    removed.
-    """
+    """This node's list of services has changed: these `services` were created, modified or removed."""
 
     services: tuple[ServiceId, ...]
 

@@ -60,8 +60,7 @@ class Outbox:
         self._callbacks: dict[int, OutcomeCallback] = {}
 
     def new_id(self, then: OutcomeCallback | None = None) -> int:
-        """Return a unique id for an effect (an action for the runtime), which the event that reports its
-        outcome repeats.
+        """Return a unique id for an effect (an action for the runtime), to match it with its outcome.
 
         If `then` is given, it is called with that event. Ids stay unique across restarts.
         """
@@ -72,8 +71,7 @@ class Outbox:
         return request
 
     def take_callback(self, outcome: EffectOutcome) -> OutcomeCallback | None:
-        """Return the callback that waits for this outcome of an action, such as a disk write, or None if
-        there is none.
+        """Return the callback that waits for this outcome of an action, such as a disk write, or None.
 
         The callback is unregistered, unless the outcome only reports a download's progress. A successful disk
         write is also counted in `persists_done`.
@@ -84,9 +82,7 @@ class Outbox:
         return self._callbacks.pop(outcome.id, None)
 
     def put(self, effect: Effect) -> None:
-        """Queue an effect (an action such as a message or a dial) for the runtime to perform after the
-        current event.
-        """
+        """Queue an effect (an action such as a message or a dial) for the runtime to perform."""
         self._effects.append(effect)
 
     def send(
@@ -124,9 +120,7 @@ class Outbox:
         self._effects.append(Notify(LocalEvent(kind, text, ServiceId(service), NodeId(node))))
 
     def drain(self) -> list[Effect]:
-        """Remove and return, in order, all actions for the runtime (messages, disk writes, timers) queued
-        since the last call.
-        """
+        """Remove and return, in order, all queued actions (messages, disk writes, timers) for the runtime."""
         effects, self._effects = self._effects, []
         return effects
 
@@ -148,14 +142,11 @@ class PersistBarrier:
 
     @property
     def is_persisting(self) -> bool:
-        """Whether a disk write is still running, or has finished but was not yet yielded by
-        `release_ready`.
-        """
+        """Whether a disk write is still running, or its outcome was not yet yielded by `release_ready`."""
         return bool(self._outcomes)
 
     def hold_if_needed(self, effect: Effect) -> bool:
-        """Queue an action of the core if it must wait for earlier disk writes, and return whether it was
-        queued.
+        """Queue an action of the core if it must wait for earlier disk writes, and return True if so.
 
         If the result is False, the caller performs the action now. That is so if nothing is waiting, and
         always for `SetOutputGate` and for messages and responses marked `unbarriered`. A disk write
@@ -221,9 +212,7 @@ class DeadlineTimer:
         self._at_s = inf
 
     def set(self, at_s: float, now: Instant) -> None:
-        """Make the timer fire at `at_s`, in seconds of the monotonic clock, unless it is already set to fire
-        by then.
-        """
+        """Make the timer fire at `at_s`, in seconds of the monotonic clock, unless it is due sooner."""
         if at_s >= self._at_s:
             return
         self._at_s = at_s

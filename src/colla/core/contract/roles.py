@@ -39,16 +39,14 @@ class Role(enum.StrEnum):
         return permission in PERMISSIONS[self]
 
     def allows_agent(self, agent: AgentKind) -> bool:
-        """Return whether the nodes of a member with this role may perform the function `agent`, such as
-        running services.
+        """Return whether nodes of this role's members may do the job `agent`, such as running services.
 
         A guest's nodes may only use services. The nodes of other members may perform all functions.
         """
         return agent in ALLOWED_AGENTS[self]
 
     def restrict_contribution(self, contribution: Contribution) -> Contribution:
-        """Return what a node is configured to offer to the group, without what an owner with this role may
-        not offer.
+        """Return what a node is configured to offer to the group, without what its owner's role forbids.
 
         For a guest, that removes every function except using services, and also the relaying of traffic. For
         other roles, `contribution` is returned unchanged.

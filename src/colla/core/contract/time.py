@@ -39,8 +39,7 @@ class Instant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IterationSchedule:
-    """Times one periodic task, such as failure detection, if all such tasks are configured to run in fixed
-    rounds.
+    """Times one periodic task, such as failure detection, if all such tasks are set to run in fixed rounds.
 
     A round is called an iteration, and the task runs once in each. Production does not use this: each task
     has its own interval. With aligned iterations, a round begins whenever the wall clock is a multiple of its
@@ -66,8 +65,9 @@ class IterationSchedule:
         return self._config.is_enabled
 
     def wait_s(self, now: Instant) -> float:
-        """Return the seconds until this periodic task's turn in the current or next round. The result is
-        never 0.
+        """Return the seconds until this periodic task's turn in the current or next round.
+
+        The result is never 0.
 
         Call it only if tasks are configured to run in fixed rounds (`is_enabled`).
         """

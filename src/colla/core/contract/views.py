@@ -88,8 +88,7 @@ class MembershipView(Protocol):
         """Return the role of the node's owner, or None if the node belongs to no member."""
 
     def heads(self) -> tuple[bytes, ...]:
-        """Return the digests of the latest known role changes, removals and invite revocations, like branch
-        tips in Git.
+        """Return the digests of the latest known role changes, removals and invite revocations.
 
         A new record lists them to state which of those changes its author knew.
         """
@@ -201,16 +200,14 @@ class PresenceView(Protocol):
         """
 
     def echo_age_s(self, node: NodeId, now_s: float) -> float:
-        """Return the seconds since `node` last proved that it receives this node's messages, or infinity if
-        it has not.
+        """Return the seconds since `node` last proved that it receives this node's messages, or infinity.
 
         A node proves that by sending back a recent nonce, which detects links that work in only one
         direction. `now_s` is the monotonic clock.
         """
 
     def suspects_share(self, now_s: float) -> float:
-        """Return the fraction (0 to 1) of the nodes that this node expects heartbeats from that are late or
-        suspected.
+        """Return the fraction (0 to 1) of this node's heartbeat senders that are late or suspected.
 
         A high value suggests that the fault is in this node's own network, and not in the other nodes.
         """
@@ -235,8 +232,7 @@ class RecordChange(msgspec.Struct, frozen=True):
 
 
 class RecordsView(Protocol):
-    """A read-only view of the group's replicated metadata: signed records, organized by topic (category) and
-    key.
+    """A read-only view of the group's replicated metadata: signed records, by topic (category) and key.
 
     Nodes may write the same key concurrently. `winner` then returns the record with the latest timestamp, and
     all nodes break ties alike. This view does not check whether an author was authorized.
@@ -258,16 +254,13 @@ class RecordsView(Protocol):
         """
 
     def keys(self, topic: str, kind: str) -> tuple[RecordKey, ...]:
-        """Return the sorted keys of all stored records in `topic` of one type, such as `spec` for service
-        specifications.
+        """Return the sorted keys of all stored records in `topic` of one type, such as `spec`.
 
         The result is always empty in a topic that keeps only its newest records, such as messages.
         """
 
     def all_records(self, topic: str) -> tuple[Record, ...]:
-        """Return all stored records of `topic`, a category of metadata, sorted by author and sequence
-        number.
-        """
+        """Return all stored records of `topic`, a category of metadata, sorted by author and number."""
 
     def content_hash(self, topic: str) -> bytes:
         """Return a hash of all stored records of the topic, which is cached until one of them changes."""

@@ -51,8 +51,7 @@ AccessTokenState = Literal["valid", "expired", "revoked", "void"]
 
 
 class AccessTokenBody(msgspec.Struct, frozen=True):
-    """The body of the record that issues an access token, a password with which a device without colla uses
-    services.
+    """The body of the record that issues an access token, a password for a device without colla.
 
     Attributes:
         name: Who or what the token is for.
@@ -123,8 +122,7 @@ class RevokeAccessToken(WriteRequest, frozen=True):
 
 
 def make_password(randomness: bytes) -> str:
-    """Return the password for a new access token: five groups of four letters and digits, easy to type on a
-    phone.
+    """Return a new access token's password: five groups of four letters and digits, easy to type.
 
     It encodes the first 100 bits of `randomness`, which must have at least 13 random bytes.
     """
@@ -147,8 +145,7 @@ def issuer_statement(issuer: NodeId) -> bytes:
 
 
 def make_gateway_proof(key: SecretKey, gateway: NodeId, service: ServiceId) -> bytes:
-    """Return the proof that a client presented a valid access token's password to the reverse proxy on
-    `gateway`.
+    """Return proof that a client presented an access token's password to the reverse proxy on `gateway`.
 
     That node sends it, instead of the password, to the node that runs `service`. It consists of the public
     half of `key`, which is derived from the password, and a signature that is valid only for this gateway and
@@ -193,9 +190,7 @@ def _validate_record(record: Record) -> None:
 
 
 class AccessTokens:
-    """Issues, revokes, lists and verifies access tokens: passwords with which devices without colla use
-    services.
-    """
+    """Issues, revokes, lists and verifies access tokens: passwords for devices without colla."""
 
     def __init__(self, context: Context, membership: Membership, writes: RecordWriter) -> None:
         self._context = context
@@ -216,8 +211,7 @@ class AccessTokens:
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant
     ) -> AccessToken | None:
-        """Return the access token that a client presented to the reverse proxy on node `gateway`, or None to
-        deny access.
+        """Return the access token that a client presented to the reverse proxy on `gateway`, or None.
 
         The node that runs `service` calls this with the `proof` that the gateway made with
         `make_gateway_proof`. The result is None if the token is unknown, no longer valid or not for this
@@ -264,8 +258,7 @@ class AccessTokens:
 
     @handles(CreateAccessToken)
     def create(self, request_id: int, request: CreateAccessToken, now: Instant) -> None:
-        """Handle an API request to issue an access token, by writing a record with its public key, scope and
-        expiry.
+        """Handle an API request to issue an access token, and record its public key, scope and expiry.
 
         The response follows when the write completes, and is the number of nodes that store the record.
 

@@ -208,8 +208,9 @@ class JoinRequest(PeerMessage, frozen=True, tag="join?"):
 
 
 class JoinAcceptance(PeerMessage, frozen=True, tag="join!"):
-    """Tells a joining node that it was admitted to the group. A long response takes several of these
-    messages.
+    """Tells a joining node that it was admitted to the group.
+
+    A long response takes several of these messages.
 
     `records` is one page of the signed records that prove that both the sender and the joining node belong to
     the group. `last` marks the final page.
@@ -231,8 +232,7 @@ class JoinRejection(PeerMessage, frozen=True, tag="join-"):
 
 
 class HelloRetryDue(Timer, frozen=True):
-    """A timer for resending the first handshake message to `peer`, or closing the link if the handshake is
-    overdue.
+    """A timer to resend the first handshake message to `peer`, or close the link if that is overdue.
 
     `serial` identifies the link for which it was set. The timer is ignored if that link was closed or
     replaced, or if its handshake has succeeded.
@@ -243,8 +243,7 @@ class HelloRetryDue(Timer, frozen=True):
 
 
 class JoinRetryDue(Timer, frozen=True):
-    """A timer for resending this node's request to join the group, or giving up once the time limit has
-    passed.
+    """A timer for resending this node's request to join the group, or giving up after the time limit.
 
     `attempt` is the number of the join attempt that set it. The timer is ignored if that attempt is over.
     """
@@ -318,8 +317,7 @@ class AdmissionController:
         return tuple(sorted(peer for peer, link in self._links.items() if link.accepted))
 
     def exclusion_reason(self) -> str:
-        """Return a sentence for users on why this node no longer belongs to the group, or "" if it knows of
-        no reason.
+        """Return a sentence on why this node no longer belongs to the group, or "" if none is known.
 
         The sentence comes from the local membership records. If those show no removal, but no peer is
         connected and the last peer rejected this node as a former member, it is that peer's explanation.
@@ -371,8 +369,7 @@ class AdmissionController:
 
     @handles(MembershipChanged, RecordSetWritable)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Update the open links after the membership has changed or this node has become able to write
-        records.
+        """Update the open links after a membership change, or once this node may write records.
 
         Links to nodes that no longer belong are closed. Peers in mid-handshake that now belong are accepted,
         and a `PeerAccepted` event is returned for each. This node also writes the membership records that are
@@ -392,8 +389,7 @@ class AdmissionController:
 
     @handles(PeerFound)
     def on_peer_found(self, node: NodeId, addresses: tuple[str, ...], now: Instant) -> None:
-        """Dial a discovered node that is not known to belong to the group, so that the handshake can find
-        out.
+        """Dial a discovered node that is not known to be in the group, to let the handshake find out.
 
         This lets a node that lost its disk find its group again, and lets nodes on a LAN find a new member.
         Nothing happens if the node's id is empty, if it is a known node of the group or already connected, or
@@ -859,8 +855,7 @@ class JoinAttempt:
     """The error code and text to report if the attempt times out."""
 
     def select_referrals(self, contacts: Sequence[JoinContact], addresses_max: int) -> list[JoinContact]:
-        """Return the nodes and addresses to dial, out of the `contacts` that a peer suggested when it refused
-        the join.
+        """Return which to dial of the `contacts` that a peer suggested when it refused the join.
 
         The choice is remembered, and at most `addresses_max` distinct addresses are chosen over the whole
         attempt, so that a peer cannot make this node dial without limit. Each contact's first addresses are
@@ -889,8 +884,7 @@ class JoinAttempt:
         return next(iter(others or willing), None)
 
     def record_rejection(self, node: NodeId, code: str, text: str) -> None:
-        """Record that `node` rejected the join request, so that it is not asked again until the next retry
-        timer.
+        """Record that `node` rejected the join request, so that it is not asked again for now.
 
         The error `code` and `text` of the last rejection are reported to the user if the attempt times out.
         """

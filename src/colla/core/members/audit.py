@@ -73,8 +73,9 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
 def removed_nodes_with_secret(
     roster: Roster, service: Service, secret: EncryptedSecret, key_recipients: Collection[NodeId]
 ) -> list[NodeId]:
-    """Return the nodes that were removed after `secret` was set and may know its value, so that it should be
-    changed.
+    """Return the nodes that were removed after `secret` was set and may know its value.
+
+    If there are any, the secret should be changed.
 
     A node may know the value if it received a key for it, or if it was allowed to run `service`.
 

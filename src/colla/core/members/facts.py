@@ -69,8 +69,7 @@ class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"
 
 
 class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
-    """The body of the record that announces a join token (an invite), so that other nodes can admit its
-    bearer.
+    """The body of the record that announces a join token (an invite) to the nodes that may accept it.
 
     Attributes:
         join_token: The token's public key. The private key is only in the text that the invited person gets.
@@ -122,9 +121,7 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def own_node(self) -> bool:
-        """Whether this join request adds a node for an existing member, instead of bringing in a new
-        member.
-        """
+        """Whether this join request adds a node for an existing member, and not a new member."""
         return not self.member
 
 
@@ -301,15 +298,12 @@ def decode_body(kind: str, data: bytes) -> MembershipBody | None:
 
 
 def kind_of(body: MembershipBody) -> str:
-    """Return the type tag of a membership record's body, such as `admitted`, which is part of the record's
-    key.
-    """
+    """Return the type tag of a membership record's body, such as `admitted`, as used in its key."""
     return str(body.__struct_config__.tag)
 
 
 def membership_key(body: MembershipBody) -> RecordKey:
-    """Return the key under which the membership record with this body is stored: its type and a hash of the
-    body.
+    """Return the key of the membership record with this body: its type and a hash of the body.
 
     Different bodies thus have different keys, so no membership record can overwrite another.
     """
@@ -329,9 +323,7 @@ def validate_membership_record(record: Record) -> None:
 
 
 def group_id_of(bootstrap: bytes) -> GroupId:
-    """Return a group's id, which is the hash of `bootstrap`, the encoded body of the record that created the
-    group.
-    """
+    """Return a group's id: the hash of `bootstrap`, the encoded body of the group's first record."""
     return GroupId(digest(bootstrap))
 
 
@@ -339,16 +331,12 @@ def group_id_of(bootstrap: bytes) -> GroupId:
 
 
 def sign_bootstrap(bootstrap: BootstrapBody, member: SecretKey) -> BootstrapBody:
-    """Return a copy of the body of a group's first record, with the founder's signature in its `certificate`
-    field.
-    """
+    """Return a copy of the body of a group's first record, with the founder's signature as `certificate`."""
     return msgspec.structs.replace(bootstrap, certificate=member.sign(_bootstrap_statement(bootstrap)))
 
 
 def verify_bootstrap(bootstrap: BootstrapBody) -> bool:
-    """Return whether the record body that creates a group has the founder's signature and well-formed
-    names.
-    """
+    """Return whether a group's first record has the founder's signature and well-formed names."""
     names = (bootstrap.group_name, bootstrap.member_name, bootstrap.node_name)
     signed = verify(bootstrap.member, _bootstrap_statement(bootstrap), bootstrap.certificate)
     return signed and all(is_valid_name(name) for name in names)
@@ -398,8 +386,7 @@ def sign_claim(
 
 
 def add_node_signature(group: GroupId, claim: JoinClaim, node: SecretKey) -> JoinClaim:
-    """Return a copy of the join request `claim` that is also signed with `node`, the joining node's private
-    key.
+    """Return a copy of the join request `claim`, also signed with `node`, the joining node's private key.
 
     The signature shows that the node itself agreed to join, so that no member can register another's node as
     theirs.
@@ -515,9 +502,7 @@ def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
 
 
 def sort_facts(facts: Iterable[MembershipFact]) -> tuple[MembershipFact, ...]:
-    """Return the decoded membership records without duplicates, by timestamp, in the same order on every
-    node.
-    """
+    """Return the decoded membership records without duplicates, by timestamp, alike on all nodes."""
     return tuple(
         sorted({fact.record.digest: fact for fact in facts}.values(), key=lambda fact: fact.sort_key)
     )
@@ -563,8 +548,7 @@ class CausalGraph:
             self._compute_past(index)
 
     def past_of(self, index: int) -> ActionSet:
-        """Return all role changes, removals and revocations that the author of the record at `index` had
-        seen.
+        """Return all role changes, removals and revocations that the author of record `index` had seen.
 
         The result is a bit set, in which bit i stands for the i-th of the sorted membership records.
         """
@@ -573,8 +557,7 @@ class CausalGraph:
         return known
 
     def closure(self, heads: Sequence[bytes]) -> ActionSet:
-        """Return the role changes, removals and revocations with the digests `heads`, and all that preceded
-        them.
+        """Return the role changes, removals and revocations with the digests `heads`, and all earlier ones.
 
         The result is a bit set, in which bit i stands for the i-th of the sorted membership records. Unknown
         digests are ignored.
@@ -585,8 +568,7 @@ class CausalGraph:
         return known
 
     def heads(self) -> tuple[bytes, ...]:
-        """Return the sorted digests of the latest role changes, removals and revocations, like branch tips in
-        Git.
+        """Return the sorted digests of the latest role changes, removals and revocations.
 
         These are the ones that no other such change follows. A new membership record lists them to state what
         its author knew.

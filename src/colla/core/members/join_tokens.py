@@ -113,9 +113,7 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """A new join token: the record `body` that this node must write, and the `text` for the invited
-    person.
-    """
+    """A new join token: the record `body` that this node must write, and the `text` for the invitee."""
 
     body: JoinTokenBody
     text: str
@@ -133,8 +131,7 @@ def make_invitation(
     uses: int = 1,
     member: MemberId = NO_MEMBER,
 ) -> Invitation:
-    """Create an invite: the text for the invited person, and the body of the record that the caller must
-    write.
+    """Create an invite: the text for the invited person, and the record body that the caller writes.
 
     The caller checks permissions first, with `MembershipAdmin.check_may_invite`.
 
@@ -185,8 +182,7 @@ def make_invitation(
 
 
 def join_token_state(membership: Membership, author: NodeId, status: JoinTokenStatus, wall_s: float) -> str:
-    """Return the state at Unix time `wall_s` of an invite that the node `author` created, for showing to
-    users.
+    """Return the state at Unix time `wall_s` of an invite that the node `author` created.
 
     It is the first that applies of `revoked`, `used` (no uses are left), `void` (that node has left the
     group, or the inviter has lost the required role), `expired` and `open` (still usable).

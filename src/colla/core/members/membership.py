@@ -119,9 +119,7 @@ class Membership:
 
     @property
     def group_name(self) -> str:
-        """The group's name, or "" while a joining node has not yet received the record that created the
-        group.
-        """
+        """The group's name, or "" while a joining node has not yet received the group's first record."""
         return self._roster.bootstrap.group_name if self._roster.bootstrap else ""
 
     @property
@@ -173,8 +171,7 @@ class Membership:
         return self._roster.writer(record)
 
     def is_within_node_limit(self, node: NodeId, nodes_max: int) -> bool:
-        """Return whether `node` is among the first `nodes_max` nodes, current or former, that its owner
-        added.
+        """Return whether `node` is among the first `nodes_max` nodes, current or former, of its owner.
 
         Such a node may use its owner's full quota for stored records. Later nodes, and nodes that were never
         admitted, share one small quota for unknown authors.
@@ -204,8 +201,7 @@ class Membership:
         return tuple(roles.nodes_of(member)) if roles.has_member(member) else ()
 
     def nodes_sharing_quota(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Return all nodes whose records count against the same storage quota as those of `node`, including
-        itself.
+        """Return all nodes that share a quota for stored records with `node`, including itself.
 
         Normally these are the current and former nodes of its owner. Members who joined recently through the
         same inviter share one quota, so that invitations cannot multiply storage. It is separate from the
@@ -270,8 +266,7 @@ class Membership:
         return member
 
     def invited_by(self, member: MemberId, excluded: MemberId) -> list[MemberId]:
-        """Return the current members whom `member` invited, directly or through a chain of further
-        invitations.
+        """Return the current members whom `member` invited, directly or through further invitations.
 
         The chain may pass through former members. The member `excluded`, and everyone who joined through that
         member, is left out.
@@ -289,9 +284,7 @@ class Membership:
 
     @property
     def acting_admin(self) -> MemberId | None:
-        """The longest-standing member, if it stands in because no administrator with a node is left, or else
-        None.
-        """
+        """The longest-standing member, standing in if no administrator with a node is left, or None."""
         return self._roster.acting_admin
 
     def heads(self) -> tuple[bytes, ...]:
@@ -331,9 +324,7 @@ class Membership:
         return self._fingerprint
 
     def join_token_status(self, author: NodeId, join_token: JoinTokenKey) -> JoinTokenStatus | None:
-        """Return the status of a join token, or None if it is unknown or `author` was not allowed to create
-        it.
-        """
+        """Return the status of an invite, or None if it is unknown or `author` had no right to create it."""
         return self._roster.join_tokens.get((author, join_token))
 
     def join_tokens(self) -> tuple[tuple[NodeId, JoinTokenKey, JoinTokenStatus], ...]:
@@ -341,8 +332,7 @@ class Membership:
         return tuple((*token_id, status) for token_id, status in sorted(self._roster.join_tokens.items()))
 
     def unconfirmed_holders(self, author: NodeId) -> tuple[tuple[JoinTokenKey, NodeId], ...]:
-        """Return (token key, node) for each node that joined with an invite of `author` and awaits its
-        confirmation.
+        """Return (token key, node) for each use of an invite that its creator has yet to confirm.
 
         Several nodes can admit newcomers with the same join token at once, and so exceed its number of uses.
         The token's creator, `author`, settles who stays by writing a record for each returned pair. The
@@ -368,8 +358,7 @@ class Membership:
         return tuple(sorted(waiting))
 
     def membership_proof(self, *nodes: NodeId) -> tuple[Record, ...]:
-        """Return the signed records that prove to a peer that `nodes` belong to the group, like a certificate
-        chain.
+        """Return the signed records that prove to a peer that `nodes` belong to the group.
 
         They lead from the record that created the group through each invite and admission. If that chain
         alone would not convince the peer, because of conflicting removals, all membership records are
@@ -472,8 +461,7 @@ class NewMemberTracker:
 
     @handles(RoundBegan)
     def on_round_began(self, now: Instant) -> None:
-        """During periodic maintenance, recompute which members count as new if the period of one of them has
-        ended.
+        """During periodic maintenance, recompute which members count as new if one has stopped being new.
 
         A member is new for 30 days by default, during which its resource use is charged to its inviter.
         """
@@ -482,8 +470,7 @@ class NewMemberTracker:
 
     @handles(MembershipChanged)
     def refresh(self, now: Instant) -> None:
-        """Recompute which members joined so recently that their resource use is still charged to their
-        inviter.
+        """Recompute which members joined so recently that their resource use is charged to the inviter.
 
         The result goes to `Membership.new_member_inviters`, and authors that were over their record quota get
         another chance. If this node has long belonged to the group but only now learns of a member who
@@ -628,8 +615,9 @@ class MembershipAdmin:
         )
 
     def revoke_join_token(self, author: NodeId, join_token: JoinTokenKey) -> TokenRevocationBody:
-        """Return the body of the record that revokes an invite. Nodes that are known to have joined with it
-        stay.
+        """Return the body of the record that revokes an invite.
+
+        Nodes that are known to have joined with it stay.
 
         `author` is the node that created the invite, and `join_token` is the invite's public key.
 
@@ -679,8 +667,7 @@ class MembershipAdmin:
         return self._build_rename(node, False, info.name, check_name("node", name), others)
 
     def appoint_acting_admin(self) -> RoleChangeBody | None:
-        """Return the body of a record that promotes this node's owner in a group that has no administrator
-        left.
+        """Return the body of a record that promotes this node's owner if no administrator is left.
 
         The longest-standing member of such a group stands in as administrator, and the record makes that
         permanent. Returns None if the group has an administrator, or if the stand-in is another member.

@@ -194,8 +194,7 @@ class MemberRequests:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Return a `ContributionChanged` event if this node has just joined or stopped belonging to the
-        group.
+        """Return a `ContributionChanged` event if this node has just joined or been excluded from the group.
 
         The event makes the other subsystems reconsider which resources and functions this node offers to the
         group. Any other membership change produces no event.
@@ -208,8 +207,7 @@ class MemberRequests:
 
     @handles(JoinGroup)
     def join(self, request_id: int, request: JoinGroup, now: Instant) -> list[InternalEvent]:
-        """Handle an API request to join a group: sign a join request, and dial the nodes that the invite
-        lists.
+        """Handle an API request to join a group: sign a join request, and dial the nodes in the invite.
 
         The API response is sent later, when a node has admitted this one or the attempt has failed.
 
@@ -241,8 +239,7 @@ class MemberRequests:
 
     @handles(JoinRefused)
     def on_join_refused(self, code: str, text: str, now: Instant) -> None:
-        """Answer the waiting API request to join, if there is one, with the error `code` and the message
-        `text`.
+        """Answer the waiting API request to join, if any, with the error `code` and the message `text`.
 
         This is called when the group has rejected this node or the attempt has timed out.
         """
@@ -282,8 +279,7 @@ class MemberRequests:
 
     @handles(*MEMBERSHIP_CHANGE_REQUESTS)
     def change_membership(self, request_id: int, request: CoreRequest, now: Instant) -> None:
-        """Handle an API request to change a role, to remove or rename a member or node, to revoke an invite
-        or to leave.
+        """Handle a request to change a role, remove or rename a member or node, revoke an invite or leave.
 
         It checks the permission, writes one membership record, and responds with `GroupChanged` once the
         record is on disk and replicated, or the wait for other nodes has timed out.

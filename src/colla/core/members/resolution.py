@@ -174,8 +174,7 @@ class Roster:
 
     @property
     def election(self) -> ElectionKind:
-        """The algorithm by which the group elects the node that schedules each service (the service's
-        master).
+        """The algorithm by which the group elects the node that schedules each service.
 
         It is chosen when the group is created, and is `hashing` while this node lacks the group's first
         record.
@@ -539,8 +538,7 @@ class MembershipResolver:
             self._sort_confirmations(join_token)
 
     def decide_all(self) -> None:
-        """Decide for every membership record whether it is valid, and store the results in `verdicts` and
-        `roles`.
+        """Decide for every membership record whether it is valid, and fill in `verdicts` and `roles`.
 
         Where records depend on each other in a cycle, such as when two administrators remove each other, the
         record of the longer-standing member wins.
@@ -562,8 +560,7 @@ class MembershipResolver:
                 self._break_cycle(_find_cycle(waits), tentative)
 
     def invalidators(self, index: int, needs: Sequence[RoleRequirement]) -> Iterator[int]:
-        """Yield the indexes of the records that would cancel the membership record at `index` if they are
-        valid.
+        """Yield the indexes of the records that, if valid, cancel the membership record at `index`.
 
         These are removals and demotions of those who authorized the record and, for an admission, revocations
         of its invite. They count only if their author had not yet seen the record, so they do not undo
@@ -613,9 +610,7 @@ class MembershipResolver:
         return list(dict.fromkeys(named))[:uses]
 
     def is_revoked(self, join_token: JoinTokenId) -> bool:
-        """Return whether a record that was found valid revokes the invite with this (creating node, public
-        key).
-        """
+        """Return whether a valid record revokes the invite with this (creating node, public key)."""
         return any(self.verdicts[action] for action in self._revoked.get(join_token, ()))
 
     # Indexing.
@@ -1123,8 +1118,7 @@ class RoleTable:
         return list(iter_indexes(admin_actions & self._undecided_actions))
 
     def ownership_of(self, node: NodeId) -> NodeOwnership | None:
-        """Return (node, owning member) for a current or former node, or None if it was never validly
-        admitted.
+        """Return (node, owning member) for a current or former node, or None if it never validly joined.
 
         If the node was admitted for several members, an admission that the node signed itself wins, and then
         the one that is closest to the founder in the chain of invitations.
@@ -1196,14 +1190,11 @@ class RoleTable:
         )
 
     def role_changes(self, member: MemberId) -> Sequence[int]:
-        """Return the positions, in the sorted membership records, of the valid records that change the
-        member's role.
-        """
+        """Return the list indexes of the valid membership records that change the member's role."""
         return self._role_changes_by_member.get(member, ())
 
     def role_from(self, member: MemberId, appointments: Sequence[int]) -> Role:
-        """Return the role that results for `member` from the role changes `appointments`, given as record
-        indexes.
+        """Return the role of `member` after the role changes `appointments`, given as record indexes.
 
         The latest change wins, and among concurrent ones the lowest role. Without any change, this is the
         role that the member joined with.

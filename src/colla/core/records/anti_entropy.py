@@ -105,8 +105,7 @@ class SessionSummary(PeerMessage, frozen=True, tag="s="):
 
 
 class SegmentsRequest(PeerMessage, frozen=True, tag="s?"):
-    """Asks the peer in the sync `session` for all records that it still stores in these ranges of sequence
-    numbers.
+    """Asks the peer in the sync `session` for all records it stores in these ranges of sequence numbers.
 
     Each range is in one author's sequence of records. The response is `RecordsDelta`.
     """
@@ -116,8 +115,7 @@ class SegmentsRequest(PeerMessage, frozen=True, tag="s?"):
 
 
 class InventoryRequest(PeerMessage, frozen=True, tag="si?"):
-    """Asks the peer in the sync `session` to list the records that it stores from one author, to find missing
-    ones.
+    """Asks the peer in the sync `session` to list the records that it stores from one author.
 
     It is sent if the nodes still differ after they have exchanged ranges of records. `log` identifies the
     author's sequence of records, and the list starts after the sequence number `after`. The response is
@@ -130,8 +128,7 @@ class InventoryRequest(PeerMessage, frozen=True, tag="si?"):
 
 
 class RecordsRequest(PeerMessage, frozen=True, tag="sr?"):
-    """Asks the peer in the sync `session` for the records with these digests, which it listed and the sender
-    lacks.
+    """Asks the peer in the sync `session` for the records with these digests, which the sender lacks.
 
     `log` identifies the author's sequence of records that they belong to. The response is `RecordsDelta`.
     """
@@ -158,8 +155,7 @@ class RecordsDelta(PeerMessage, frozen=True, tag="s!"):
 
 
 class InventoryResponse(PeerMessage, frozen=True, tag="si!"):
-    """Lists the records that the sender stores from one author, so that its sync peer can request those it
-    lacks.
+    """Lists the records that the sender stores from one author, so that a sync peer can find missing ones.
 
     Attributes:
         log: Identifies the author's sequence of records.
@@ -268,8 +264,7 @@ class AntiEntropySessions:
 
     @handles(*MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[InternalEvent]:
-        """Handle one message of a record sync with `peer`: start the sync, answer a request, or merge
-        received records.
+        """Handle one message of a record sync with `peer`: start it, answer a request, or merge records.
 
         Messages of an unknown or finished sync are ignored. If the peer violates the protocol, the sync is
         aborted with a warning. Returns the resulting `RecordsMerged` and `SessionEnded` events.
@@ -295,8 +290,7 @@ class AntiEntropySessions:
 
     @handles(SessionStalled)
     def on_stalled(self, timer: SessionStalled, late_s: float, now: Instant) -> list[InternalEvent]:
-        """Abort a record sync whose peer has sent nothing since the timer was set, and return a
-        `SessionEnded` event.
+        """Abort a record sync whose peer has sent nothing since the timer was set, and emit `SessionEnded`.
 
         If the peer has sent something, the timer is set again. If the sync is already over, nothing happens.
         """
@@ -310,8 +304,7 @@ class AntiEntropySessions:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
-        """Abort all running record syncs after this computer has slept, since the peers have given up on
-        them.
+        """Abort all running record syncs after this computer has slept, since the peers have given up.
 
         Each peer is told, and a `SessionEnded` event is returned for each. `gap_s`, the length of the sleep,
         is not used.
@@ -547,8 +540,7 @@ class RecordPull:
         self._request: PullRequest | None = None
 
     def next_request(self) -> PullRequest | None:
-        """Return the next request to send to the sync peer, or None if there is nothing more to fetch from
-        it.
+        """Return the next request to send to the sync peer, or None if there is nothing more to fetch.
 
         The request is remembered, so that the response can be checked against it. If all records on the last
         page that the peer listed are now stored, that range is first marked as received.
@@ -560,8 +552,7 @@ class RecordPull:
         return self._request
 
     def on_delta(self, message: RecordsDelta) -> RecordMergeResult:
-        """Verify and store the records that the sync peer sent for the last request, and note what is left to
-        fetch.
+        """Verify and store the records that the sync peer sent for the last request.
 
         Returns the keys that changed and the number of rejected records.
 
@@ -586,8 +577,7 @@ class RecordPull:
         return received
 
     def on_inventory(self, message: InventoryResponse) -> None:
-        """Compare one page of the sync peer's list of records with the local store, and queue the missing
-        ones to fetch.
+        """Compare one page of the peer's record list with the local store, and queue what is missing.
 
         Raises:
             SessionProtocolError: If the page was not requested, is too long, or makes no progress.
@@ -661,17 +651,14 @@ FORWARDED_TOPICS = (TOPIC_MEMBERSHIP, TOPIC_CATALOG)
 
 
 class FirstSessionTimeout(Timer, frozen=True):
-    """A timer that ends a starting node's wait for its first sync with a peer, before which it may not write
-    records.
+    """A timer that ends a starting node's wait for its first sync, before which it may not write records.
 
     If no peer is online when it fires, the node may write anyway.
     """
 
 
 class AntiEntropyDue(Timer, frozen=True):
-    """A timer for the next periodic sync, in which this node and random peers exchange the records that they
-    lack.
-    """
+    """A timer for the next periodic sync, in which this node and random peers exchange missing records."""
 
 
 class AntiEntropyScheduler:
@@ -698,8 +685,7 @@ class AntiEntropyScheduler:
         self._recent_peers: dict[NodeId, None] = {}
 
     def start(self, now: Instant) -> None:
-        """Set the timers that a starting node needs: one for periodic record syncs, and one to end its wait
-        for a peer.
+        """Set a starting node's timers: one for periodic record syncs, and one to end its wait for a peer.
 
         A starting node may not write records until it has synced with a peer or that second timer finds none
         online. If it is the group's only node, that timer fires at once.
@@ -741,8 +727,7 @@ class AntiEntropyScheduler:
         return [RoundBegan()]
 
     def choose_peers(self) -> list[NodeId]:
-        """Choose random online peers for the periodic record sync, preferring those that came online since
-        the last one.
+        """Choose random online peers for the periodic record sync, preferring those that just came online.
 
         The candidates are the other nodes that run a dispatcher (the scheduler of services), or all online
         peers if there is none. A node that is not a dispatcher chooses at most one. The call also resets the
@@ -762,8 +747,7 @@ class AntiEntropyScheduler:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Sync records with each node that has just come online, if it monitors this node or is monitored by
-        it.
+        """Sync records with each node that came online, if it monitors this node or is monitored by it.
 
         Depending on the configuration, the sync starts now or that node is preferred in the next periodic
         sync. Other changes are ignored.
@@ -774,8 +758,7 @@ class AntiEntropyScheduler:
 
     @handles(PeerAccepted)
     def on_peer_accepted(self, peer: NodeId, start: int, now: Instant) -> None:
-        """Sync records with a peer that has just passed the handshake, since either side may have missed
-        messages.
+        """Sync records with a peer that has just passed the handshake, to catch up on missed messages.
 
         Depending on the configuration, the sync starts now or the peer is preferred in the next periodic
         sync. `start`, the peer's start counter, is not used.
@@ -784,8 +767,7 @@ class AntiEntropyScheduler:
 
     @handles(RecordsMerged)
     def on_records_merged(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Pass membership and service records that a sync has just delivered on to online peers, which may
-        lack them too.
+        """Pass membership and service records received in a sync on to online peers, which may lack them too.
 
         This happens only if `forward_learned_records` is configured, which is off by default. Peers that were
         noted as recently returned are skipped, because they get a sync of their own.

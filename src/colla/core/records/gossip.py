@@ -79,8 +79,7 @@ class Multicast:
 
     @handles(MulticastEnvelope)
     def on_envelope(self, peer: NodeId, envelope: MulticastEnvelope, now: Instant) -> list[InternalEvent]:
-        """Forward a multicast message to its remaining recipients, and return it as a `MulticastReceived`
-        event.
+        """Forward a multicast message to its remaining recipients, and return it as `MulticastReceived`.
 
         If the message or its list of recipients is malformed, it is dropped with a warning about `peer`.
         """
@@ -112,8 +111,7 @@ class Multicast:
 
 
 class RecordsPush(PeerMessage, frozen=True, tag="rn"):
-    """Delivers newly written records of the group's metadata to an online node, without waiting for the next
-    sync.
+    """Delivers newly written records of the group's metadata to an online node, ahead of the next sync.
 
     They are usually the sender's own. With `ack_wanted`, the receiver sends their author a `RecordsAck` once
     they are on its disk.
@@ -134,8 +132,7 @@ class RecordsAck(PeerMessage, frozen=True, tag="rh"):
 
 
 class RecordsAckPending(PeerMessage, frozen=True, tag="rh.."):
-    """Asks the author of records to keep waiting for `RecordsAck`, because the sender is still writing them
-    to disk.
+    """Asks the author of records to keep waiting for `RecordsAck`, while the sender writes them to disk.
 
     `log` is the id of the author's sequence of records, and `numbers` are their sequence numbers in it.
     """
@@ -145,8 +142,7 @@ class RecordsAckPending(PeerMessage, frozen=True, tag="rh.."):
 
 
 class AckPendingDue(Timer, frozen=True):
-    """A timer for telling `author` that its records have arrived but are still being written to this node's
-    disk.
+    """A timer for telling `author` that its records have arrived but are still being written to disk.
 
     Attributes:
         message: What to send if the disk write is unfinished.
@@ -238,8 +234,7 @@ class RecordWriter:
         on_done: WriteCallback | None = None,
         reissued: Sequence[Record] = (),
     ) -> None:
-        """Write one record of the group's metadata per (key, body) item, and send the records to all online
-        nodes.
+        """Write one record of the group's metadata per (key, body) item, and send them to all online nodes.
 
         The write completes later, when it is on this node's disk and enough peers have acknowledged it or the
         wait has timed out.
@@ -283,8 +278,7 @@ class RecordWriter:
         result: Callable[[int], Any],
         now: Instant,
     ) -> None:
-        """Write and replicate one record per (key, body) item, and answer the API request `request_id` when
-        that is done.
+        """Write and replicate one record per (key, body) item, and then answer the API request `request_id`.
 
         `result` builds the response from the number of nodes that have the records on disk. Errors are raised
         at once, as in `submit`.
@@ -293,8 +287,7 @@ class RecordWriter:
 
     @handles(RecordsPush)
     def on_records_push(self, peer: NodeId, push: RecordsPush, now: Instant) -> None:
-        """Verify and store records that another node has multicast, and acknowledge them to their author if
-        asked to.
+        """Verify and store records that another node has multicast, and acknowledge them if asked to.
 
         No acknowledgment is sent if this node's disk is full. A message with too many records is dropped with
         a warning. `peer` is the alleged origin of the multicast, and is not verified.
@@ -332,8 +325,7 @@ class RecordWriter:
 
     @handles(RecordsAck)
     def on_ack(self, peer: NodeId, ack: RecordsAck, now: Instant) -> None:
-        """Note that `peer` has records of this node on disk, and complete the waiting writes that now have
-        enough copies.
+        """Note that `peer` has records of this node on disk, and complete the writes with enough copies.
 
         The peer counts as a copy of a write only if it was asked to acknowledge it and has all of its
         records.
@@ -348,8 +340,7 @@ class RecordWriter:
 
     @handles(WriteAckTimeout)
     def on_ack_timeout(self, timer: WriteAckTimeout, late_s: float, now: Instant) -> None:
-        """Stop waiting for peers to acknowledge a write, and complete it with the number of copies reached so
-        far.
+        """Stop waiting for peers to acknowledge a write, and complete it with the copies reached so far.
 
         If a peer has reported that it is still writing the records to disk, the timer is set again instead,
         up to a fixed deadline. Nothing happens if the write is already complete.

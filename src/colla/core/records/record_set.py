@@ -186,8 +186,7 @@ class RecordSet:
                 held.advance(0, int.from_bytes(value))
 
     def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, make the records of all nodes for which `known` returns False share one small size
-        limit.
+        """From now on, make records of all nodes for which `known` returns False share one size limit.
 
         A node's records can arrive before the record that admits it to the group. The limit allows that,
         without letting outsiders fill the disk.
@@ -203,8 +202,7 @@ class RecordSet:
         self._byte_quotas.limit_members(nodes_of_member, bytes_max)
 
     def recheck_quotas(self) -> None:
-        """Forget which authors were over their storage quota, so that later syncs request their records
-        again.
+        """Forget which authors were over their storage quota, so that syncs request their records again.
 
         Call it when space was freed, or when the set of nodes that share a quota has changed.
         """
@@ -260,8 +258,8 @@ class RecordSet:
     def contiguous_after(
         self, topic: str, after: Mapping[LogName, int]
     ) -> list[tuple[LogName, int, list[Record]]]:
-        """Return the topic's records that a reader has not read yet, stopping at the first gap in each
-        author's log.
+        """Return the topic's records that a reader has not read yet, up to the first gap in each author's
+        log.
 
         A log is one node's numbered sequence of records. Logs with nothing new are omitted.
 
@@ -291,8 +289,7 @@ class RecordSet:
         )
 
     def family_sizes(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
-        """Return the total bytes of the records that `nodes` wrote in `topic`, for each prefix of the
-        records' ids.
+        """Return the total bytes of the records that `nodes` wrote in `topic`, by id prefix.
 
         The prefix is typically a service id, so this shows how much each service uses. Deletion markers are
         not counted. The result is empty if the topic's quota does not group ids by prefix.
@@ -304,8 +301,7 @@ class RecordSet:
         return found
 
     def families_without_tombstone(self, topic: str) -> list[bytes]:
-        """Return the sorted id prefixes, such as service ids, under which this node has undeleted records of
-        its own.
+        """Return the sorted id prefixes, such as service ids, of the undeleted records that this node wrote.
 
         The caller uses this to clean up `topic`: writing one deletion marker (a tombstone) for a prefix
         deletes all of this node's records under it.
@@ -323,8 +319,7 @@ class RecordSet:
         on_persisted: OutcomeCallback | None = None,
         reissued: Sequence[Record] = (),
     ) -> tuple[list[Record], int]:
-        """Sign and store one new record for each (key, body) item, and queue one atomic disk write for all of
-        them.
+        """Sign and store one new record for each (key, body) item, and queue one atomic disk write.
 
         Each record overwrites the known versions of its key. Nothing is sent to other nodes; `RecordWriter`
         does that.
@@ -432,8 +427,7 @@ class RecordSet:
             )
 
     def record_ack(self, log: LogId, number: int) -> None:
-        """Note that a peer has on disk the record that this node wrote with sequence number `number` in its
-        log `log`.
+        """Note that a peer has on disk the record with sequence number `number` of this node's log `log`.
 
         If this node later finds that it has reused sequence numbers after a restore from backup, it writes
         again only the records that were not acknowledged. An unknown log or number is ignored.
@@ -441,8 +435,7 @@ class RecordSet:
         self._own.record_ack(log, number)
 
     def confirm_own_logs(self, topics: Sequence[str]) -> None:
-        """Note that a peer stores all records that this node has written in `topics`, and save that if it is
-        new.
+        """Note that a peer stores all records that this node has written in `topics`, and save that to disk.
 
         This is called when a sync ends with both nodes holding the same records.
         """
@@ -675,9 +668,7 @@ class RecordSet:
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The names of the categories of metadata that this node stores, in the order of their
-        registration.
-        """
+        """The names of the categories of metadata that this node stores, in registration order."""
         return tuple(self._topics)
 
     def fingerprint(self, topics: Sequence[str]) -> bytes:
@@ -701,8 +692,7 @@ class RecordSet:
         )
 
     def hash_of(self, log: bytes) -> bytes:
-        """Return a hash of the records stored from one log (one node's sequence of records), or b"" if it is
-        unknown.
+        """Return a hash of the records of one log (one node's sequence of records), or b"" if unknown.
 
         `log` is the log's 16-byte identifier. A sync compares the result with the peer's to find logs that
         differ.
@@ -711,8 +701,7 @@ class RecordSet:
         return b"" if held is None else held.hash
 
     def missing_segments(self, peer_frontiers: Sequence[LogFrontier]) -> list[LogSegment]:
-        """Return the ranges of sequence numbers to request from a peer, because it has them and this node
-        does not.
+        """Return the ranges of sequence numbers that a sync peer has and this node should request.
 
         `peer_frontiers` says how far the peer has received each log (one node's sequence of records) without
         gaps. Logs whose authors are over their storage quota are skipped.
@@ -730,8 +719,7 @@ class RecordSet:
     def read_segments(
         self, wanted: Sequence[LogSegment], topics: Sequence[str], bytes_max: int, records_max: int
     ) -> SegmentBatch:
-        """Read the records that a sync peer asked for by ranges of sequence numbers, as many as fit in one
-        response.
+        """Read the records that a sync peer asked for by ranges of sequence numbers, for one response.
 
         The `wanted` ranges are served in order until `bytes_max` or `records_max` is reached, but at least
         one record is returned if any exists. The result says which ranges it covers. A range is cut short
@@ -766,8 +754,7 @@ class RecordSet:
         )
 
     def missing_digests(self, log: bytes, digests: Sequence[bytes]) -> list[bytes]:
-        """Return those of the record `digests`, listed by a sync peer, that this node lacks and should
-        request.
+        """Return those of the record `digests`, listed by a sync peer, that this node lacks.
 
         `log` identifies the author's sequence of records that they belong to. The result is empty if that
         author is over its storage quota.
@@ -846,8 +833,7 @@ def _validity(topic: TopicRecords, record: Record) -> str:
 
 
 def is_log_position_entry(entry_name: str) -> bool:
-    """Return whether `entry_name`, a key in the node's local store, says how far records were written or
-    received.
+    """Return whether `entry_name`, a key in the local store, says how far records were written or received.
 
     Such entries hold the last sequence number of an author. They must be discarded if records may have been
     lost from the disk, or the node would believe that it has records that it lacks.
@@ -878,9 +864,7 @@ class OwnLogState(msgspec.Struct, array_like=True):
     confirmed: int = 0
 
     def to_write(self, topic: str) -> StoreLocalEntry:
-        """Return the disk write that saves this node's log id and sequence numbers for `topic`, so they
-        survive a restart.
-        """
+        """Return the disk write that saves this node's log id and sequence numbers for `topic`."""
         return StoreLocalEntry(OWN_LOG_ENTRY_PREFIX + topic, msgspec.msgpack.encode(self))
 
 
@@ -921,8 +905,7 @@ class OwnLogs:
         return self._logs.get(topic)
 
     def log(self, topic: str) -> LogName:
-        """Return the identifier of the log (sequence of records) to which this node appends its records in
-        `topic`.
+        """Return the log (sequence of records) to which this node appends its records in `topic`.
 
         If there is none yet, a new one is created in memory.
         """
@@ -952,8 +935,7 @@ class OwnLogs:
         return own
 
     def is_current(self, log: LogName) -> bool:
-        """Return whether `log` is the sequence of records to which this node currently appends in the log's
-        topic.
+        """Return whether `log` is the sequence of records to which this node currently appends in its topic.
 
         It is False for the logs of other nodes, and for logs that this node has abandoned.
         """
@@ -961,8 +943,7 @@ class OwnLogs:
         return own is not None and log.node == self._node and own.id == log.id
 
     def record_ack(self, log: LogId, number: int) -> None:
-        """Note that a peer stores the record that this node wrote with sequence number `number` in its log
-        `log`.
+        """Note that a peer stores the record with sequence number `number` of this node's log `log`.
 
         The number up to which the log counts as replicated advances only when all earlier records are
         acknowledged too. Logs that this node no longer writes, and numbers that it never used, are ignored.
@@ -1014,8 +995,7 @@ class RecordByteQuotas:
         self._member_bytes_max = UNLIMITED
 
     def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, make the records of all nodes for which `known` returns False share one small size
-        limit.
+        """From now on, make records of all nodes for which `known` returns False share one size limit.
 
         Records that are already stored count against the limit, but are not deleted.
         """
@@ -1040,8 +1020,8 @@ class RecordByteQuotas:
         return self._member_bytes_max // RESERVE_DIVISOR
 
     def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:
-        """Return whether the owner of `node` stays within its storage quota with `size` more bytes in the
-        topic `target`.
+        """Return whether the owner of `node` stays within its storage quota with `size` more bytes in
+        `target`.
 
         The records of all nodes that share the quota are added up over all topics. Topics that group their
         records by id prefix, which hold what programs write, are counted separately from the others.
@@ -1054,8 +1034,7 @@ class RecordByteQuotas:
         return held + size <= self._member_bytes_max
 
     def charge_unknown_author(self, record: Record) -> bool:
-        """Count a record by a node that is not known to belong to the group against the size limit that such
-        nodes share.
+        """Count a record by a node not known to be in the group against the size limit for such nodes.
 
         Returns False, and counts nothing, if the record does not fit and must be rejected. A record by a
         known node is not counted, and the result is True.
@@ -1074,8 +1053,7 @@ class RecordByteQuotas:
 
 
 class RecordQuarantine:
-    """Catches exceptions from interpreting replicated records, so that one bad record cannot crash every
-    node.
+    """Catches exceptions from interpreting replicated records, so that a bad one cannot crash every node.
 
     Subsystems read one item at a time through this class, such as a service, an object name, a message or a
     membership record. An exception is always a bug in colla. The item is then skipped, but its records are
@@ -1090,8 +1068,7 @@ class RecordQuarantine:
         self._reported: dict[tuple[str, bytes], None] = {}
 
     def try_read(self, description: str, subject: bytes, read: Callable[[], T], default: T) -> T:
-        """Call `read`, which interprets the records of one item, and return its result, or `default` if it
-        raises.
+        """Call `read`, which interprets one item's records, and return its result, or `default` on error.
 
         The exception is reported to the user once per item. If this object has no outbox, it propagates
         instead.

@@ -47,8 +47,7 @@ RecordValidator = Callable[[Record], None]
 
 
 class TopicRecords:
-    """All signed records that this node stores in one topic, which is a category of metadata such as
-    membership.
+    """All signed records that this node stores in one topic, a category of metadata such as membership.
 
     The records are indexed by key and by log (the numbered sequence of records that one node wrote).
 
@@ -89,22 +88,17 @@ class TopicRecords:
         self._contents: bytes | None = None
 
     def find(self, log: LogName) -> StoredLog | None:
-        """Return what this node stores of `log` (one node's sequence of records), or None if the log is
-        unknown.
-        """
+        """Return what this node stores of `log` (one node's sequence of records), or None if unknown."""
         return self._logs.get(log)
 
     def logs(self) -> Sequence[StoredLog]:
-        """Return the topic's logs, each of which is one node's sequence of records, sorted by their
-        identifying hash.
-        """
+        """Return the topic's logs (each one node's sequence of records), sorted by their identifying hash."""
         if len(self._sorted) != len(self._logs):
             self._sorted = tuple(sorted(self._logs.values(), key=lambda held: held.name))
         return self._sorted
 
     def get_or_create_log(self, log: LogName) -> StoredLog:
-        """Return what this node stores of `log` (one node's sequence of records), adding an empty one if it
-        is new.
+        """Return what this node stores of `log` (one node's sequence of records), creating it if new.
 
         The limit on logs per author is not checked here; see `accepts_log`.
         """
@@ -117,8 +111,7 @@ class TopicRecords:
         return held
 
     def is_at_log_limit(self, node: NodeId) -> bool:
-        """Return whether this topic already holds as many logs (sequences of records) by `node` as are
-        allowed.
+        """Return whether this topic already holds the most logs (record sequences) allowed for `node`.
 
         A node normally has one log per topic, and starts another only after a disk fault or a restore from
         backup.
@@ -126,8 +119,7 @@ class TopicRecords:
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
     def count_subjects(self, node: NodeId, sample_subject: bytes) -> int:
-        """Return how many distinct ids, such as service ids, `node` has records about, for checking its
-        quota.
+        """Return how many distinct ids, such as service ids, `node` has records about, for its quota.
 
         If the topic's quota applies separately to each id prefix, only the ids with the same prefix as
         `sample_subject` count. Otherwise that argument has no effect.
@@ -146,8 +138,7 @@ class TopicRecords:
         return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
 
     def is_family_tombstone(self, log: LogName, key: RecordKey) -> bool:
-        """Return whether a record with `key` is a deletion marker for a whole group of records that `log`
-        still holds.
+        """Return whether a record with `key` would delete a whole group of records that `log` still holds.
 
         Such a group (a family) consists of the author's records whose ids share a prefix, such as all object
         names of one service. Deleting it frees space, so the marker is accepted even if the author is over
@@ -157,8 +148,7 @@ class TopicRecords:
         return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
 
     def accepts_log(self, log: LogName) -> bool:
-        """Return whether records of `log` (one node's sequence of records) may be stored, given the limit on
-        logs per node.
+        """Return whether `log` (one node's sequence of records) is within the limit on logs per node.
 
         That is so if the log is already stored or its author is below the limit. At the limit, a new log may
         displace one with a higher identifying hash, unless the topic keeps the logs that arrived first.
@@ -168,8 +158,7 @@ class TopicRecords:
         return not self.quota.earliest_logs and log_name(log) < self._lowest_priority_log(log.node).name
 
     def evict_log_for(self, log: LogName) -> tuple[StoredLog, list[Record]] | None:
-        """Make space for the new `log` (one node's sequence of records) if its author already has the most
-        logs allowed.
+        """Make space for the new `log` (one node's sequence of records) if its author has too many logs.
 
         The author's log with the highest identifying hash is removed from memory. Call this only if
         `accepts_log` returned True.
@@ -194,9 +183,7 @@ class TopicRecords:
         return max(self._logs_of[node], key=lambda held: held.name)
 
     def highest(self, log: LogId) -> int:
-        """Return the highest sequence number ever stored from the log (one node's records) with this id, or 0
-        if none.
-        """
+        """Return the highest sequence number stored of the log (one node's records) with this id, or 0."""
         return self._highest.get(log, 0)
 
     def add(self, record: Record) -> list[Record] | None:
@@ -233,8 +220,7 @@ class TopicRecords:
         return sorted(self._by_key.get(key, ()), key=_sort_key)
 
     def keys(self, kind: str) -> tuple[RecordKey, ...]:
-        """Return the sorted keys of all stored records of one type, such as `spec` for service
-        specifications.
+        """Return the sorted keys of all stored records of one type, such as `spec` for specifications.
 
         The result is always empty in a topic that keeps only its newest records, such as messages, because
         its keys are not indexed.
@@ -275,8 +261,7 @@ class TopicRecords:
 
 
 class StoredLog:
-    """What this node stores of one log, which is the numbered sequence of records that one node wrote in one
-    topic.
+    """What this node stores of one log: the numbered sequence of records that one node wrote in one topic.
 
     Records that a later one in the same log replaces or deletes are dropped, and so are those over quota. The
     class also tracks the *frontier*: the sequence number up to which the log has been received without gaps.
@@ -375,8 +360,7 @@ class StoredLog:
         return any(other.digest != record.digest for other in same_number)
 
     def add(self, record: Record) -> list[Record]:
-        """Store a record that is neither stored nor obsolete, and return the records that are dropped as a
-        result.
+        """Store a record that is neither stored nor obsolete, and return the records dropped as a result.
 
         Those are the author's earlier records that it replaces or deletes, and any that now exceed the quota
         or the retention limits, which may include the new record itself.
@@ -470,8 +454,7 @@ class StoredLog:
             self._ahead[number] = None
 
     def advance(self, after: int, through: int) -> None:
-        """Mark the sequence numbers in (`after`, `through`] as received, including those of records that no
-        longer exist.
+        """Mark the sequence numbers in (`after`, `through`] as received, even those of deleted records.
 
         Call it once all remaining records in that range are stored, so that the range is not requested again.
         Nothing happens if there is still a gap before the range. The mark never passes the highest stored
@@ -492,7 +475,7 @@ class StoredLog:
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
     def inventory_page(self, after: int, entries_max: int) -> InventoryPage:
-        """List the (sequence number, digest) pairs of at most `entries_max` stored records with numbers above
+        """List (sequence number, digest) pairs of at most `entries_max` stored records numbered above
         `after`.
 
         A peer uses the list to find exactly which records it lacks. Records with the same number stay on one
@@ -545,8 +528,7 @@ def _sort_key(record: Record) -> tuple[LogName, int, bytes]:
 
 
 class StreamRetention(msgspec.Struct, frozen=True):
-    """The limits on how many of each author's records are kept in a topic that is a history, such as
-    messages.
+    """Limits on how many of each author's records are kept in a history topic, such as messages.
 
     In such a topic (a stream), records do not overwrite each other by key. Instead, the oldest are dropped:
 
@@ -574,8 +556,7 @@ class StreamRetention(msgspec.Struct, frozen=True):
         return max(highest - self.records_max, seen_number(newest, newest.log.id))
 
     def truncation_marker(self, held: Sequence[Record], body_bytes: int) -> tuple[SeenEntry, ...]:
-        """Return the `seen` field for this node's next record, by which it tells all nodes to drop its oldest
-        records.
+        """Return the `seen` field for this node's next record, which tells all nodes to drop old ones.
 
         The result names the newest record that would no longer fit in `bytes_max`; that record and all before
         it are dropped. It is `()` if all records fit.
@@ -637,8 +618,7 @@ NO_QUOTA = RecordQuota()
 
 
 def subjects_quota(config: QuotaConfig, subjects_max: int) -> RecordQuota:
-    """Return a topic's quota that lets each node write records about at most `subjects_max` ids, such as
-    services.
+    """Return a quota that lets each node write records about up to `subjects_max` ids, such as services.
 
     The number of records about each id is limited by `config.subject_records`.
     """
@@ -662,8 +642,9 @@ def undominated(records: Sequence[Record]) -> list[Record]:
 
 
 def dominates(later: Record, earlier: Record) -> bool:
-    """Return whether `later` overwrites `earlier`, because its author had seen it. Both must have the same
-    key.
+    """Return whether `later` overwrites `earlier`, because its author had seen it.
+
+    Both must have the same key.
     """
     return later.digest != earlier.digest and seen_number(later, earlier.log.id) >= earlier.number
 
@@ -685,8 +666,9 @@ def _rank(record: Record) -> tuple[Stamp, LogId, bytes, int, bytes]:
 
 
 def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
-    """Return a hybrid logical timestamp for overwriting `records`: later than theirs, and at least
-    `wall_ms`.
+    """Return the timestamp for a new record that overwrites `records`.
+
+    It is a hybrid logical clock value: later than all of theirs, and at least the Unix time `wall_ms`.
     """
     wall_ms = min(max(wall_ms, 0), WALL_MS_MAX)
     if not records:
@@ -698,8 +680,7 @@ def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
 def build_version_vector(
     records: Sequence[Record], highest: Callable[[LogId], int], entries_max: int
 ) -> tuple[SeenEntry, ...]:
-    """Return the version vector that marks a new record as overwriting `records`, all stored versions of its
-    key.
+    """Return the version vector that marks a new record as overwriting `records`, its key's stored versions.
 
     The vector has, for each log (one node's sequence of records), the highest sequence number that the new
     record overwrites. It includes what `records` themselves overwrote.
@@ -771,8 +752,7 @@ def _check_seen(record: Record, entries_max: int) -> None:
 
 
 def log_name(log: LogName) -> bytes:
-    """Return the 16-byte hash by which messages refer to a log, which is one node's sequence of records in a
-    topic.
+    """Return the 16-byte hash by which messages refer to a log: one node's sequence of records.
 
     It is computed from the node id, the log's random id and the topic.
     """
@@ -794,8 +774,7 @@ class LogFrontier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogSegment(msgspec.Struct, frozen=True, array_like=True):
-    """A range of one node's records in a topic, as requested or sent in a sync: `after` < sequence number ≤
-    `through`.
+    """A range of one node's records in a topic, as used in a sync: `after` < sequence number ≤ `through`.
 
     `log` is the 16-byte hash that identifies that sequence of records.
     """
@@ -817,8 +796,7 @@ class SegmentBatch(msgspec.Struct, frozen=True):
 
 
 class InventoryPage(msgspec.Struct, frozen=True):
-    """One page of the list of records that a node stores from one author, from which a peer finds what it
-    lacks.
+    """One page of the list of records that a node stores from one author, for a peer to compare.
 
     Attributes:
         through: The last sequence number that this page covers.
@@ -832,8 +810,7 @@ class InventoryPage(msgspec.Struct, frozen=True):
 
 
 def encode_entry(number: int, record_digest: bytes) -> bytes:
-    """Encode one entry of a list of stored records: the sequence number as 8 big-endian bytes, then the
-    digest.
+    """Encode one entry of a record list: the sequence number as 8 big-endian bytes, then the digest.
 
     Entries therefore sort by sequence number. Nodes exchange such lists to find the records that they lack.
     """
