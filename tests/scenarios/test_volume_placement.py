@@ -36,20 +36,20 @@ def group_of(nodes: int, **keeping: Any) -> SimGroup:
 class StatefulService:
     """A stateful service of the first node's member, with clients that write to it."""
 
-    def __init__(self, group: SimGroup, *, later: bool = False, **keeps: Any) -> None:
+    def __init__(self, group: SimGroup, *, later: bool = False, **volume_options: Any) -> None:
         self.group = group
-        self.service = group.deploy("wiki", 3, volume=None if later else VolumeSpec(**keeps))
+        self.service = group.deploy("wiki", 3, volume=None if later else VolumeSpec(**volume_options))
         if later:
             group.run_until(lambda: group.count_serving(self.service) == 3, 10.0)
-            self.modify(**keeps)
+            self.modify(**volume_options)
         self.clients = VolumeClients(
             group, self.service, consistent=self.status().consistency == "consistent"
         )
         self.primary()
 
-    def modify(self, **keeps: Any) -> None:
+    def modify(self, **volume_options: Any) -> None:
         specification = replace(
-            self.group.make_specification("wiki", self.group[0]), volume=VolumeSpec(**keeps)
+            self.group.make_specification("wiki", self.group[0]), volume=VolumeSpec(**volume_options)
         )
         assert isinstance(
             self.group.call(self.group[0], ModifyService(self.service, specification)), ServiceWritten
@@ -101,7 +101,7 @@ def test_consistency_mode_is_chosen_once_and_a_change_is_suggested() -> None:
 
 def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:
     group = group_of(3)
-    wiki = StatefulService(group, writes="available")
+    wiki = StatefulService(group, consistency="available")
     group.partition(group.hosts[:2], [group[2]])
     group.run(20.0)
     wiki.modify(consistency="consistent")
@@ -126,7 +126,7 @@ def test_adding_a_volume_reduces_service_to_one_replica() -> None:
 
 
 def test_volume_near_size_limit_is_reported() -> None:
-    wiki = StatefulService(group_of(2), bytes_max=25_000)
+    wiki = StatefulService(group_of(2), max_size_bytes=25_000)
     wiki.group.run(2.0)
     assert "% full" in wiki.status().advice[-1]
 
@@ -135,7 +135,7 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     group = group_of(3)
     group[0].contribute(NO_CONTRIBUTION)
     group.run(1.0)
-    wiki = StatefulService(group, writes="consistent")
+    wiki = StatefulService(group, consistency="consistent")
     assert wiki.nodes_with_role("witness") == {group[0]}
     assert wiki.describe_disks() == {group[1], group[2]}
     wiki.primary().wipe()
@@ -161,7 +161,7 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
     laptops[0].resume()
     laptops[1].start()
     group.run(15.0)
-    wiki = StatefulService(group, writes="consistent")
+    wiki = StatefulService(group, consistency="consistent")
     assert (wiki.nodes_with_role("voter"), wiki.nodes_with_role("copy")) == ({always}, set(laptops))
     assert len(wiki.describe_disks()) == 3
     for laptop in laptops:
@@ -174,7 +174,7 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
 @pytest.mark.parametrize("how", ["pause", "lid"])
 def test_primary_of_two_hands_over_and_rejoins(how: str, writes: Consistency) -> None:
     group = group_of(2)
-    wiki = StatefulService(group, writes=writes)
+    wiki = StatefulService(group, consistency=writes)
     first = wiki.primary()
     if how == "pause":
         first.contribute(replace(DEFAULT_CONTRIBUTION, paused=True))
@@ -190,7 +190,7 @@ def test_primary_of_two_hands_over_and_rejoins(how: str, writes: Consistency) ->
 
 
 def test_the_only_volume_replica_moves_when_its_node_is_drained() -> None:
-    wiki = StatefulService(group_of(2), replicas=1, writes="consistent")
+    wiki = StatefulService(group_of(2), replicas=1, consistency="consistent")
     first = wiki.primary()
     first.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
     wiki.group.run(2.0)
