@@ -82,7 +82,8 @@ def parse_state_machines(module: str, doc: str) -> list[StateMachine]:
         title = TITLE.match(line)
         if title is None:
             continue
-        next(lines, None)
+        if next(lines, "").strip():
+            raise TransitionTableError(f"{module}: add a blank line after {line.strip()!r}")
         transitions: list[Transition] = []
         for row in lines:
             if not row.strip():

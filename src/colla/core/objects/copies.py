@@ -238,6 +238,7 @@ class CopyPlacer:
     """Asks repository agents to store copies of an object until there are enough.
 
     Transitions of one placement of an object's copies:
+
         -      place                                     -> asked  the highest-ranked repository agents
         asked  StoreCopyResponse: stored                 -> asked  the copy is counted
         asked  StoreCopyResponse: rejected               -> asked  the next candidate is tried
@@ -599,6 +600,7 @@ class CopyReceiver:
     """Fetches and stores copies at the request of other nodes, within the contributed `capacity_bytes`.
 
     Transitions of one requested object:
+
         -                  StoreCopyRequest, no space          -> -                  rejected
         -                  StoreCopyRequest, enough space      -> waiting, fetching  starts if a slot is free
         waiting            a slot is free                      -> fetching

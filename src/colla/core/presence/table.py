@@ -48,6 +48,7 @@ class PresenceTable:
     suspicions, which last only seconds.
 
     Transitions of one node's presence:
+
         -          a valid announcement                              -> present    the node appeared
         present    its watchers agree on its silence, or gossip      -> suspected  it is told and may refute
         present    its goodbye                                       -> left

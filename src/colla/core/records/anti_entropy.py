@@ -11,6 +11,7 @@ times. The messages are:
     PullFinished    ⇄  fingerprints; if they differ, a second round follows with log hashes
 
 Transitions of one session with one peer:
+
     -        open                                        -> opening  the fingerprint is sent
     -        SessionOpen, equal fingerprints             -> -        finished: in sync
     -        SessionOpen, different fingerprints         -> pulling  a summary is sent
