@@ -408,7 +408,7 @@ class ProcessReplicaHandle(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     outer: ProcessIdentity
-    shim: ProcessIdentity
+    shim: ProcessIdentity = msgspec.field(name="bridge")
 
 
 class ProcessReplica:
