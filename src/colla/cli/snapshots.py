@@ -97,7 +97,8 @@ def resolve_state(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
         text = f"{report.service} has no snapshots yet."
         if report.snapshots:
             text = (
-                f"The oldest snapshot of {report.service} is from {format_time(report.snapshots[-1].at_s)}."
+                f"There is no snapshot at or before that time. The oldest snapshot of {report.service} is "
+                f"from {format_time(report.snapshots[-1].at_s)}."
             )
         raise CollaError("not_found", text, hint)
     return snapshots[0].name, f"snapshot {snapshots[0].name} ({format_time(snapshots[0].at_s)})"

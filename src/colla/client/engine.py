@@ -60,7 +60,8 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     """Pull a container image with Podman or Docker, and unpack it into the new `directory`. This blocks.
 
     An image that is already present is not pulled again, unless its tag is `latest` or missing or `platform`
-    is given. If that pull fails, the local image is used.
+    is given. A locally built image is never pulled. If the pull fails, a local image of the right platform
+    is used.
 
     Args:
         report: Receives progress messages.

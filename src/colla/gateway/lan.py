@@ -191,7 +191,7 @@ class LanGateway(Gateway):
     async def open(self, lan_ips: Sequence[str]) -> None:
         """Start listening: on the configured port for the login page, and on one port per accessible service.
 
-        A service is accessible if some valid access token may use it.
+        A service is accessible if some valid access token may use it. At most `SERVICE_PORTS_MAX` get a port.
 
         Args:
             lan_ips: The current IP addresses of this machine on the LAN.

@@ -135,8 +135,8 @@ class GateState(msgspec.Struct, frozen=True):
         """Return why the program's responses must be held back at the boot clock time `boot_s`, or "" if they
         need not be.
 
-        The reason is text for users. It is the one in `closed` or, if that is empty, that the primary's lease
-        has expired.
+        The reason is text for users. It is the field `closed` if that is set. Otherwise, once the primary's
+        lease has expired, it says that the other volume replicas are not responding.
         """
         if not self.closed and boot_s >= self.until_s:
             return "the other volume replicas are not responding"

@@ -342,7 +342,8 @@ class WorkloadApiServer:
         if len(timestamps) == REPORTS_PER_MINUTE_MAX and now - timestamps[0] < 60.0:
             raise CollaError(
                 "busy",
-                f"The limit of {REPORTS_PER_MINUTE_MAX} reports per minute is exceeded.",
+                f"The report was rejected: a replica may send the node at most {REPORTS_PER_MINUTE_MAX} "
+                "reports per minute.",
                 "Send reports less often.",
             )
         timestamps.append(now)

@@ -158,7 +158,7 @@ class Membership:
 
         The result is None, meaning no limit, if the node belongs to the group. It is 0 if the node is not
         admitted, which includes a node whose invite went to another node. If the node or its owner was
-        removed, it is the last number that the remover had seen.
+        removed, it is the last number that the remover had seen (the lowest, after several removals).
         """
         return self._roster.valid_through(log)
 

@@ -218,7 +218,7 @@ class Departure(msgspec.Struct, frozen=True):
     """The reason why a node or member that once joined the group no longer belongs to it.
 
     Attributes:
-        code: A stable identifier: `left`, `removed` (a member), `retired` (a single node), or a `ticket_...`
+        code: A stable identifier: `left`, `removed` (a member), `retired` (a single node), or another
             code if the invite that it joined with turned out to be invalid.
         name: The last name of the node or member.
         text: The explanation for users.

@@ -586,8 +586,9 @@ class RecordQuota(msgspec.Struct, frozen=True):
         subjects_max: The most distinct subjects (the ids that records are about). The lowest ids are kept.
         subject_records_max: The most records about one subject. The newest are kept.
         body_bytes_max: The largest record body.
-        earliest_logs: If a node has too many logs, whether to keep those that arrived first instead of those
-            with the lowest hashes. That may differ between nodes, but suits records that others depend on.
+        earliest_logs: A node can have several logs in a topic, each with a random id. If it has too many,
+            True keeps the logs that arrived first, and False keeps those whose names have the lowest
+            hashes. Arrival order may differ between nodes, but a new log never displaces accepted records.
         family_bytes: If not 0, `subjects_max` applies separately to each subject prefix of this length.
     """
 

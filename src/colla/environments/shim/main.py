@@ -675,12 +675,12 @@ class ShimControlRequest:
 
 
 def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
-    """Create the freezer for the program and for all commands that run beside it.
+    """Create the freezer for the program and for the health checks and exec commands of its replica.
 
     Args:
-        cgroup: The program's cgroup, or None to use signals. It holds three file descriptors: a process
-            joins by writing to `enter`, `freeze` accepts the values `on` and `off`, and `state` contains
-            the value `frozen` once all processes are suspended.
+        cgroup: The program's cgroup, or None to use signals. The keys `enter`, `freeze` and `state`
+            hold descriptors of the cgroup's files. The keys `on` and `off` hold the texts to write to
+            `freeze`, and the key `frozen` holds the text that `state` shows once all processes are suspended.
     """
 
     def set_frozen(descriptor: int, frozen: bool) -> bool:

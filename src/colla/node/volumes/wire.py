@@ -272,7 +272,7 @@ class PlanBatches:
         return self._batch
 
     def advance(self) -> None:
-        """Discard the current batch, so that `current` returns the next one."""
+        """Discard the current batch of volume changes, so that `current` returns the next batch to send."""
         self._batch, self._size_bytes = [], 0
 
 
