@@ -45,7 +45,7 @@ def mutated(data: bytes, other: bytes, rng: Random) -> bytes:
 
 @pytest.mark.parametrize("name", sorted(path.name for path in (FUZZ / "corpus").iterdir()))
 def test_parsers_survive_corpus_and_mutations(name: str, targets: Any) -> None:
-    feed = targets[name].install()
+    feed = targets[name].make()
     inputs = corpus(name)
     for data in inputs:
         feed(data)
