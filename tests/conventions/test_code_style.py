@@ -27,9 +27,9 @@ WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils"})
 WORDS_NEVER_ALONE = WORDS_NEVER | {"misc", "common"}
 # Several modules may share these names, because the package in front of each says which one is meant.
 SHARED_MODULE_NAMES = frozenset({
-    "__init__", "__main__", "audit", "client", "context", "discovery", "election", "engine", "local_node",
-    "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests", "server",
-    "service", "services", "store", "tokens", "volumes", "workload_api",
+    "__init__", "__main__", "audit", "client", "context", "contribution", "discovery", "election", "engine",
+    "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
+    "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",
 })  # fmt: skip
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 

@@ -100,6 +100,39 @@ def write_small_files(target: Path) -> None:
     (target / "change-frames.txt").write_text("".join(protocol.encode(one).hex() + "\n" for one in frames))
 
 
+WEB_CONTAINER = ContainerSpec(
+    "web",
+    "web",
+    ("serve",),
+    {"KEY": "{{secret:API_KEY}}"},
+    ResourceLimits(1.0, 64 << 20, 7),
+    HealthCheck(command=("true",)),
+    ("/init",),
+    "www",
+    ("staff",),
+    "/srv",
+    (
+        ContainerMount("volume", "/srv", "files", read_only=True, no_copy=True),
+        ContainerMount("tmpfs", "/tmp", size_bytes=4096),
+    ),
+    "front",
+    ("www",),
+    ("inner",),
+    extra_hosts={"db": "10.0.0.9"},
+    restart="always",
+    read_only=True,
+    init=True,
+    tty=True,
+    stdin_open=True,
+    stop_signal="SIGINT",
+    shm_bytes=1 << 20,
+    capabilities=("CHOWN",),
+    no_new_privileges=True,
+    ulimits={"nofile": (64, 128)},
+    sysctls={"net.core.somaxconn": "9"},
+)
+
+
 async def deploy_services(node: RealNode, base: Path) -> None:
     """Deploy a static site, a service with a volume and a snapshot, and an inactive pod."""
     for name, file, text in (("site", "index.html", "golden site"), ("notes", "app.py", PROGRAM)):
@@ -120,42 +153,11 @@ async def deploy_services(node: RealNode, base: Path) -> None:
             return await fetch_front_page(node, "notes") == note
 
         await eventually(serves_note, f"notes responds with {note!r}")
-    web = ContainerSpec(
-        "web",
-        "web",
-        ("serve",),
-        {"KEY": "{{secret:API_KEY}}"},
-        ResourceLimits(1.0, 64 << 20, 7),
-        HealthCheck(command=("true",)),
-        ("/init",),
-        "www",
-        ("staff",),
-        "/srv",
-        (
-            ContainerMount("volume", "/srv", "files", read_only=True, no_copy=True),
-            ContainerMount("tmpfs", "/tmp", size_bytes=4096),
-        ),
-        "front",
-        ("www",),
-        ("inner",),
-        extra_hosts={"db": "10.0.0.9"},
-        restart="always",
-        read_only=True,
-        init=True,
-        tty=True,
-        stdin_open=True,
-        stop_signal="SIGINT",
-        shm_bytes=1 << 20,
-        capabilities=("CHOWN",),
-        no_new_privileges=True,
-        ulimits={"nofile": (64, 128)},
-        sysctls={"net.core.somaxconn": "9"},
-    )
     pod = types.Specification(
         "pod",
         "container",
         secrets=("API_KEY",),
-        containers=(web,),
+        containers=(WEB_CONTAINER,),
         ports=(ContainerPort("web", 80, "tcp", 8080),),
         raw_tcp=True,
     )

@@ -107,79 +107,75 @@ class WorkloadPublishResponse(ProtocolStruct, frozen=True, kw_only=True):
     durable_nodes: int
 
 
-def _build_workload_calls() -> dict[str, ProtocolCall]:
-    name = "/v1/group/keys/{key}"
-    calls = (
-        ProtocolCall(
-            name="group_self",
-            method="GET",
-            path="/v1/group/self",
-            response=WorkloadIdentity,
-            summary="Get the calling replica's identity",
-        ),
-        ProtocolCall(
-            name="group_report",
-            method="POST",
-            path="/v1/group/report",
-            body=WorkloadReportRequest,
-            response=EmptyProtocolResponse,
-            summary="Report a message as a node event",
-        ),
-        ProtocolCall(
-            name="group_log",
-            method="POST",
-            path="/v1/group/log",
-            body=WorkloadReportRequest,
-            response=EmptyProtocolResponse,
-            summary="Write a line to this node's log",
-        ),
-        ProtocolCall(
-            name="group_locate",
-            method="GET",
-            path="/v1/group/services/{name}",
-            response=ServiceLocation,
-            summary="Find where a service runs",
-        ),
-        ProtocolCall(
-            name="group_names",
-            method="GET",
-            path="/v1/group/keys",
-            query=("prefix", "start_after"),
-            response=WorkloadKeysResponse,
-            summary=("List the service's keys with a prefix, starting after `start_after`"),
-        ),
-        ProtocolCall(
-            name="group_read",
-            method="GET",
-            path=name,
-            response=msgspec.Raw,
-            summary=("Read a key's value; the ETag is its object ID"),
-        ),
-        ProtocolCall(
-            name="group_write",
-            method="PUT",
-            path=name,
-            body=msgspec.Raw,
-            response=WorkloadWriteResponse,
-            summary=("Write a key's value, conditionally with If-Match or If-None-Match"),
-        ),
-        ProtocolCall(
-            name="group_remove",
-            method="DELETE",
-            path=name,
-            response=WorkloadWriteResponse,
-            summary=("Delete a key, conditionally with If-Match"),
-        ),
-        ProtocolCall(
-            name="group_publish",
-            method="POST",
-            path="/v1/group/events",
-            body=WorkloadPublishRequest,
-            response=WorkloadPublishResponse,
-            summary="Publish an application event",
-        ),
-    )
-    return {call.name: call for call in calls}
-
-
-WORKLOAD_API_CALLS: Final[dict[str, ProtocolCall]] = _build_workload_calls()
+_KEY_PATH: Final = "/v1/group/keys/{key}"
+_CALL_LIST: Final = (
+    ProtocolCall(
+        name="group_self",
+        method="GET",
+        path="/v1/group/self",
+        response=WorkloadIdentity,
+        summary="Get the calling replica's identity",
+    ),
+    ProtocolCall(
+        name="group_report",
+        method="POST",
+        path="/v1/group/report",
+        body=WorkloadReportRequest,
+        response=EmptyProtocolResponse,
+        summary="Report a message as a node event",
+    ),
+    ProtocolCall(
+        name="group_log",
+        method="POST",
+        path="/v1/group/log",
+        body=WorkloadReportRequest,
+        response=EmptyProtocolResponse,
+        summary="Write a line to this node's log",
+    ),
+    ProtocolCall(
+        name="group_locate",
+        method="GET",
+        path="/v1/group/services/{name}",
+        response=ServiceLocation,
+        summary="Find where a service runs",
+    ),
+    ProtocolCall(
+        name="group_names",
+        method="GET",
+        path="/v1/group/keys",
+        query=("prefix", "start_after"),
+        response=WorkloadKeysResponse,
+        summary="List the service's keys with a prefix, starting after `start_after`",
+    ),
+    ProtocolCall(
+        name="group_read",
+        method="GET",
+        path=_KEY_PATH,
+        response=msgspec.Raw,
+        summary="Read a key's value; the ETag is its object ID",
+    ),
+    ProtocolCall(
+        name="group_write",
+        method="PUT",
+        path=_KEY_PATH,
+        body=msgspec.Raw,
+        response=WorkloadWriteResponse,
+        summary="Write a key's value, conditionally with If-Match or If-None-Match",
+    ),
+    ProtocolCall(
+        name="group_remove",
+        method="DELETE",
+        path=_KEY_PATH,
+        response=WorkloadWriteResponse,
+        summary="Delete a key, conditionally with If-Match",
+    ),
+    ProtocolCall(
+        name="group_publish",
+        method="POST",
+        path="/v1/group/events",
+        body=WorkloadPublishRequest,
+        response=WorkloadPublishResponse,
+        summary="Publish an application event",
+    ),
+)
+WORKLOAD_API_CALLS: Final[dict[str, ProtocolCall]] = {call.name: call for call in _CALL_LIST}
