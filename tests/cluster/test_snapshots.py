@@ -340,6 +340,8 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         assert await cluster.read() == ["one", "two"]
         assert (await cluster.until(lambda now: now.primary)).primary in forecast
         await tab.get_by_role("button", name="Restore").click()
-        await tab.get_by_role("link", name="wiki-old", exact=True).first.wait_for()
+        # The clone may not start, because its only volume replica may be on the node that just failed.
+        await tab.get_by_role("button", name="Restore").wait_for(state="detached")
+        assert (await cluster.laptop.ask(lambda client: client.get_service("wiki-old"))).active
         await browser.close()
     assert not errors
