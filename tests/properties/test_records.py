@@ -85,7 +85,7 @@ def test_equal_sets_have_equal_views_and_hashes(
             book.receive([record.signed])
         books.append(book)
     one, other = books
-    assert one.contents(lab.TOPIC) == other.contents(lab.TOPIC)
+    assert one.content_hash(lab.TOPIC) == other.content_hash(lab.TOPIC)
     for name in "ab":
         about = lab.key(name)
         assert one.concurrent(lab.TOPIC, about) == other.concurrent(lab.TOPIC, about)
