@@ -96,11 +96,13 @@ async def test_install_command_works_only_while_invite_is_open(tmp_path: Path) -
             )
         for _, writer in silent:
             writer.close()
-        assert "did not come" in await run_in_shell(re.sub(r"\b[0-9a-f]{64}\b", "0" * 64, install.command))
+        assert "The download failed" in await run_in_shell(
+            re.sub(r"\b[0-9a-f]{64}\b", "0" * 64, install.command)
+        )
 
         other, other_install = await invite(attic)
         await revoke(0)
-        assert "did not come" in await run_in_shell(install.command)
+        assert "The download failed" in await run_in_shell(install.command)
         assert await run_in_shell(other_install.command) == f"join {other}"
         await revoke(1)
         await eventually(closed, "the installer server is closed")

@@ -76,7 +76,7 @@ def test_scenario_generation_is_deterministic() -> None:
         ("[[actions]]\naction = 'kill'\nat_s = 31\nnode = 'n0'", "after the end, at 30 s"),
         ("[[actions]]\naction = 'scale'\nat_s = 1\nservice = 'web'\nreplicas = 2", "no service 'web'"),
         ("services = [{ name = 'web', node = 'x1' }]", "no node 'x1' - at `$.services[0]`"),
-        ("[config]\n'presence.silence' = 3.0", "no 'presence.silence'"),
+        ("[config]\n'presence.silence' = 3.0", "'presence.silence' is not a known setting"),
         ("[config]\n'presence.watchers' = 1.5", "`$.presence.watchers`"),
     ],
 )
