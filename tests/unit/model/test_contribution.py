@@ -31,7 +31,7 @@ ABSURD: list[dict[str, Any]] = [
 ]
 TOO_LONG: list[dict[str, Any]] = [
     {"labels": tuple((f"key{n}", "v" * 50) for n in range(100))},
-    {"members": ("m" * 5000,)},
+    {"allowed_members": ("m" * 5000,)},
     {"environments": tuple(f"kind{n}" for n in range(1000))},
 ]
 
