@@ -309,6 +309,10 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     """How long, in seconds, a node stops reporting a peer that it suspected wrongly and still cannot
     reach.
     """
+    unreachable_after_s: float = 4.0
+    """A node announces a missing link after probing an online peer in vain for this many seconds."""
+    unreachable_max: int = 24
+    """The most unreachable peers that a node keeps probing and lists in its announcement."""
     clock_interval_s: float = 600.0
     """The interval, in seconds, between comparisons of clocks with a neighbor."""
     clock_wrong_s: float = 120.0

@@ -123,6 +123,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         disk_full: Whether it is read-only until its next start.
         began_ms: The Unix time of the start, which distinguishes two runs with the same `start`.
         stable: Whether it is online nearly all the time.
+        unreachable: The online nodes with which it has tried and failed to exchange messages.
     """
 
     node: NodeId
@@ -136,6 +137,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     disk_full: bool = False
     began_ms: int = 0
     stable: bool = True
+    unreachable: tuple[NodeId, ...] = ()
 
 
 class PresencePhase(enum.StrEnum):
@@ -186,6 +188,19 @@ class PresenceView(Protocol):
     def nodes_with_agent(self, agent: AgentKind) -> tuple[NodeId, ...]: ...
     def entry(self, node: NodeId) -> PresenceEntry | None: ...
     def is_present(self, node: NodeId) -> bool: ...
+    def has_link(self, one: NodeId, other: NodeId) -> bool:
+        """Return False if both nodes are online and either has announced that it cannot reach the other.
+
+        The result is True for a node and itself, for an offline node, and for a pair that has never tried to
+        talk. It is a hint for liveness, and no safety rule may depend on it.
+        """
+
+    def missing_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
+        """Return the sorted pairs of nodes for which `has_link` is False, each with the lower id first."""
+
+    def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
+        """Return the nodes for which `has_link` with `node` is False."""
+
     def is_neighbor(self, node: NodeId) -> bool:
         """Return whether `node` and this node watch each other for failures, in either direction.
 

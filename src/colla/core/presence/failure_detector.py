@@ -76,6 +76,9 @@ class FailureDetector:
     If a suspected node proves to be alive but a watcher still hears nothing from it, only their connection
     may be broken. That watcher stops reporting the node until it has contact again or
     `false_suspicion_mute_s` has passed.
+
+    A node without a group agent is assigned nobody to monitor while group agents are online. It monitors its
+    own watchers instead, so that it notices when no group agent is left to report failures to it.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class FailureDetector:
         self._rings = MonitoringRings((), (), config.watchers, self._positions)
         self._watchers: tuple[NodeId, ...] = ()
         self._watched: dict[NodeId, None] = {}
+        self._watches_watchers = False
         self._by_purpose: dict[str, tuple[NodeId, ...]] = {}
         self._partners: dict[NodeId, None] = {}
         self._unresponsive_watchers: dict[NodeId, float] = {}
@@ -198,6 +202,9 @@ class FailureDetector:
         self._watchers = self._rings.watchers_of(self._own_id)
         before = self._watched
         self._watched = dict.fromkeys(self._rings.watched_by(self._own_id))
+        self._watches_watchers = self._config.heartbeats and self._own_id not in ring_inputs[1]
+        if self._watches_watchers:
+            self._watched |= dict.fromkeys(self._watchers)
         for node in self._watched:
             if node not in before:
                 grace_s = 0.0 if self._links.is_accepted(node) else self._config.link_grace_s
@@ -272,7 +279,8 @@ class FailureDetector:
             if self._links.is_accepted(node):
                 if node not in self._watched:
                     self._heartbeats.track(node, now.boot_s)
-                self._heartbeats.send_heartbeat(node, wants_heartbeats=node in self._partners)
+                wanted = node in self._partners or (self._watches_watchers and node in self._watchers)
+                self._heartbeats.send_heartbeat(node, wants_heartbeats=wanted)
         self.dial_missing_links(now)
 
     # Late nodes.
@@ -280,6 +288,11 @@ class FailureDetector:
     def has_recent_contact(self, node: NodeId, now_s: float) -> bool:
         """Return whether this node recently received a message directly from `node`."""
         return now_s - self._heartbeats.last_contact_s(node) < self._late_s()
+
+    def late_nodes(self, now_s: float) -> list[NodeId]:
+        """Return the online nodes that this one monitors and that have left several probes unanswered."""
+        states = ((node, self._heartbeats.get(node)) for node in self._monitored())
+        return [node for node, one in states if one is not None and one.silence_s(now_s) >= self._late_s()]
 
     def suspects_share(self, now_s: float) -> float:
         """Return the fraction (0 to 1) of the nodes that this one monitors that are suspected of failure or
@@ -375,6 +388,10 @@ class FailureDetector:
         """
         self._silence_votes.pop(subject, None)
         self._refuted_s.pop(subject, None)
+
+    def resume_reports(self) -> None:
+        """End all pauses in reporting silent nodes, because the path of their refutations may be gone."""
+        self._refuted_s.clear()
 
     def abandon_votes(self) -> None:
         """Cancel all open votes on whether other nodes have failed.

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from random import Random
 
+from msgspec.structs import replace
+
 from colla.core.contract.codec import LivenessProof, PeerMessage, Timer
 from colla.core.contract.config import PresenceConfig
 from colla.core.contract.context import LocalNodeState
@@ -24,6 +26,7 @@ from colla.core.contract.effects import DialPeer, Respond
 from colla.core.contract.events import (
     AddressesChanged,
     ContributionChanged,
+    DialSlow,
     LinkClosed,
     LinkOpened,
     MembershipChanged,
@@ -46,6 +49,7 @@ from colla.core.presence.anomalies import DuplicateKeyDetector
 from colla.core.presence.failure_detector import FailureDetector, HeartbeatTracker, PeerLinks
 from colla.core.presence.liveness_proof import EchoTracker
 from colla.core.presence.messages import (
+    ANNOUNCEMENT_BYTES_MAX,
     PHASES_BY_RANK,
     PRESENCE_MESSAGES,
     PRESENCE_TIMERS,
@@ -70,6 +74,7 @@ from colla.core.presence.messages import (
     verify_announcement,
     verify_goodbye,
 )
+from colla.core.presence.reachability import ReachabilityTracker
 from colla.core.presence.table import (
     TIMER_TOLERANCE_S,
     MulticastFunction,
@@ -83,6 +88,7 @@ from colla.model.ids import NodeId
 
 STAGE_CONFIRM, STAGE_LAPSE = 0, 1
 CORRECTION_INTERVAL_MIN_S = 1.0
+REACHABILITY_PURPOSE = "reachability"
 
 
 class Presence:
@@ -131,6 +137,7 @@ class Presence:
         self._detector = FailureDetector(
             config, outbox, identity.node, rng, self._table, self._heartbeats, self._links
         )
+        self._reachability = ReachabilityTracker(config, outbox, self._table, self._links, self.echo_tracker)
         self._gossip = PresenceGossip(config, outbox, multicast, self._detector.recipients)
         self._anti_entropy = PresenceAntiEntropy(config, outbox, rng, self._table)
         self._changes: list[PresenceChange] = []
@@ -159,6 +166,16 @@ class Presence:
 
     def is_present(self, node: NodeId) -> bool:
         return self._table.is_online(node)
+
+    def has_link(self, one: NodeId, other: NodeId) -> bool:
+        return other not in self.unlinked_from(one)
+
+    def missing_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
+        unlinked = self._table.unlinked()
+        return tuple((one, other) for one, others in unlinked.items() for other in others if one < other)
+
+    def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
+        return self._table.unlinked().get(node, ())
 
     def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
         """Return the seconds since the last message from `node`, or None if this node does not monitor it.
@@ -247,6 +264,7 @@ class Presence:
         link.
         """
         self._links.on_accepted(peer)
+        self._reachability.record_handshake(peer)
         self.echo_tracker.forget(peer)
         self._outbox.send(peer, PresenceUpdate((), (self._own_row().signed,)), unbarriered=True)
         if self._identity.node < peer:
@@ -266,6 +284,11 @@ class Presence:
         self._corrected_s.pop(peer, None)
         self._detector.dial_missing_links(now)
         return self._flush_changes(now)
+
+    @handles(DialSlow)
+    def on_dial_slow(self, node: NodeId, now: Instant) -> None:
+        """Start checking whether `node` is unreachable, because a dial to it has not succeeded at once."""
+        self._reachability.record_silence([node], now)
 
     @handles(PeerFound)
     def on_peer_found(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
@@ -446,9 +469,14 @@ class Presence:
             self._own.disk_full,
             self._started_ms,
             self._own.stable,
+            unreachable=self._reachability.unreachable,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)
+        if announcement.unreachable and len(signed.payload) > ANNOUNCEMENT_BYTES_MAX:
+            # Peers would reject the whole announcement. The other ends still report the missing links.
+            announcement = replace(announcement, unreachable=())
+            signed = sign_announcement(self._identity, announcement)
         self._table.apply_announcement(announcement, signed, now.boot_s)
         self._gossip.publish(self._identity.node, None, signed, now)
         self._changes.append(PresenceChange(self._identity.node, PresencePhase.PRESENT))
@@ -561,6 +589,7 @@ class Presence:
         self._table.set_phase(node, phase, now.boot_s)
         self._detector.forget(node)
         if was_online:
+            self._detector.resume_reports()
             self._changes.append(PresenceChange(node, phase))
         if forward:
             self._gossip.forward(node, row.claim(), None, now)
@@ -612,10 +641,22 @@ class Presence:
             self._detector.send_heartbeats(now)
             self._links.redial_absent(self.absent(), len(self._table.present()), now)
             self._anti_entropy.tick(self._links.all_accepted(), now)
+            if self._config.heartbeats:
+                self._check_reachability(now)
         if not self._stopping:
             for subject in self._detector.detect_failures(now):
                 self._on_silence_agreed(subject, now)
         self._schedule(now)
+
+    def _check_reachability(self, now: Instant) -> None:
+        tracker = self._reachability
+        unreachable, kept_peers = tracker.unreachable, tracker.kept_peers
+        tracker.record_silence(self._detector.late_nodes(now.boot_s), now)
+        tracker.check_peers(now)
+        if tracker.kept_peers != kept_peers:
+            self._detector.set_partners(REACHABILITY_PURPOSE, tracker.kept_peers, now)
+        if tracker.unreachable != unreachable:
+            self._announce(now)
 
     def _advance_heartbeat_timer(self, now: Instant) -> bool:
         """Return whether heartbeats are due, and if so set the time of the next round."""
@@ -636,9 +677,12 @@ class Presence:
         row = self._table.row(subject)
         if row is None or not row.is_online:
             return
+        # Without a link, the suspicion and its refutation each take several hops.
+        linked = self.has_link(self._identity.node, subject)
+        refutation_s = self._config.refutation_s if linked else self._config.confirm_s
         if row.phase is PresencePhase.PRESENT:
             self._suspect(row, now, forward=False)
-        elif now.boot_s - row.suspected_s >= self._config.refutation_s - TIMER_TOLERANCE_S:
+        elif now.boot_s - row.suspected_s >= refutation_s - TIMER_TOLERANCE_S:
             self._mark_offline(row, PresencePhase.ABSENT, now, forward=False)
         else:
             return
@@ -653,6 +697,7 @@ class Presence:
         self._stalled_s = now.boot_s
         self._heartbeats.reset_all_silence(now.boot_s)
         self._detector.abandon_votes()
+        self._reachability.restart_timeouts(now)
         self._table.restart_suspicions(now.boot_s)
 
     def _own_row(self) -> PresenceRow:

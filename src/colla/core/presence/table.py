@@ -71,6 +71,7 @@ class PresenceTable:
         self._away: tuple[NodeId, ...] | None = None
         self._members: tuple[NodeInfo, ...] = ()
         self._digest: bytes | None = None
+        self._unlinked: dict[NodeId, tuple[NodeId, ...]] | None = None
         self.change_count = 0
         """Increases whenever the set of online nodes or their agents change."""
 
@@ -108,6 +109,20 @@ class PresenceTable:
             self._carrying[agent] = known
         return known
 
+    def unlinked(self) -> dict[NodeId, tuple[NodeId, ...]]:
+        """Return each online node that lacks a link, with the sorted online nodes to which it has none.
+
+        A link is missing if either end says so, because a link that works in one direction is of no use.
+        """
+        if self._unlinked is None:
+            found: dict[NodeId, dict[NodeId, None]] = {}
+            for node in self._online:
+                for peer in self._rows[node].entry.announcement.unreachable[: self._config.unreachable_max]:
+                    if peer != node and peer in self._online:
+                        found.setdefault(node, {})[peer] = found.setdefault(peer, {})[node] = None
+            self._unlinked = {node: tuple(sorted(found[node])) for node in sorted(found)}
+        return self._unlinked
+
     def offline(self, members: tuple[NodeInfo, ...]) -> tuple[NodeId, ...]:
         """Return the ids of the nodes in `members` that are offline, in the same order."""
         if self._away is None or self._members is not members:
@@ -134,6 +149,8 @@ class PresenceTable:
         else:
             before = row.entry.announcement
             same = row.is_online and announcement.contribution.agents == before.contribution.agents
+            if announcement.unreachable != before.unreachable:
+                self._unlinked = None
             stays = row.is_online and announcement.start == before.start
             since_s = row.entry.since_s if stays else now_s
             row.entry = replace(
@@ -292,7 +309,7 @@ class PresenceTable:
     def _invalidate_caches(self) -> None:
         self._present = None
         self._carrying = {}
-        self._away = None
+        self._away = self._unlinked = None
         self.change_count += 1
 
 

@@ -1,0 +1,70 @@
+"""Nodes learn which pairs of online nodes have no link, and notice when they have lost all other nodes."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.model.contribution import AgentKind
+from sim.group import DEFAULT_CONTRIBUTION
+
+WITHOUT_GROUP_AGENT = replace(
+    DEFAULT_CONTRIBUTION, agents=tuple(agent for agent in AgentKind if agent is not AgentKind.GROUP)
+)
+
+
+@pytest.mark.parametrize("one_way", [False, True])
+def test_all_nodes_learn_of_a_missing_link_and_of_its_repair(one_way: bool) -> None:
+    group = start_sim_group(3)
+    _, one, other = group.hosts
+    group.run(3.0)
+    if one_way:
+        group.block_one_way([one], [other])
+    else:
+        group.partition([one], [other])
+
+    def all_report(*pairs: tuple[bytes, ...]) -> bool:
+        return all(host.core.presence.missing_links() == pairs for host in group.hosts)
+
+    pair = tuple(sorted((one.node, other.node)))
+    group.run_until(lambda: all_report(pair), 10.0, "all nodes know the missing link")
+    for _ in range(14):
+        group.run(5.0)  # The transport closes the silent link after 30 s.
+        assert all_report(pair)
+        assert all(len(host.core.presence.present()) == 3 for host in group.hosts)
+    group.heal()
+    group.run_until(all_report, 10.0, "no link is missing")
+
+
+def test_crashed_node_is_not_reported_as_a_missing_link() -> None:
+    group = start_sim_group(3)
+    group.run(3.0)
+    group.crash(group[2])
+    for _ in range(60):
+        group.run(0.25)
+        assert not group[0].core.presence.missing_links()
+
+
+@pytest.mark.parametrize(("group_agents", "cut_off"), [(2, 1), (2, 2), (3, 1)])
+def test_nodes_without_a_group_agent_repair_after_losing_all_others(group_agents: int, cut_off: int) -> None:
+    group = start_sim_group(group_agents + cut_off)
+    lost, left = group.hosts[:group_agents], group.hosts[group_agents:]
+    for host in left:
+        host.contribute(replace(WITHOUT_GROUP_AGENT, paused=True))
+    group.run(3.0)
+    web = group.deploy("web", 1)
+    group.run_until(lambda: group.count_serving(web) == 1, 15.0, "it runs")
+    for host in left:
+        host.contribute(WITHOUT_GROUP_AGENT)
+        specification = host.core.catalog.service(web).specification
+        host.put_object(specification.object, specification.object_bytes)
+    group.run(3.0)
+    group.crash(*lost)
+    survivors = tuple(sorted(host.node for host in left))
+    group.run_until(
+        lambda: all(host.core.presence.present() == survivors for host in left),
+        10.0,
+        "the others are offline",
+    )
+    group.run_until(lambda: group.count_serving(web) == 1, 10.0, "it runs again")
