@@ -92,6 +92,9 @@ def make_base_scenario(number: int) -> Scenario:
         consistency=get_consistency_mode(number * SEEDS_PER_GROUP),
         volume_replicas=rng.choice((2, 3, 3, count)),
     )
+    if service.consistency == "available" and count >= 3 and number % 4 < 2:
+        # The scenario adds the third volume replica, so that the automatic switch happens among the faults.
+        service = replace(service, volume_replicas=2, default_consistency=True)
     idle = count == 3 and rng.random() < 0.2
     return Scenario(
         seed=number,
@@ -149,6 +152,9 @@ class VolumeScenarioGenerator:
                 drawn.append(actions.WriteNote(at_s=round(at_s - rng.uniform(0.0, 0.03), 3)))
                 drawn += rng.choice(generators)(at_s)
                 at_s = round(at_s + self._draw_gap_s(), 3)
+        if self._base_scenario.services[0].default_consistency:
+            scale_s = round(max(0.0, rng.choice(drawn).at_s - rng.uniform(0.0, 1.5)), 3)
+            drawn.append(actions.ConfigureVolume(at_s=scale_s, service=SERVICE, volume_replicas=3))
         drawn.sort(key=lambda action: action.at_s)
         return replace(self._base_scenario, actions=tuple(drawn), ends_s=max(at_s, drawn[-1].at_s))
 

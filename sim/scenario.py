@@ -149,7 +149,8 @@ class InitialService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """A service that is deployed from `node` before the scenario's actions start.
 
     If `consistency` is set, the service has a volume with `volume_replicas` copies, and simulated clients
-    write to it continuously. A service that is not `active` waits for an action to activate it.
+    write to it continuously. A service that is not `active` waits for an action to activate it. With
+    `default_consistency`, the owner did not choose that mode, so `available` becomes `consistent` by itself.
     """
 
     name: ServiceName
@@ -158,6 +159,7 @@ class InitialService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     active: bool = True
     consistency: Consistency | None = None
     volume_replicas: VolumeReplicaCount = 3
+    default_consistency: bool = False
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -460,7 +462,11 @@ class ScenarioRun:
             volume = (
                 None
                 if service.consistency is None
-                else VolumeSpec(consistency=service.consistency, replicas=service.volume_replicas)
+                else VolumeSpec(
+                    consistency=service.consistency,
+                    replicas=service.volume_replicas,
+                    consistency_source="default" if service.default_consistency else "owner",
+                )
             )
             deployed = group.deploy(
                 service.name, service.replicas, host, active=service.active, volume=volume

@@ -1057,6 +1057,7 @@ class ConfigureVolume(ServiceChange, frozen=True, kw_only=True):
             volume,
             replicas=self.volume_replicas or volume.replicas,
             consistency=self.consistency or volume.consistency,
+            consistency_source="owner" if self.consistency else volume.consistency_source,
         )
         host.submit(ModifyService(service, msgspec.structs.replace(found.specification, volume=volume)))
         return True

@@ -16,8 +16,9 @@ Clients send requests to every host that runs the program, including a deposed p
 output gates, never a core's state.
 
 Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
-Each epoch started by a forced failover has its own history. Invariants 1, 2 and 4 are dropped once writes
-have been `available`, or after `allow_divergence` because a disk forgot its vote.
+Each epoch started by a forced failover has its own history. For a volume that begins as `available`,
+invariants 1, 2 and 4 apply from the event that reports it as `consistent`. They are dropped for good by
+`allow_divergence`, because the owner chose `available` or a disk forgot its vote.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 
-from colla.core.contract.effects import Effect, SetOutputGate
+from colla.core.contract.effects import Effect, Notify, SetOutputGate
 from colla.model.contribution import AgentKind
 from colla.model.ids import ServiceId
 from colla.model.volume import NO_VOLUME_BALLOT, VolumeBallot, VolumePosition
@@ -63,6 +64,9 @@ class VolumeClients(HostObserver):
         self.service = service
         self.strict = consistent
         """Whether invariants 1, 2 and 4 (a single confirmed history) are checked."""
+        self._may_diverge = False
+        self.switched_s: float | None = None
+        """When the volume was first reported as having become `consistent`, in virtual seconds."""
         self.write_interval_s: float | None = write_interval_s
         """The mean seconds between writes, or None to only read."""
         self.confirmed_notes: dict[int, None] = {}
@@ -92,7 +96,7 @@ class VolumeClients(HostObserver):
 
     def allow_divergence(self) -> None:
         """Stop requiring a single history. Diverged writes must still be preserved in a branch."""
-        self.strict = False
+        self.strict, self._may_diverge = False, True
 
     def _raise_violation(self, reason: str, *hosts: SimHost) -> NoReturn:
         raise SafetyViolationError(
@@ -158,7 +162,7 @@ class VolumeClients(HostObserver):
         history = self._get_history(host.volumes.get_replica(self.service).gate.ballot)
         if wrote:
             self.writes.append((sent_s, self.group.world.now_s, host))
-        if self.strict and notes[: len(known)] != known:
+        if self.strict and sent_s > (self.switched_s or 0.0) and notes[: len(known)] != known:
             self._raise_violation(f"(1) {host.name} responds without a previously acknowledged note", host)
         if self.strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
             self._raise_violation(f"(2) {host.name} acknowledges a divergent history", host)
@@ -175,6 +179,14 @@ class VolumeClients(HostObserver):
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if type(effect) is SetOutputGate and effect.service == self.service:
+            self.group.world.after(0.0, self._on_gate_set, host)
+        elif (
+            type(effect) is Notify
+            and (effect.notice.kind, effect.notice.service) == ("volume_consistent", self.service)
+            and self.switched_s is None
+        ):
+            self.switched_s, self.strict = self.group.world.now_s, not self._may_diverge
+            self._histories = {}
             self.group.world.after(0.0, self._on_gate_set, host)
 
     def _on_gate_set(self, host: SimHost) -> None:

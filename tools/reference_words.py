@@ -182,8 +182,8 @@ VOLUME = {
         "first. A path that was once in the volume stays in it."
     ),
     "consistency": (
-        "`consistent` or `available`. Default: `consistent` if three nodes can vote at the first deploy, "
-        "and unchanged afterward."
+        "`consistent` or `available`. Default: `available` until three nodes can vote, and `consistent` from "
+        "then on."
     ),
     "replicas": "The number of volume replicas, 1 to 7. Default: 3, or the current number.",
     "exclude": (
@@ -246,6 +246,7 @@ NODE_EVENTS = {
     ),
     "disk_full": "This node's disk is full. The node is read-only until space is freed.",
     "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
+    "volume_consistent": "A volume has switched to `consistent` mode, and all its volume replicas know it.",
     "volume_corrupt": "A page of a volume is corrupt on this disk, and no online volume replica has it.",
     "volume_nearly_full": "A volume has reached 80 % of its size limit.",
     "volume_capture_failed": (

@@ -86,15 +86,12 @@ class StatefulService:
         }
 
 
-def test_consistency_mode_is_chosen_once_and_a_change_is_suggested() -> None:
+def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group = group_of(2)
     wiki = StatefulService(group)
     assert (wiki.status().consistency, wiki.status().advice) == ("available", ())
     group.join()
-    wiki.modify()
     group.run(4.0)
-    assert wiki.status().consistency == "available"
-    assert 'consistency = "consistent"' in wiki.status().advice[0]
     other = group.deploy("other", volume=VolumeSpec())
     assert group.call(group[0], DescribeVolume(other)).consistency == "consistent"
 
@@ -106,7 +103,8 @@ def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:
     group.run(20.0)
     wiki.modify(consistency="consistent")
     group.run(4.0)
-    assert wiki.status().consistency == "consistent"
+    assert wiki.status().consistency == "available", "the isolated node can still acknowledge writes"
+    assert f"offline: {group[2].name}" in wiki.status().guarantee_warning
     wiki.clients.write_interval_s = None
     for _ in range(30):
         assert wiki.clients.send_request(group[2])

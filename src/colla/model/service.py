@@ -107,14 +107,18 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """The absolute paths at which the service's programs see the persistent directories."""
     consistency: Literal["consistent", "available"] | None = msgspec.field(name="writes", default=None)
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
-    it. With `available`, the service keeps running on both sides of a partition. If unset, it is chosen at
-    the first deploy: `consistent` if three nodes can vote.
+    it. With `available`, the service keeps running on both sides of a partition. If unset, it is
+    `consistent` from the time when three nodes can vote.
     """
     replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = msgspec.field(name="seats", default=3)
     """How many nodes store the volume."""
     exclude: Annotated[tuple[str, ...], Meta(max_length=64)] = msgspec.field(name="ignore", default=())
     """Paths below the volume's directories that are not replicated."""
     max_size_bytes: _Bytes = msgspec.field(name="bytes_max", default=10 * 1024**3)
+    consistency_source: Literal["default", "owner"] | None = None
+    """Who chose `consistency`; the node sets this. With `default`, `consistency` is only the initial mode,
+    and the volume becomes `consistent` automatically. It is unset if an older version wrote it.
+    """
 
 
 NAMED_MAX = 64
@@ -478,6 +482,11 @@ class Service(msgspec.Struct, frozen=True):
         """
         volume = self.specification.volume
         return volume.consistency if volume is not None and volume.consistency is not None else "consistent"
+
+    @property
+    def consistency_source(self) -> Literal["default", "owner"] | None:
+        """Who chose the volume's consistency mode, or None if that is unknown or there is no volume."""
+        return self.specification.volume.consistency_source if self.specification.volume else None
 
     @property
     def unset_secrets(self) -> tuple[str, ...]:

@@ -167,12 +167,14 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     """The status of a service's volume, as reported by the online nodes.
 
     Attributes:
+        consistency: The mode that is in force. It stays `available` until a switch is complete.
         primary: The node that may write. Empty if no online node is the primary.
         confirmed: The latest state that the primary knows to be safely replicated.
         replicas: The nodes that store the volume or vote on it. The first one decides an evenly split vote.
         trouble: Why the volume is not writable, or "".
         advice: Other warnings for users, such as that the data are on only one disk.
         deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
+        guarantee_warning: Why the volume is not `consistent`, or "" if it is or its owner chose `available`.
     """
 
     service: ServiceId
@@ -183,3 +185,4 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     trouble: str = ""
     advice: tuple[str, ...] = ()
     deleted_ms: int = 0
+    guarantee_warning: str = ""

@@ -237,9 +237,9 @@ class ServiceRequests:
             if before and before.volume_replicas
             else placement.default_consistency(candidates, volume.replicas)
         )
-        specification = replace(
-            specification, volume=replace(volume, consistency=volume.consistency or default_consistency)
-        )
+        if volume.consistency is None:
+            volume = replace(volume, consistency=default_consistency, consistency_source="default")
+            specification = replace(specification, volume=volume)
         if after.origin.epoch:
             return specification, None
         epoch = self._context.rng.randint(1, FIRST_EPOCH_MAX)

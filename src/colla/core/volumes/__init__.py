@@ -8,6 +8,7 @@ See docs/explanation/primary-election.md.
 - `voter`: the local volume replica, its promises, and replication from the primary.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.
+- `mode_switch`: the switch from `available` to `consistent` mode.
 - `status`: status queries for masters, gateways and users.
 
 `controller` composes these and ties the primary lease to the running program. `messages` defines the wire

@@ -46,7 +46,7 @@ from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.services.replicas import ProgramPhase
-from colla.core.volumes import placement, quorum
+from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -67,7 +67,7 @@ from colla.core.volumes.voter import ENTRY_PREFIX, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
-from colla.model.volume import NO_POSITION, GateState, VolumeContents, VolumePosition
+from colla.model.volume import NO_POSITION, REASON_CHARS_MAX, GateState, VolumeContents, VolumePosition
 
 LEAVING_REASON = "this node is shutting down"
 SUPERSEDED_REASON = "another node became primary"
@@ -204,6 +204,14 @@ class VolumeController:
         self.advance(now)
 
     def _on_prepare(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
+        service, known = self.hosted_service(), self.voter.state.configuration
+        if (
+            not prepare.keeps_mode
+            and service
+            and known
+            and mode_switch.overrides_specification(service, known)
+        ):
+            return  # As primary, a node of an older version would take the volume back to `available`.
         if self.primary_state is not None:
             self.primary_state.add_peer(peer, now)
             if (
@@ -808,6 +816,7 @@ class VolumeSubsystem:
                 controller.gate.closed_reason(now.boot_s),
             )
             answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
+            answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
             for rival in (
                 query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()
             ):

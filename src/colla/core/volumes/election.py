@@ -19,12 +19,13 @@ from msgspec.structs import replace
 from colla.core.contract.context import Context
 from colla.core.contract.effects import BecomePrimary, FetchVolumeState
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
-from colla.core.volumes import branches, quorum
+from colla.core.volumes import branches, mode_switch, quorum
 from colla.core.volumes.messages import (
     NON_VOTERS_MAX,
     BallotRange,
     Prepare,
     Promise,
+    SwitchPhase,
     VolumeConfiguration,
     VoterSet,
     VoterStatus,
@@ -176,7 +177,8 @@ class PrimaryElection:
                 or self._last_broadcast_s == now.boot_s
             )
             if node in listed or (node in self._recipients and concerned):
-                self._context.outbox.send(node, Prepare(service.id, self._attempt, self.ballot, self._urgent))
+                prepare = Prepare(service.id, self._attempt, self.ballot, self._urgent, keeps_mode=True)
+                self._context.outbox.send(node, prepare)
 
     def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:
         since_s, present = now.boot_s - self._config.lease_s, self._context.presence.is_present
@@ -232,9 +234,11 @@ class PrimaryElection:
             non_voters = tuple(node for node in (former.data_nodes if former else ()) if node != me)[
                 :NON_VOTERS_MAX
             ]
-            bootstrapped = VolumeConfiguration(
-                self.ballot, 0, VoterSet((me,), service.consistency), None, non_voters
-            )
+            voter_set = VoterSet((me,), mode_switch.wanted_mode(service, former))
+            switch: SwitchPhase = ""
+            if former is not None and voter_set.consistency == "consistent":
+                switch = former.switch if former.consistent else "pending"
+            bootstrapped = VolumeConfiguration(self.ballot, 0, voter_set, None, non_voters, switch)
             self.result = ElectionResult(bootstrapped, me, supporters[me], True)
         else:
             source = branches.select_winning_node(supporters, me)

@@ -5,7 +5,7 @@ These types are part of the wire and storage format.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -30,7 +30,10 @@ NON_VOTERS_MAX = 16
 BALLOT_RANGES_MAX = 64
 """The most ballot ranges in a lineage."""
 LISTED_MAX = 2 * (VOLUME_REPLICAS_MAX + 1) + NON_VOTERS_MAX
+FORMER_REPLICAS_MAX = 256
+"""The most nodes that a volume replica remembers from `available` configurations."""
 
+SwitchPhase = Literal["", "pending", "acknowledged", "done"]
 _Node = Annotated[NodeId, KEY]
 _CountOrNone = Annotated[int, Meta(ge=-1, le=COUNT_MAX)]
 
@@ -66,6 +69,7 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
         previous: The old voters while they are being changed, or None. A quorum of both sets is then required
             (Raft's joint consensus).
         non_voters: The nodes that store the data but have no vote.
+        switch: The progress of a switch to `consistent` mode; see `mode_switch`.
     """
 
     ballot: VolumeBallot
@@ -73,6 +77,7 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
     voter_set: VoterSet
     previous: VoterSet | None = None
     non_voters: Annotated[tuple[_Node, ...], Meta(max_length=NON_VOTERS_MAX)] = ()
+    switch: SwitchPhase = ""
 
     @property
     def version(self) -> VolumePosition:
@@ -193,6 +198,8 @@ class Prepare(PeerMessage, frozen=True, tag="pen?"):
     attempt: Count
     ballot: VolumeBallot | None
     urgent: bool
+    keeps_mode: bool = False
+    """Whether the candidate keeps `consistent` mode after an automatic switch. An older version does not."""
 
 
 class Promise(PeerMessage, frozen=True, tag="pen!"):
@@ -259,6 +266,10 @@ class LeaseAck(PeerMessage, frozen=True, tag="pen="):
     leaving: bool = False
     lacks_keys: bool = False
     """Whether the sender lacks keys of the service's secrets, which it would need to succeed the primary."""
+    former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] | None = None
+    """The nodes that the sender has seen in `available` configurations and that the current one does not
+    list. An older version, which cannot take part in an automatic switch of the mode, sends None.
+    """
 
 
 class Nack(PeerMessage, frozen=True, tag="pen-"):
@@ -320,6 +331,7 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
             two.
         closed: Why the program's responses to clients are being held back, or "".
         lags: How far each standby is behind.
+        switch_blocker: Why the primary has not completed a switch to `consistent` mode, or "".
     """
 
     service: ServiceId
@@ -330,3 +342,4 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
     confirmed: VolumePosition | None = None
     closed: ReasonText = ""
     lags: Annotated[tuple[ReplicationLag, ...], Meta(max_length=LISTED_MAX)] = ()
+    switch_blocker: ReasonText = ""

@@ -20,7 +20,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.effects import ReplicateToStandbys
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresencePhase
-from colla.core.volumes import placement, quorum
+from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.messages import (
     LISTED_MAX,
     NON_VOTERS_MAX,
@@ -35,7 +35,7 @@ from colla.core.volumes.status import no_quorum_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import COUNT_MAX, GateState, VolumePosition
+from colla.model.volume import COUNT_MAX, Consistency, GateState, VolumePosition
 
 
 class StandbyProgress(msgspec.Struct):
@@ -102,6 +102,7 @@ class PrimaryState:
         self._next_renewal_s = now.boot_s
         self.needs_replan = True
         """Whether something has changed that may affect the placement of volume replicas."""
+        self.switch = mode_switch.ModeSwitch(context, voter.state.former_replicas)
         for node in configuration.all_nodes:
             self.add_peer(node, now)
 
@@ -146,6 +147,7 @@ class PrimaryState:
         self.needs_replan |= self._proposed_s < inf
         peer.revision, peer.replicating, peer.trouble, peer.leaving = reported
         peer.last_contact_s, peer.acked_s = now.boot_s, sent_s
+        self.switch.on_lease_ack(node, ack)
 
     def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
         """Record that `node` has stored this primary's segments (batches of writes) up to `number`.
@@ -214,6 +216,8 @@ class PrimaryState:
         elif self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
             self._plan_reconfiguration(service, storage_refusal, leaving, busy, now)
         if now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
+            for node in filter(self._is_online, self.switch.awaited):
+                self.add_peer(node, now)
             self._send_renewals(now)
             self._next_renewal_s = now.boot_s + (
                 config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
@@ -342,6 +346,8 @@ class PrimaryState:
         return now.boot_s - peer.behind_since_s < self._config.lag_max_s
 
     def _issue_configuration(self, configuration: VolumeConfiguration, now: Instant) -> None:
+        if configuration.consistent != self.configuration.consistent:
+            configuration = replace(configuration, switch="pending" if configuration.consistent else "")
         self.configuration = replace(configuration, revision=configuration.revision + 1)
         self._changed_s, self._changed_at = now.boot_s, self.last_segment
         self._ballot_range = replace(
@@ -396,15 +402,9 @@ class PrimaryState:
         ]
         awaited = sum(now.boot_s - self._peers[node].last_contact_s < config.replace_after_s for node in away)
         quick = self._voter.contents.size_bytes <= config.quick_copy_bytes
-        # In `available` mode, both sides of a partition may write, but only one may switch to `consistent`.
-        has_majority = 2 * sum(one.caught_up for one in online) > min(
-            service.volume_replicas, len(configuration.data_nodes)
-        )
-        writes = (
-            service.consistency
-            if has_majority or configuration.consistent
-            else configuration.voter_set.consistency
-        )
+        writes = self._choose_mode(service, online)
+        if writes == "consistent" and self._advance_switch(service, now):
+            return
         # A primary that is drained or paused votes until its successor has taken over. Otherwise the
         # service would depend on a tie-breaker that is not the primary, and would stop if that node died.
         contribution = self._context.own.contribution
@@ -433,6 +433,33 @@ class PrimaryState:
         self._proposed_s = inf
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
+
+    def _choose_mode(self, service: Service, online: list[placement.VolumeCandidate]) -> Consistency:
+        configuration = self.configuration
+        self.switch.reset(configuration)
+        if configuration.consistent:
+            return mode_switch.wanted_mode(service, configuration)
+        # In `available` mode, both sides of a partition may write, but only one may switch to `consistent`.
+        has_majority = 2 * sum(one.caught_up for one in online) > min(
+            service.volume_replicas, len(configuration.data_nodes)
+        )
+        if mode_switch.is_automatic(service):
+            may_begin = self.switch.may_begin(service, configuration, online)
+            return "consistent" if may_begin and has_majority else "available"
+        return service.consistency if has_majority else "available"
+
+    def _advance_switch(self, service: Service, now: Instant) -> bool:
+        """Take the next step of a switch to `consistent` mode, and return whether it issued a configuration.
+
+        Only a primary that was elected in that mode does, so that any of its configurations proves the mode.
+        """
+        configuration = self.configuration
+        if not self._ballot_range.consistent or mode_switch.is_in_force(service, configuration):
+            return False
+        phase = self.switch.advance(service, configuration)
+        if phase != configuration.switch:
+            self._issue_configuration(replace(configuration, switch=phase), now)
+        return phase != configuration.switch
 
     def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> None:
         """Begin a voter change once a quorum of the new voters has acknowledged a fresh lease renewal.

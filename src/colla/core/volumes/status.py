@@ -17,7 +17,7 @@ from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import Respond
 from colla.core.contract.events import InternalEvent, VolumeStatusReceived
 from colla.core.contract.time import NEVER, Instant
-from colla.core.volumes import placement, quorum
+from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.messages import (
     ReplicationLag,
     VolumeConfiguration,
@@ -25,6 +25,7 @@ from colla.core.volumes.messages import (
     VolumeStatusReply,
     VoterStatus,
 )
+from colla.core.volumes.mode_switch import format_node_names
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -37,8 +38,6 @@ from colla.model.volume import (
     VolumeStatus,
     nearly_full_warning,
 )
-
-NAMED_MAX = 3
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -55,11 +54,6 @@ def is_draining(context: Context, node: NodeId) -> bool:
     return entry is not None and entry.announcement.contribution.draining
 
 
-def _names(context: Context, nodes: Iterable[NodeId]) -> str:
-    names = sorted(map(context.node_name, nodes))
-    return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
-
-
 def _manual_failover_hint(service: Service) -> str:
     return f"run `colla volume failover {service.name} --force`"
 
@@ -70,8 +64,8 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
     A crashed node cannot be distinguished from a network partition, so the message covers both cases.
     """
     return (
-        f"no quorum of its volume replicas is online (missing: {_names(context, missing)}). The missing "
-        "nodes may still be running the service. If they are permanently lost, "
+        f"no quorum of its volume replicas is online (missing: {format_node_names(context, missing)}). The "
+        "missing nodes may still be running the service. If they are permanently lost, "
         f"{_manual_failover_hint(service)}"
     )[:REASON_CHARS_MAX]
 
@@ -108,7 +102,8 @@ def election_blocker(
             return no_quorum_message(context, service, missing)
         if missing and wait_for_newer and not any(one.is_current for one in volume_replicas):
             wait_s = context.config.volumes.newer_data_wait_s
-            return f"waiting up to {wait_s:.0f} s for {_names(context, missing)}, which may have newer data"
+            names = format_node_names(context, missing)
+            return f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
         return ""
     if quorum.can_recover_corrupt_primary(configuration, statuses):
         return ""
@@ -127,7 +122,7 @@ def election_blocker(
         return ""
     for text, nodes in obstacles.items():
         if voting := [node for node in nodes if node in configuration.voting]:
-            return f"{text.format(_names(context, voting))}, {_manual_failover_hint(service)}"
+            return f"{text.format(format_node_names(context, voting))}, {_manual_failover_hint(service)}"
     return no_quorum_message(context, service, missing)
 
 
@@ -317,7 +312,19 @@ class VolumeStatusCollector:
             1, service.specification.volume.max_size_bytes
         )
         advice += [nearly_full_warning(share)] if share >= NEARLY_FULL else []
-        return msgspec.structs.replace(status, trouble=problem, advice=tuple(advice))
+        in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
+        warning = (
+            ""
+            if in_force or configuration is None
+            else _explain_missing_guarantee(service, configuration, primary_response)
+        )
+        return msgspec.structs.replace(
+            status,
+            consistency="available" if configuration and not in_force else writes,
+            trouble=problem,
+            advice=tuple(advice),
+            guarantee_warning=warning,
+        )
 
     def _advice(
         self, service: Service, configuration: VolumeConfiguration, nodes_with_data: list[NodeId]
@@ -326,15 +333,10 @@ class VolumeStatusCollector:
         disks = [node for node in configuration.data_nodes if node in nodes_with_data]
         if len(disks) == 1:
             found.append(f"new writes are stored on only one disk, on {self._context.node_name(disks[0])}")
-        if configuration.voter_set.consistency != service.consistency:
+        wanted = mode_switch.wanted_mode(service, configuration)
+        if configuration.voter_set.consistency == "consistent" and wanted == "available":
             found.append(
-                f"the consistency mode changes to {service.consistency} once a quorum of its volume "
-                "replicas is online"
-            )
-        elif not configuration.consistent and len(voting) >= placement.CONSISTENT_VOTERS_MIN:
-            found.append(
-                f'the volume now has {len(voting)} voters: with consistency = "consistent" under [volume], '
-                "no acknowledged write is lost when one fails"
+                "the consistency mode changes to available once a quorum of its volume replicas is online"
             )
         if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             found.append(
@@ -343,6 +345,33 @@ class VolumeStatusCollector:
                 'with consistency = "available" under [volume]'
             )
         return found
+
+
+def _explain_missing_guarantee(
+    service: Service, configuration: VolumeConfiguration, primary: VolumeStatusReply
+) -> str:
+    """Return why a volume is not in `consistent` mode, or "" if its owner chose `available`."""
+    if mode_switch.wanted_mode(service, configuration) == "consistent" or mode_switch.is_automatic(service):
+        if primary.switch_blocker:
+            why = primary.switch_blocker
+        elif primary.confirmed is None:
+            why = "it has no primary"
+        elif configuration.consistent:
+            why = mode_switch.UNDER_WAY
+        elif mode_switch.is_automatic(service):
+            why = "its primary runs an older version of colla, which must be upgraded"
+        else:
+            why = "a majority of its volume replicas must be online and up to date"
+        then = f"Its volume becomes consistent automatically, but {why}"
+    elif service.consistency_source is None:
+        then = (
+            "The volume is in available mode, and the older version of colla that deployed it did not record "
+            "whether its owner chose that. Deploy it with `--consistency consistent`, which needs three "
+            "nodes to fail over automatically, or with `--consistency available` to confirm the mode"
+        )
+    else:
+        return ""
+    return f"the guarantee that no acknowledged write is lost is not yet in force. {then}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:

@@ -26,6 +26,7 @@ from colla.core.contract.time import NEVER, Instant
 from colla.core.volumes import branches, quorum
 from colla.core.volumes.messages import (
     BALLOT_RANGES_MAX,
+    FORMER_REPLICAS_MAX,
     BallotRange,
     LeaseAck,
     LeaseRenew,
@@ -60,6 +61,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
         dismissed_ms: When replication to this node ended because it was surplus or had no space (Unix time in
             milliseconds), or 0.
         trashed_ms: When the volume was removed or became disallowed here (Unix time in milliseconds), or 0.
+        former_replicas: The nodes that have stored the volume in `available` mode, as far as this node knows.
+            Each must acknowledge a switch to `consistent` mode.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -68,6 +71,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     watermarks: tuple[VoterWatermark, ...] = ()
     dismissed_ms: int = 0
     trashed_ms: int = 0
+    former_replicas: tuple[NodeId, ...] = ()
 
 
 class VolumeVoter:
@@ -184,6 +188,13 @@ class VolumeVoter:
             self.durable = state
             self._on_changed(now)
 
+        if state.configuration is not None and not state.configuration.consistent:
+            # The promised node may be a candidate that fetches the data before any configuration lists it.
+            seen = (*state.former_replicas, *state.configuration.data_nodes, state.promised.node)
+            former = tuple(filter(None, dict.fromkeys(seen)))[-FORMER_REPLICAS_MAX:]
+            state = replace(state, former_replicas=former)
+        elif state.configuration is not None and state.configuration.switch == "acknowledged":
+            state = replace(state, former_replicas=())
         self.state = state
         if state != self._stored:
             self._stored, self._stored_s = state, now.boot_s
@@ -429,6 +440,7 @@ class VolumeVoter:
                 and self.prepare_overwrite(self._lineage_of(ballot), now)
             ):
                 self._start_or_dismiss(ballot, wanted, me in configuration.data_nodes, now)
+        listed = configuration.data_nodes if configuration and configuration.ballot == ballot else ()
         ack = LeaseAck(
             self.service,
             ballot.nonce,
@@ -438,6 +450,7 @@ class VolumeVoter:
             problem,
             leaving,
             lacks_keys,
+            tuple(node for node in self.state.former_replicas if node not in listed),
         )
         if ack != self._last_ack and self.durable.promised == ballot:
             self._last_ack = ack

@@ -211,7 +211,9 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         running_replicas=found.running,
         nodes=lines,
         history=found.history,
-        volume_warnings=tuple(filter(None, (status.trouble, *status.advice))) if status else (),
+        volume_warnings=tuple(filter(None, (status.trouble, *status.advice, status.guarantee_warning)))
+        if status
+        else (),
         failures=await _collect_failures(call, service, found),
         serving_versions=tuple(one.version for one in found.replicas if one.phase in SERVING),
         advice=await _address_advice(call, service) if call.body.advice else (),
@@ -467,7 +469,7 @@ def _merge_volume_spec(
     requested, before = specification.volume, existing.specification.volume if existing else None
     if requested is None:
         return before
-    unspecified = call.body.volume_unspecified
+    unspecified, source = call.body.volume_unspecified, requested.consistency_source or "owner"
     if before is not None:
         added = [
             one for one in requested.paths if not any(f"{one}/".startswith(f"{old}/") for old in before.paths)
@@ -480,8 +482,10 @@ def _merge_volume_spec(
             max_size_bytes=before.max_size_bytes
             if "max_size_bytes" in unspecified
             else requested.max_size_bytes,
+            consistency_source=before.consistency_source if "consistency" in unspecified else source,
         )
-    return msgspec.structs.replace(requested, consistency=None) if "consistency" in unspecified else requested
+    consistency = None if "consistency" in unspecified else requested.consistency
+    return msgspec.structs.replace(requested, consistency=consistency, consistency_source=source)
 
 
 @routes.post("services/{name}/activate", *_SERVICE_WRITE_ERRORS)

@@ -214,7 +214,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
         capture_mode=legacy_names.CAPTURE_MODES[capture.name],
         capture_reason=capture.text,
         error=volume_status.trouble,
-        advice=(*volume_status.advice, *filter(None, [capture.problem])),
+        advice=(*volume_status.advice, *filter(None, [volume_status.guarantee_warning, capture.problem])),
         rollback_version=before.version if before else 0,
         rollback_snapshot=rollback_snapshot.name if rollback_snapshot else "",
         purge_at_s=purge_at_s(service),

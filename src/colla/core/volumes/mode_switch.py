@@ -1,0 +1,171 @@
+"""The switch of a volume from `available` to `consistent` mode, and the point at which it may be reported.
+
+The mode changes by joint consensus, like any change of voters. That alone guarantees nothing: a node that
+still has an `available` configuration needs no quorum, so it may serve alone, and its writes are discarded
+later. The primary therefore also collects an acknowledgment from every node that may have such a
+configuration, and records its progress in `VolumeConfiguration.switch`:
+
+1. `pending`: the voters use quorums, but some node has not stored that yet.
+2. `acknowledged`: all of them have. Once a quorum has stored this fact, the primary reports the event.
+3. `done`: the event has been reported. A switch that the owner requested ends with "" instead.
+
+Each step is a configuration, so a new primary continues where its predecessor stopped.
+
+Invariants: a volume is reported as `consistent` only when no node can acknowledge a write without a quorum.
+Only a mode that the owner chose takes a volume back to `available`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from colla.core.contract.context import Context
+from colla.core.volumes import quorum
+from colla.core.volumes.messages import LeaseAck, SwitchPhase, VolumeConfiguration
+from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, VolumeCandidate
+from colla.model.ids import NodeId
+from colla.model.service import Service
+from colla.model.volume import Consistency
+
+UNDER_WAY = "the switch is under way"
+NAMED_MAX = 3
+
+
+def format_node_names(context: Context, nodes: Iterable[NodeId]) -> str:
+    """Return the sorted names of the first few `nodes`, separated by commas."""
+    names = sorted(map(context.node_name, nodes))
+    return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
+
+
+def is_automatic(service: Service) -> bool:
+    """Return whether the volume began in `available` mode without its owner having chosen a mode."""
+    return service.consistency == "available" and service.consistency_source == "default"
+
+
+def overrides_specification(service: Service, configuration: VolumeConfiguration) -> bool:
+    """Return whether the volume stays in `consistent` mode although its specification says `available`.
+
+    An older version drops `consistency_source` when it rewrites the specification, so a missing source does
+    not undo a switch either.
+    """
+    if service.consistency != "available" or configuration.voter_set.consistency != "consistent":
+        return False
+    return is_automatic(service) or (service.consistency_source is None and bool(configuration.switch))
+
+
+def wanted_mode(service: Service, configuration: VolumeConfiguration | None) -> Consistency:
+    """Return the mode that the volume must keep or change to, apart from an automatic switch."""
+    if configuration is not None and overrides_specification(service, configuration):
+        return "consistent"
+    return service.consistency
+
+
+def is_in_force(service: Service, configuration: VolumeConfiguration) -> bool:
+    """Return whether the volume is in `consistent` mode and no node can still act on the old mode."""
+    if configuration.voter_set.consistency != "consistent":
+        return False
+    # A node of an older version drops `switch`, so only the specification can vouch for an empty value.
+    return configuration.switch == "done" or (not configuration.switch and not is_automatic(service))
+
+
+class ModeSwitch:
+    """What one primary knows about the nodes that must acknowledge its volume's switch to `consistent`.
+
+    Args:
+        former_replicas: The nodes that the local volume replica has seen in `available` configurations.
+    """
+
+    def __init__(self, context: Context, former_replicas: Iterable[NodeId]) -> None:
+        self._context = context
+        self._holders = dict.fromkeys(former_replicas)
+        """The nodes that may have data under an `available` configuration."""
+        self._acks: dict[NodeId, LeaseAck] = {}
+        self.blocker = ""
+        """Why the volume is not `consistent` yet, as text for users, or "" if no switch is due."""
+        self.awaited: list[NodeId] = []
+        """The nodes that need a lease renewal so that they can acknowledge, even if they are not listed."""
+
+    def reset(self, configuration: VolumeConfiguration) -> None:
+        """Begin a new evaluation of the switch, and remember the volume replicas of `configuration`."""
+        self._holders |= dict.fromkeys(configuration.data_nodes)
+        self.blocker, self.awaited = "", []
+
+    def on_lease_ack(self, node: NodeId, ack: LeaseAck) -> None:
+        """Record a node's acknowledgment, which may name further nodes that must acknowledge.
+
+        The other side of a partition may have added volume replicas that this primary has never heard of.
+        """
+        self._acks[node] = ack
+        self._holders |= dict.fromkeys(filter(self._context.membership.node, ack.former_replicas or ()))
+
+    def _find_node_blocker(self, service: Service, *, begun: bool) -> str:
+        context = self._context
+        holders = [
+            node
+            for node in self._holders
+            if node != context.me and quorum.is_eligible_voter(context, service.id, node)
+        ]
+        missing = [node for node in holders if node not in self._acks or self._acks[node].revision < 0]
+        offline = [node for node in (missing if begun else holders) if not context.presence.is_present(node)]
+        if offline:
+            return (
+                f"every node that has stored it must acknowledge the change (offline: "
+                f"{format_node_names(context, offline)}). Start each of them, or remove a lost one with "
+                "`colla node rm`"
+            )
+        old = [node for node in holders if node in self._acks and self._acks[node].former_replicas is None]
+        old = old if service.consistency == "available" else []  # They do follow a mode that the owner chose.
+        self.awaited = [*missing, *old]
+        if old:
+            return (
+                "an older version of colla cannot acknowledge the change. Upgrade colla on "
+                f"{format_node_names(context, old)}"
+            )
+        return f"it waits for an acknowledgment from {format_node_names(context, missing)}" if missing else ""
+
+    def may_begin(
+        self, service: Service, configuration: VolumeConfiguration, candidates: Sequence[VolumeCandidate]
+    ) -> bool:
+        """Return whether an `available` volume should now switch automatically, and set `blocker`.
+
+        Args:
+            candidates: The online nodes, with their replication state.
+        """
+        context, voters = self._context, configuration.voter_set.voters
+        stable = [one for one in candidates if one.stable and one.willing]
+        current = [one.node for one in stable if one.caught_up and one.node in voters]
+        if service.volume_replicas < CONSISTENT_VOTERS_MIN:
+            why = (
+                f"it needs {CONSISTENT_VOTERS_MIN} volume replicas. Run `colla volume scale {service.name} "
+                f"{CONSISTENT_VOTERS_MIN}`"
+            )
+        elif len(stable) < CONSISTENT_VOTERS_MIN:
+            why = (
+                f"it needs {CONSISTENT_VOTERS_MIN} online nodes that may store it and are rarely switched "
+                f"off, and has {len(stable)}"
+            )
+        elif len(current) < CONSISTENT_VOTERS_MIN:
+            behind = [one.node for one in stable if one.node not in current]
+            why = f"its data are not yet up to date on {format_node_names(context, behind)}"
+        else:
+            why = self._find_node_blocker(service, begun=False)
+        self.blocker = why or UNDER_WAY
+        return not why
+
+    def advance(self, service: Service, configuration: VolumeConfiguration) -> SwitchPhase:
+        """Return the phase that the next configuration should record, and set `blocker`.
+
+        This reports the event when the switch is complete. A quorum must have stored `configuration`, and
+        every configuration of this primary must have been `consistent`.
+        """
+        if configuration.switch == "acknowledged":
+            text = (
+                f"{service.name}: the volume is now in consistent mode, which all its volume replicas have "
+                "acknowledged. Responses wait until a quorum has stored the writes"
+            )
+            self._context.outbox.notify("volume_consistent", text, service=service.id, node=self._context.me)
+            self.blocker = ""
+            return "done" if service.consistency == "available" else ""
+        why = self._find_node_blocker(service, begun=True)
+        self.blocker = why or UNDER_WAY
+        return configuration.switch if why else "acknowledged"

@@ -1,0 +1,190 @@
+"""The automatic switch of a volume from `available` to `consistent` mode."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from colla.core.contract.codec import PeerMessage
+from colla.core.contract.views import ElectionKind
+from colla.core.messaging.group_events import ListEvents
+from colla.core.services.requests import ModifyService, ServiceWritten
+from colla.core.volumes.messages import LeaseAck, Prepare, VolumeConfiguration
+from colla.core.volumes.requests import DescribeVolume, ForceFailover
+from colla.model.ids import NodeId
+from colla.model.service import VolumeSpec
+from colla.model.volume import VolumeStatus
+from sim.checkers import SafetyChecker
+from sim.group import SimGroup
+from sim.host import SimHost
+from sim.volume_clients import VolumeClients
+
+
+class GrowingGroup:
+    """A group with a volume that was created when it had two nodes, and clients that write to it."""
+
+    def __init__(self, **volume: Any) -> None:
+        self.group = SimGroup(1, ElectionKind.HASHING)
+        SafetyChecker(self.group)
+        self.group.grow(2)
+        self.group.run(4.0)
+        self.service = self.group.deploy("wiki", volume=VolumeSpec(**volume))
+        self.clients = VolumeClients(self.group, self.service, consistent=False, write_interval_s=1.0)
+        self.clients.settle()
+
+    def status(self) -> VolumeStatus:
+        status = self.group.call(self.group.get_first_up_host(), DescribeVolume(self.service))
+        assert isinstance(status, VolumeStatus)
+        return status
+
+    def configuration(self, host: SimHost) -> VolumeConfiguration:
+        configuration = host.core.volumes.controllers[self.service].voter.state.configuration
+        assert configuration is not None
+        return configuration
+
+    def redeploy(self, **volume: Any) -> None:
+        specification = self.group.make_specification("wiki", self.group[0])
+        request = ModifyService(self.service, replace(specification, volume=VolumeSpec(**volume)))
+        assert isinstance(self.group.call(self.group[0], request), ServiceWritten)
+        self.group.run(5.0)
+
+    def await_switch(self) -> None:
+        self.group.run_until(lambda: self.clients.switched_s is not None, 60.0, "the switch is reported")
+        self.group.run(1.0)
+        assert (self.status().consistency, self.status().guarantee_warning) == ("consistent", "")
+
+
+def act_as_older_version(host: SimHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the host omit the fields about the switch from its messages."""
+    outbox = host.core.context.outbox
+    send = outbox.send
+
+    def send_without_new_fields(node: NodeId, message: PeerMessage, **options: Any) -> None:
+        if isinstance(message, LeaseAck):
+            message = replace(message, former_replicas=None)
+        elif isinstance(message, Prepare):
+            message = replace(message, keeps_mode=False)
+        send(node, message, **options)
+
+    monkeypatch.setattr(outbox, "send", send_without_new_fields)
+
+
+def test_volume_becomes_consistent_when_third_node_joins() -> None:
+    wiki = GrowingGroup()
+    assert wiki.status().consistency == "available"
+    assert "not yet in force" in wiki.status().guarantee_warning
+    assert "needs 3 online nodes" in wiki.status().guarantee_warning
+    wiki.group.join()
+    wiki.await_switch()
+    kinds = [event.kind for event in wiki.group.call(wiki.group[2], ListEvents()).events]
+    assert kinds.count("volume_consistent") == 1
+
+
+@pytest.mark.parametrize(("source", "warning"), [("owner", ""), (None, "--consistency consistent")])
+def test_mode_that_the_owner_may_have_chosen_stays(source: str | None, warning: str) -> None:
+    wiki = GrowingGroup(consistency="available", consistency_source=source)
+    wiki.group.join()
+    wiki.group.run(8.0)
+    status = wiki.status()
+    assert status.consistency == "available"
+    assert warning in status.guarantee_warning and bool(warning) == bool(status.guarantee_warning)
+
+
+def test_only_the_owner_reverses_the_switch() -> None:
+    wiki = GrowingGroup()
+    group = wiki.group
+    group.join()
+    wiki.await_switch()
+    wiki.redeploy()
+    assert wiki.status().consistency == "consistent"
+    wiki.redeploy(consistency="available")  # An older version drops `consistency_source`.
+    assert wiki.status().consistency == "consistent"
+    wiki.redeploy(consistency="available", consistency_source="default", replicas=2)  # As a rollback does.
+    assert wiki.status().consistency == "consistent"
+    group[1].power_off()
+    group[2].power_off()
+    group.call(group[0], ForceFailover(wiki.service, group[0].node))
+    group.run(15.0)
+    assert (wiki.status().consistency, wiki.status().primary) == ("consistent", group[0].node)
+    wiki.clients.allow_divergence()
+    wiki.redeploy(consistency="available", consistency_source="owner")
+    assert not wiki.configuration(group[0]).consistent
+
+
+def test_isolated_former_volume_replica_blocks_the_switch() -> None:
+    """The node has data and an `available` configuration, so it can serve alone."""
+    wiki = GrowingGroup(replicas=2)
+    group = wiki.group
+    for _ in range(2):
+        group.join()
+    group.run(3.0)
+    group[1].contribute(replace(group[1].contribution, paused=True))
+    group.run_until(lambda: group[1].node not in wiki.configuration(group[0]).data_nodes, 20.0)
+    group.run(2.0)
+    group.partition([group[0], group[2], group[3]], [group[1]])
+    wiki.redeploy()
+    group.run(15.0)
+    assert wiki.status().consistency == "available"
+    assert f"offline: {group[1].name}" in wiki.status().guarantee_warning
+    group.heal()
+    wiki.await_switch()
+    assert wiki.configuration(group[1]).consistent
+
+
+def test_older_volume_replica_blocks_the_switch_until_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    wiki = GrowingGroup()
+    act_as_older_version(wiki.group[1], monkeypatch)
+    wiki.group.join()
+    wiki.group.run(8.0)
+    assert not wiki.configuration(wiki.group[0]).consistent
+    assert f"Upgrade colla on {wiki.group[1].name}" in wiki.status().guarantee_warning
+    monkeypatch.undo()
+    wiki.await_switch()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("older", [1, 2])
+def test_older_node_is_not_elected_after_the_switch(older: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    wiki = GrowingGroup()
+    wiki.group.join()
+    wiki.await_switch()
+    act_as_older_version(wiki.group[older], monkeypatch)
+    wiki.group[0].power_off()
+    wiki.clients.settle()
+    assert wiki.clients.get_open_hosts() == [wiki.group[3 - older]]
+
+
+STEPS = {
+    "joint": lambda one: one.consistent,
+    "final": lambda one: one.consistent and one.previous is None,
+    "elected": lambda one: one.consistent and one.revision == 0,
+    "acknowledged": lambda one: one.switch == "acknowledged",
+    "done": lambda one: one.switch == "done",
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(("fault", "victim"), [("crash", 0), ("partition", 0), ("partition", 2)])
+def test_fault_at_each_step_loses_no_write_after_the_report(step: str, fault: str, victim: int) -> None:
+    """The clients demand a single history from the moment of the event."""
+    wiki = GrowingGroup()
+    group = wiki.group
+    group.join()
+    assert group.world.run_until(lambda: STEPS[step](wiki.configuration(group[0])), 20.0, 0.001) is not None
+    others = [host for host in group.hosts if host is not group[victim]]
+    if fault == "crash":
+        group[victim].power_off()
+    else:
+        group.partition(others, [group[victim]])
+    group.run(20.0)
+    if group.call(others[0], DescribeVolume(wiki.service)).consistency == "consistent":
+        assert wiki.clients.strict
+    if fault == "crash":
+        group[victim].start()
+    group.heal()
+    wiki.clients.settle()
+    wiki.await_switch()
+    assert wiki.clients.strict
