@@ -13,7 +13,7 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page, make_grou
 from waiting import eventually
 
 from colla.api import types
-from colla.cli.command import is_running
+from colla.process_identity import ProcessIdentity
 
 pytestmark = [pytest.mark.cluster]
 
@@ -83,7 +83,7 @@ async def test_down_ends_hung_processes_and_reports_progress(
         command = [sys.executable, "-m", "colla", "down", "--home", str(node.home)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         assert done.returncode == 0 and expected_message in done.stderr, done.stderr
-        await eventually(lambda: not any(is_running(one.pid) for one in processes), "nothing is left")
+        await eventually(lambda: not any(ProcessIdentity.of(one.pid) for one in processes), "nothing is left")
         await node.up()
         await eventually(lambda: fetch_front_page(node, "deaf"))
     finally:

@@ -23,10 +23,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
+import msgspec
 import typer
 from typer.core import TyperCommand, TyperGroup
 
 from colla.api import paths as directories
+from colla.api.paths import IDENTITY_NAME
 from colla.api.types import (
     GroupChangeResponse,
     NodePlacementInfo,
@@ -40,6 +42,7 @@ from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.process_identity import ProcessIdentity
 
 OK, FAILED, BAD_USAGE, NOT_RUNNING, NOT_FOUND, TIMED_OUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
 EXIT_CODES = {
@@ -543,20 +546,27 @@ async def wait_for_replicas(
     return await poll_until(fetch, is_done, timeout_s)
 
 
-async def wait_for_exit(pid: int, timeout_s: float) -> bool:
+async def wait_for_exit(process: ProcessIdentity | None, timeout_s: float) -> bool:
     """Wait for a process to exit. Return False if it still runs after `timeout_s` seconds."""
 
     async def check_running() -> bool:
-        return is_running(pid)
+        return process is not None and process.is_alive()
 
     return not await poll_until(check_running, lambda alive: not alive, timeout_s)
 
 
-def is_running(pid: int) -> bool:
-    """Return whether the process exists and is not a zombie."""
-    import psutil
-
+def read_node_identity(directory: Path) -> ProcessIdentity | None:
+    """Return the process that the node of a group directory recorded at its start, which may have ended."""
     try:
-        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
+        return msgspec.json.decode((directory / IDENTITY_NAME).read_bytes(), type=ProcessIdentity)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def identify_node(directory: Path, pid: int) -> ProcessIdentity | None:
+    """Return the process of a node that has just reported `pid` through its API, or None if it has ended.
+
+    The node's own record comes first, because in another PID namespace the pid means another process.
+    """
+    recorded = read_node_identity(directory)
+    return recorded if recorded is not None and recorded.pid == pid else ProcessIdentity.of(pid)

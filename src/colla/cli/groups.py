@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from colla.api.paths import ARCHIVE_DIRECTORY, archive_group_directory, list_group_directories
-from colla.cli.command import CommandContext, YesOption
+from colla.cli.command import CommandContext, YesOption, identify_node
 from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_or_kill
 from colla.cli.output import format_time, shorten_id
 from colla.cli.up import read_group_status
@@ -112,6 +112,7 @@ async def leave(
     directory = context.find_group_directory()
     async with context.open_client() as client:
         node = await client.get_node()
+        process = identify_node(directory, node.pid)
         outcome = "deleted" if delete else f"moved to {context.home / ARCHIVE_DIRECTORY}"
         context.out.note(
             f"{node.name} will leave {node.group_name} and stop. Its keys and files will be {outcome}."
@@ -122,7 +123,7 @@ async def leave(
             context.out.show_progress("moving replicas and leaving the group"),
         ):
             await client.leave(skip_drain=now, force=force)
-            await wait_or_kill(context, node.pid, STOP_TIMEOUT_S)
+            await wait_or_kill(context, process, STOP_TIMEOUT_S)
     archive = None
     if delete:
         from colla.client.engine import remove_with_volumes

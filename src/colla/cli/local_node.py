@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +15,14 @@ import typer
 
 from colla.api.paths import LOG_NAME, PID_NAME, STOPPING_LOG_PREFIX
 from colla.api.types import ContributeResponse
-from colla.cli.command import CommandContext, TimeoutOption, poll_until, wait_for_exit
+from colla.cli.command import (
+    CommandContext,
+    TimeoutOption,
+    identify_node,
+    poll_until,
+    read_node_identity,
+    wait_for_exit,
+)
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,
@@ -29,6 +36,8 @@ from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls
+from colla.process_identity import ProcessIdentity
+from colla.tasks import spawn
 
 STOP_TIMEOUT_S = 8.0
 """A node enforces a shorter shutdown deadline itself (`node/shutdown.py`), unless its process hangs."""
@@ -64,33 +73,38 @@ async def down(
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S), context.open_client() as client:
                 node = await client.get_node()
-                name, pid = node.name, node.pid
+                name, process = node.name, identify_node(directory, node.pid)
                 await client.shut_down(keep_replicas=keep_replicas)
         except TimeoutError:
-            pid = _read_node_pid(directory)
+            process = _find_unresponsive_node(directory)
         finally:
             slow_notice.cancel()
-        await wait_or_kill(context, pid, until_s - time.monotonic(), keep_replicas=keep_replicas)
+        await wait_or_kill(context, process, until_s - time.monotonic(), keep_replicas=keep_replicas)
     context.out.print_result(
         {"stopped": name}, f"Stopped the node {name}. Start it again with `colla up -d`."
     )
 
 
-def _read_node_pid(directory: Path) -> int:
-    """Return the process ID of an unresponsive node, from the file that it writes before it listens."""
-    try:
-        return int((directory / PID_NAME).read_text())
-    except (OSError, ValueError):
-        hint = "Find it with `pgrep -af colla.node` and kill it."
-        raise CollaError(
-            "timeout", "The node does not respond, and its process ID is unknown.", hint
-        ) from None
+def _find_unresponsive_node(directory: Path) -> ProcessIdentity:
+    """Return the process of an unresponsive node, from the files that it writes before it listens."""
+    import psutil
+
+    if (recorded := read_node_identity(directory)) is not None and recorded.is_alive():
+        return recorded
+    # An earlier version of colla recorded only its pid, so the command line must confirm it.
+    with suppress(OSError, ValueError, psutil.Error):
+        if (found := ProcessIdentity.of(int((directory / PID_NAME).read_text()))) is not None:
+            words = psutil.Process(found.pid).cmdline()
+            if "colla.node" in words and directory.resolve() in (Path(word).resolve() for word in words):
+                return found
+    hint = "Find it with `pgrep -af colla.node` and kill it."
+    raise CollaError("timeout", "The node does not respond, and its process ID is unknown.", hint)
 
 
 async def wait_or_kill(
-    context: CommandContext, pid: int, timeout_s: float, *, keep_replicas: bool = False
+    context: CommandContext, process: ProcessIdentity | None, timeout_s: float, *, keep_replicas: bool = False
 ) -> None:
-    """Wait for the stopping node's process `pid` to exit, and kill it after `timeout_s` seconds.
+    """Wait for the stopping node's process to exit, and kill it after `timeout_s` seconds.
 
     Args:
         keep_replicas: If the node must be killed, leave its replicas running instead of killing them too.
@@ -98,13 +112,13 @@ async def wait_or_kill(
     Raises:
         CollaError: `timeout` if the process survives being killed.
     """
-    if await wait_for_exit(pid, timeout_s):
+    if process is None or await wait_for_exit(process, timeout_s):
         return
     context.out.warn("The node is not responding and will be killed. No acknowledged data is lost.")
-    kill_hung_node(context.find_group_directory(), pid, keep_replicas=keep_replicas)
-    if not await wait_for_exit(pid, KILL_TIMEOUT_S):
+    kill_hung_node(context.find_group_directory(), process, keep_replicas=keep_replicas)
+    if not await wait_for_exit(process, KILL_TIMEOUT_S):
         hint = "It may be blocked on a failing disk. Check the output of `dmesg`."
-        raise CollaError("timeout", f"The node (process {pid}) was killed but has not exited.", hint)
+        raise CollaError("timeout", f"The node (process {process.pid}) was killed but has not exited.", hint)
 
 
 @contextmanager
@@ -128,7 +142,7 @@ def relay_shutdown_progress(context: CommandContext) -> Iterator[None]:
             await asyncio.sleep(LOG_POLL_INTERVAL_S)
             print_new_lines()
 
-    follow_task = asyncio.create_task(follow())
+    follow_task = spawn(follow())
     try:
         yield
     finally:

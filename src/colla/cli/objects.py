@@ -24,6 +24,7 @@ from colla.cli.output import (
 )
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.tasks import spawn_awaited
 
 PROGRESS_INTERVAL_S = 0.2
 T = TypeVar("T")
@@ -331,7 +332,7 @@ async def _run_with_progress(
 ) -> T:
     """Await `work` while showing the progress of `transfer`. Cancellation also stops it on the node."""
     with context.out.show_progress_bar(text) as bar:
-        task = asyncio.ensure_future(work)
+        task = spawn_awaited(work)
         try:
             while not task.done():
                 await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)

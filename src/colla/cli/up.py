@@ -26,7 +26,7 @@ import typer
 from colla.api.paths import LOG_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import offer_autostart
-from colla.cli.command import CommandContext, poll_until, wait_for_exit
+from colla.cli.command import CommandContext, identify_node, poll_until, wait_for_exit
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,
@@ -41,6 +41,7 @@ from colla.cli.service_access import build_dashboard_url, open_dashboard_in_brow
 from colla.client.client import Client
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
+from colla.process_identity import ProcessIdentity
 
 START_TIMEOUT_S = 40.0
 JOIN_TIMEOUT_S = 600.0
@@ -348,13 +349,13 @@ async def _stop_node(directory: Path) -> None:
     """Stop the node of the group directory `directory`, if it is running."""
     with suppress(CollaError):
         async with Client(directory) as client:
-            pid = (await client.get_node()).pid
+            process = identify_node(directory, (await client.get_node()).pid)
             await client.shut_down()
-            await wait_for_exit(pid, STOP_TIMEOUT_S)
+            await wait_for_exit(process, STOP_TIMEOUT_S)
 
 
-def kill_hung_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
-    """Forcibly kill the process `pid` of a node that did not shut down in time.
+def kill_hung_node(directory: Path, process: ProcessIdentity, *, keep_replicas: bool) -> None:
+    """Forcibly kill the process of a node that did not shut down in time.
 
     Args:
         directory: The directory in which that node stores its state.
@@ -362,7 +363,7 @@ def kill_hung_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
     """
     from colla.node.shutdown import kill_node
 
-    kill_node(directory.absolute(), pid, keep_replicas=keep_replicas)
+    kill_node(directory.absolute(), process, keep_replicas=keep_replicas)
 
 
 def _print_node_ready(

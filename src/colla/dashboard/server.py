@@ -31,6 +31,7 @@ from colla.api import types
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
+from colla.tasks import spawn_awaited
 
 if TYPE_CHECKING:
     from colla.dashboard.uploads import UploadManager
@@ -206,7 +207,7 @@ class DashboardServer:
 
     async def _run_shielded(self, work: Coroutine[Any, Any, web.StreamResponse]) -> web.StreamResponse:
         """Run `work` to completion even if the browser disconnects and the request is canceled."""
-        task = asyncio.create_task(work)
+        task = spawn_awaited(work)
         self._in_flight[task] = None
         task.add_done_callback(partial(self._in_flight.pop))
         return await asyncio.shield(task)

@@ -229,7 +229,8 @@ class ReplicaCgroup:
         for directory in self.all_directories:
             with contextlib.suppress(OSError):
                 found += [int(pid) for pid in (directory / "cgroup.procs").read_text().split()]
-        return sorted(set(found))
+        # Processes of other PID namespaces are listed as 0, which `kill` takes for its caller's own group.
+        return sorted(set(found) - {0})
 
     def kill(self) -> None:
         """Kill every process in the cgroup, repeating in case a process forks meanwhile."""

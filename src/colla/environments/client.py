@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -52,9 +51,11 @@ from colla.environments.protocol import (
     StopReplicaRequest,
     StopSignal,
 )
-from colla.environments.runtime import ProcessIdentity, RuntimeDirectory, kill, wait_for_process_exit
+from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
 from colla.model.ids import ReplicaId
 from colla.model.public_json import encode_public
+from colla.process_identity import ProcessIdentity
+from colla.tasks import start_thread
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
 CALL_TIMEOUT_S: Final = 30.0
@@ -154,6 +155,11 @@ class EnvironmentClient:
         """
         return self._process.pid if self._process is not None else 0
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether `suspend_if_idle` has stopped the server, so that the next call would start it again."""
+        return not self._awake.is_set()
+
     # --- the server process ---
 
     async def _attach_or_spawn(self, attempts: int = LAUNCH_ATTEMPTS_MAX) -> None:
@@ -177,9 +183,7 @@ class EnvironmentClient:
 
     async def _attach(self) -> bool:
         """Connect to a running server with a compatible protocol version, and return whether there is one."""
-        try:
-            handshake = msgspec.json.decode(self._directory.handshake.read_bytes(), type=EnvironmentHandshake)
-        except (OSError, msgspec.DecodeError):
+        if (handshake := self._read_handshake_file()) is None:
             return False
         await self._connect(handshake)
         try:
@@ -195,11 +199,19 @@ class EnvironmentClient:
                 timeout_s=None,
             )
             return False
-        self.info = info
+        # The file may be from before a reboot. Its pid can be believed only now that a server has responded,
+        # because that server has written the file again.
+        current = self._read_handshake_file()
+        self.info, self._process = info, ProcessIdentity.of(current.pid) if current else None
         return True
 
+    def _read_handshake_file(self) -> EnvironmentHandshake | None:
+        try:
+            return msgspec.json.decode(self._directory.handshake.read_bytes(), type=EnvironmentHandshake)
+        except (OSError, msgspec.DecodeError):
+            return None
+
     async def _connect(self, handshake: EnvironmentHandshake) -> None:
-        self._process = ProcessIdentity.of(handshake.pid)
         if self._session is not None and self._socket == handshake.socket:
             # The new server uses the same socket, so the session simply reconnects.
             return
@@ -240,7 +252,7 @@ class EnvironmentClient:
     async def _spawn(self) -> None:
         process = self._popen()
         # An asyncio subprocess would be killed when the agent's loop ends. This thread only reaps the server.
-        threading.Thread(target=process.wait, daemon=True, name=f"reap-{self._kind}").start()
+        start_thread(process.wait, f"reap-{self._kind}")
         try:
             line = await _read_handshake_line(process)
             handshake = msgspec.json.decode(line, type=EnvironmentHandshake)
@@ -255,6 +267,7 @@ class EnvironmentClient:
                 f"{PROTOCOL_VERSION}"
             )
             raise EnvironmentCallError("version_unknown", f"it speaks {both}; update the older of the two")
+        self._process = ProcessIdentity.of(handshake.pid)
         await self._connect(handshake)
         self.info = await self._call_once("info", EnvironmentInfo)
 

@@ -56,13 +56,12 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import (
     LOG_SEGMENT_BYTES_MAX,
-    ProcessIdentity,
     ReplicaPaths,
     RuntimeDirectory,
     check_artifact,
     count_artifact,
-    find_by_argument,
     kill,
+    kill_shims,
     kill_tree,
     list_process_tree,
     listen_on,
@@ -73,6 +72,8 @@ from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, l
 from colla.environments.server import make_builtin_info
 from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
 from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
+from colla.process_identity import ProcessIdentity
+from colla.tasks import spawn_awaited
 
 # -- files written by the shim --
 #
@@ -463,9 +464,9 @@ class ProcessReplica:
             await asyncio.sleep(STATUS_POLL_S)
 
     async def wait_for_exit(self) -> ReplicaExit:
-        ends = [asyncio.ensure_future(wait_for_process_exit(self._processes.shim))]
+        ends = [spawn_awaited(wait_for_process_exit(self._processes.shim))]
         if self._polls_memory:
-            ends.append(asyncio.ensure_future(self._watch_memory()))
+            ends.append(spawn_awaited(self._watch_memory()))
         try:
             await next(asyncio.as_completed(ends))
         finally:
@@ -539,23 +540,21 @@ class ProcessReplica:
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 # The shim forwards signals only after it has recorded the program's start.
-                ready = asyncio.ensure_future(
+                ready = spawn_awaited(
                     self._wait_for_status(lambda shim_status: shim_status.program is not None)
                 )
-                ended = asyncio.ensure_future(wait_for_process_exit(shim_process))
+                ended = spawn_awaited(wait_for_process_exit(shim_process))
                 try:
                     await asyncio.wait([ready, ended], return_when=asyncio.FIRST_COMPLETED)
-                    if shim_process.is_alive():
-                        with suppress(ProcessLookupError):
-                            os.kill(shim_process.pid, signals.Signals[signal])
+                    shim_process.send_signal(signals.Signals[signal])
                     await ended
                 finally:
                     ready.cancel()
                     ended.cancel()
         if self._spec.volume_dir and shim_process.is_alive():
             # The grace period applied to the program. The final batch is still sent.
-            with suppress(TimeoutError, ProcessLookupError):
-                os.kill(shim_process.pid, signals.SIGALRM)
+            with suppress(TimeoutError):
+                shim_process.send_signal(signals.SIGALRM)
                 await asyncio.wait_for(wait_for_process_exit(shim_process), LAST_BATCH_S_MAX)
         await self._kill()
 
@@ -578,9 +577,7 @@ class ProcessReplica:
 
         This does nothing if the replica has exited.
         """
-        if self._processes.shim.is_alive():
-            with suppress(ProcessLookupError):
-                os.kill(self._processes.shim.pid, signals.Signals[signal])
+        self._processes.shim.send_signal(signals.Signals[signal])
 
     async def _send_shim_request(self, request: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
@@ -838,9 +835,7 @@ class ProcessDriver:
         await asyncio.to_thread(self._abandon_now, paths.path.name)
 
     def _abandon_now(self, replica: str) -> None:
-        for pid in find_by_argument(replica):
-            if identity := ProcessIdentity.of(pid):
-                kill_tree(identity)
+        kill_shims([replica])
         group = self._groups.get_cgroup(_group_name(replica))
         group.kill()
         group.remove()

@@ -18,13 +18,14 @@ import asyncio
 import os
 import resource
 import shutil
+import signal
 import socket
 import stat
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -41,6 +42,7 @@ from colla.environments.protocol import (
     ReplicaSpec,
 )
 from colla.model.ids import ReplicaId, digest
+from colla.process_identity import ProcessIdentity
 
 SHIM_MODULES = ("shim.main", "bridge.main")
 """What identifies a shim by its command line. Shims that earlier versions started have the second name."""
@@ -158,13 +160,8 @@ class RuntimeDirectory:
         of their command line: this directory for the server, and the replica's ID for a replica's parent
         process.
         """
-        replicas = [paths.path.name for paths in self.list_replica_paths()]
-        for process in psutil.process_iter(["cmdline"]):
-            words = process.info["cmdline"] or [""]
-            is_shim = words[-1] in replicas and any(name in word for word in words for name in SHIM_MODULES)
-            is_server = words[-2:] == ["--runtime", str(self.path)]
-            if (is_shim or is_server) and (found := ProcessIdentity.of(process.pid)):
-                kill_tree(found)
+        _kill_by_command_line(lambda words: words[-2:] == ["--runtime", str(self.path)])
+        kill_shims([paths.path.name for paths in self.list_replica_paths()])
 
     def replica_paths(self, replica: ReplicaId) -> ReplicaPaths:
         """Return the paths of a replica's files, which need not exist yet."""
@@ -391,54 +388,12 @@ async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
 # -- processes -----------------------------------------------------------------------------------------------
 
 
-class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies one process despite pid reuse, by its pid, boot ID and kernel start time."""
-
-    pid: int
-    boot: str
-    started: str
-
-    @classmethod
-    def of(cls, pid: int) -> ProcessIdentity | None:
-        """Return the identity of the process with this pid, or None if there is none or it is a zombie."""
-        started = _start_time(pid)
-        return None if started is None else cls(pid, _boot(), started)
-
-    def is_alive(self) -> bool:
-        """Return whether this exact process is still running."""
-        return ProcessIdentity.of(self.pid) == self
-
-
-def _boot() -> str:
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return str(int(psutil.boot_time()))
-
-
-def _start_time(pid: int) -> str | None:
-    if sys.platform == "linux":
-        try:
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        except OSError:
-            return None
-        return None if fields[0] in (b"Z", b"X") else fields[19].decode()
-    try:
-        process = psutil.Process(pid)
-        return None if process.status() == psutil.STATUS_ZOMBIE else f"{process.create_time():.2f}"
-    except psutil.Error:
-        return None
-
-
 async def wait_for_process_exit(process: ProcessIdentity) -> None:
     """Wait until the process has exited, using a pidfd where available and polling otherwise."""
-    try:
-        fd = os.pidfd_open(process.pid)
-    except AttributeError:
+    fd = process.open_pidfd()
+    if fd is None:
         while process.is_alive():  # noqa: ASYNC110 - nothing here could set an event
             await asyncio.sleep(POLL_S)
-        return
-    except ProcessLookupError:
         return
     try:
         if not process.is_alive():
@@ -456,11 +411,7 @@ async def wait_for_process_exit(process: ProcessIdentity) -> None:
 
 def kill(process: ProcessIdentity) -> None:
     """Send SIGKILL to the process if it is still running, and not to another that reuses its pid."""
-    if process.is_alive():
-        try:
-            os.kill(process.pid, 9)
-        except ProcessLookupError:
-            return
+    process.send_signal(signal.SIGKILL)
 
 
 def list_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
@@ -494,13 +445,20 @@ def kill_tree(process: ProcessIdentity) -> None:
     kill(process)
 
 
-def find_by_argument(argument: str) -> list[int]:
-    """Return the pids of the processes that have `argument` in their command line."""
-    found: list[int] = []
+def kill_shims(replicas: Sequence[str]) -> None:
+    """Kill the shims of the replicas with these IDs, with all of their descendants.
+
+    A process that only mentions such an ID, for example an editor or `grep`, is left alone.
+    """
+    _kill_by_command_line(
+        lambda words: words[-1] in replicas and any(name in word for word in words for name in SHIM_MODULES)
+    )
+
+
+def _kill_by_command_line(matches: Callable[[list[str]], bool]) -> None:
     for process in psutil.process_iter(["cmdline"]):
-        if argument in (process.info["cmdline"] or []):
-            found.append(process.pid)
-    return found
+        if matches(process.info["cmdline"] or [""]) and (found := ProcessIdentity.of(process.pid)):
+            kill_tree(found)
 
 
 def raise_open_file_limit() -> None:

@@ -86,6 +86,7 @@ from colla.environments.runtime import (
 from colla.http_head import probe
 from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
+from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, spawn_restarting
 
 # -- interfaces that each kind of environment implements --
 
@@ -324,6 +325,8 @@ NEVER_LISTENED_GRACE_S: Final = 2.0
 STARTUP_CHECK_INTERVAL_S: Final = 0.02
 """The interval between health checks until the first one passes."""
 EXIT_LINE_CHARS_MAX: Final = 1000
+UNMONITORED_STOP_S: Final = 10.0
+"""How long a replica whose monitoring has failed may take to stop, before its processes are killed."""
 
 
 class ReplicaEventLog:
@@ -398,7 +401,7 @@ class ManagedReplica:
         self._exit_override: ReplicaExit | None = None
         """The reason to report if the server itself stopped the replica."""
         self._monitor_task: asyncio.Task[None] | None = None
-        self._startup_timeout_task: asyncio.Task[None] | None = None
+        self._monitoring_failed = False
 
     def start_monitoring(self, recovered: bool) -> None:
         """Emit a `ReplicaStartedEvent`, and start a background task that watches the replica's health and
@@ -413,7 +416,7 @@ class ManagedReplica:
             self._ended.set()
             return
         self._emit(ReplicaStartedEvent, recovered=recovered)
-        self._monitor_task = asyncio.create_task(self._monitor(self._running))
+        self._monitor_task = spawn(self._monitor(self._running), self._on_monitoring_failed)
 
     # --- status ---
 
@@ -460,16 +463,37 @@ class ManagedReplica:
     # --- monitoring ---
 
     async def _monitor(self, running: RunningReplica) -> None:
-        watches = [asyncio.create_task(watch(running)) for watch in (self._watch_health, self._watch_scratch)]
+        watches = [
+            spawn(self._watch_health(running), self._on_monitoring_failed),
+            spawn_restarting(partial(self._watch_scratch, running)),
+        ]
         try:
             exit = await running.wait_for_exit()
         finally:
             for watch in watches:
                 watch.cancel()
-            for problem in await asyncio.gather(*watches, return_exceptions=True):
-                if isinstance(problem, Exception):
-                    log_warning(f"monitoring replica {self.record.spec.replica} failed: {problem!r}")
+            await asyncio.wait(watches)
         await self._on_exit(exit)
+
+    def _on_monitoring_failed(self, error: BaseException) -> None:
+        """Kill the replica and report its exit, because nothing would notice any more if it failed."""
+        if self._monitoring_failed or self._ended.is_set():
+            return
+        self._monitoring_failed = self._stopping = True
+        message = f"colla ended it, because the task that monitors it failed ({describe_failure(error)})."
+        exit = self._exit_override = ReplicaExit(reason="lost", message=message)
+        spawn(self._kill_unmonitored()).add_done_callback(lambda _: self._publish_exit(exit))
+
+    async def _kill_unmonitored(self) -> None:
+        assert self._running is not None and self._monitor_task is not None
+        try:
+            async with asyncio.timeout(UNMONITORED_STOP_S):
+                await self._running.stop("SIGTERM", 0)
+                await asyncio.wait([self._monitor_task])
+        finally:
+            if not self._ended.is_set():
+                self._monitor_task.cancel()
+                await self._driver.abandon(self.paths)
 
     async def _watch_scratch(self, running: RunningReplica) -> None:
         if isinstance(running, SupportsScratchScan):
@@ -488,9 +512,13 @@ class ManagedReplica:
             await asyncio.to_thread(self.paths.clear_scratch)
         except OSError as error:
             log_warning(f"cannot remove the scratch files of replica {self.record.spec.replica}: {error}")
-        self._update_record(exit=exit)
-        self._emit(ReplicaExitedEvent, exit=exit)
-        self._ended.set()
+        self._publish_exit(exit)
+
+    def _publish_exit(self, exit: ReplicaExit) -> None:
+        if not self._ended.is_set():
+            self._update_record(exit=exit)
+            self._emit(ReplicaExitedEvent, exit=exit)
+            self._ended.set()
 
     async def _watch_health(self, running: RunningReplica) -> None:
         check = self.record.spec.specification.healthcheck
@@ -508,9 +536,7 @@ class ManagedReplica:
                 message = f"It was not ready within {check.start_period_s:g} s: {reason}."
                 self._exit_override = ReplicaExit(reason="never_listened", message=message)
                 # Use a separate task, because this one is canceled as soon as the program exits.
-                self._startup_timeout_task = asyncio.create_task(
-                    running.stop("SIGTERM", NEVER_LISTENED_GRACE_S)
-                )
+                spawn(running.stop("SIGTERM", NEVER_LISTENED_GRACE_S), self._on_monitoring_failed)
                 return
             self._unhealthy_reason = ""
             self._update_record(ready_at=time.time())
@@ -595,8 +621,7 @@ class ManagedReplica:
         """
         if self._monitor_task is not None:
             self._monitor_task.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._monitor_task
+            await asyncio.wait([self._monitor_task])
 
 
 # -- the server --
@@ -641,6 +666,7 @@ class EnvironmentServer:
         self._events = ReplicaEventLog(driver.info.instance)
         self._replicas: dict[str, ManagedReplica] = {}
         self._starting: dict[str, asyncio.Task[ManagedReplica]] = {}
+        self.task_failures = TaskFailureLog()
         self.exit_requested = asyncio.Event()
         """Set when the server should exit."""
 
@@ -726,7 +752,7 @@ class EnvironmentServer:
             task = self._starting.get(spec.replica)
             if task is None:
                 self._reserve_slot()
-                task = asyncio.create_task(self._start(spec))
+                task = spawn_awaited(self._start(spec))
                 self._starting[spec.replica] = task
                 task.add_done_callback(lambda _: self._starting.pop(spec.replica, None))
             known = await asyncio.shield(task)
@@ -788,7 +814,8 @@ class EnvironmentServer:
 
     async def on_health(self, request: web.Request) -> HttpResponse:
         running = sum(replica.phase != "exited" for replica in self._replicas.values())
-        return _json(EnvironmentHealth(healthy=True, replicas_running=running))
+        message = " ".join(one.describe() for one in self.task_failures.list_failures()[-3:])
+        return _json(EnvironmentHealth(healthy=True, message=message, replicas_running=running))
 
     async def on_prepare(self, request: web.Request) -> HttpResponse:
         requested = await _parse_body(request, PrepareRequest)
@@ -1027,7 +1054,7 @@ async def _with_keepalives(lines: AsyncIterator[LineType]) -> AsyncIterator[Line
     async def next_line() -> LineType | None:
         return await anext(lines, None)
 
-    pending = asyncio.ensure_future(next_line())
+    pending = spawn_awaited(next_line())
     try:
         while True:
             if not (await asyncio.wait({pending}, timeout=KEEPALIVE_S))[0]:
@@ -1035,7 +1062,7 @@ async def _with_keepalives(lines: AsyncIterator[LineType]) -> AsyncIterator[Line
                 continue
             if (line := pending.result()) is None:
                 return
-            pending = asyncio.ensure_future(next_line())
+            pending = spawn_awaited(next_line())
             yield line
     finally:
         pending.cancel()
@@ -1124,6 +1151,7 @@ async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
     directory's lock.
     """
     program = EnvironmentServer(driver, directory)
+    program.task_failures.install()
     await program.recover_all()
     await asyncio.to_thread(remove_stale_socket_directories)
     loop = asyncio.get_running_loop()

@@ -21,7 +21,6 @@ import resource
 import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,8 @@ from typing import Final, NamedTuple
 import msgspec
 from aiohttp import web
 from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, WasiConfig, WasmtimeError
+
+from colla.tasks import start_thread
 
 REQUEST_BYTES_MAX: Final = 8 << 20
 RESPONSE_BYTES_MAX: Final = 16 << 20
@@ -122,7 +123,7 @@ class WasmInstanceRunner:
                 time.sleep(EPOCH_S)
                 self._engine.increment_epoch()
 
-        threading.Thread(target=tick, name="epochs", daemon=True).start()
+        start_thread(tick, "epochs", restart=True)
 
     def call(self, env: dict[str, str], body: bytes) -> tuple[bytes, str]:
         """Run the module once with these variables and `body` on stdin. Its stderr is copied to the log.

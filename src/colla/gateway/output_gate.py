@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from colla.gateway.interface import ByteStream
 from colla.gateway.tunnels import CHUNK_BYTES
 from colla.model.errors import CollaError
+from colla.tasks import describe_failure, spawn, spawn_awaited
 
 PENDING_CHUNKS_MAX = 16
 
@@ -71,12 +72,12 @@ class OutputGateStream:
 
     async def _next_released(self) -> bytes:
         self._check_open()
-        self._reading = self._reading or asyncio.create_task(self._read_ahead())
+        self._reading = self._reading or spawn(self._read_ahead(), self._on_read_crashed)
         chunk = await self._waiting.get()
         self._check_open()
         # Wait for the end of the stream only on demand. It is rarely read, and each wait may force a
         # consistency point.
-        self._next = chunk or asyncio.create_task(self._release(b""))
+        self._next = chunk or spawn_awaited(self._release(b""))
         await asyncio.wait([self._next])
         self._check_open()
         self._capacity.release()
@@ -89,10 +90,13 @@ class OutputGateStream:
     async def _read_ahead(self) -> None:
         try:
             while await self._capacity.acquire() and (chunk := await self._program.read(CHUNK_BYTES)):
-                self._waiting.put_nowait(asyncio.create_task(self._release(chunk)))
+                self._waiting.put_nowait(spawn_awaited(self._release(chunk)))
         except OSError as error:
-            self._waiting.put_nowait(asyncio.create_task(_raise_reset(error)))
+            self._waiting.put_nowait(spawn_awaited(_raise_reset(error)))
         self._waiting.put_nowait(None)
+
+    def _on_read_crashed(self, error: BaseException) -> None:
+        self._waiting.put_nowait(spawn_awaited(_raise_reset(OSError(describe_failure(error)))))
 
     async def _release(self, chunk: bytes) -> bytes:
         try:

@@ -57,6 +57,7 @@ from colla.gateway.upstream import ReplicaBalancer
 from colla.http_head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort
+from colla.tasks import spawn, spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -194,7 +195,7 @@ class UdpPortForward(PortForward):
                 ):
                     return
                 sender = _UdpSession(lambda reply: self._socket.sendto(reply, source))
-                self._senders[source] = sender, asyncio.create_task(self._relay(source, sender))
+                self._senders[source] = sender, spawn(self._relay(source, sender))
             self._senders[source][0].waiting.put_nowait(data)
 
     async def _relay(self, source: tuple[str, int], sender: _UdpSession) -> None:
@@ -416,7 +417,7 @@ class PortForwardManager:
                     opening = self._tunnels.open(
                         location.node, located.service, location.replica, caller, port
                     )
-                    attempts[asyncio.ensure_future(opening)] = location
+                    attempts[spawn_awaited(opening)] = location
                 left_s = deadline - loop.time()
                 timeout_s = min(next_after_s, left_s) if waiting else left_s
                 done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

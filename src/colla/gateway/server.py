@@ -75,6 +75,7 @@ from colla.gateway.upstream import (
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
 from colla.model.errors import CollaError
 from colla.model.ids import digest, short_id
+from colla.tasks import spawn_linked
 
 LOCAL_SUFFIXES = ("localhost",)
 HOST_CHARACTERS_MAX = 253
@@ -845,7 +846,7 @@ async def _relay_websocket(
         await response.prepare(request)
         from_client = _UpgradedClientReader(request)
         request.protocol.set_parser(cast(Any, from_client))
-        sending = asyncio.create_task(_relay_to_replica(from_client, stream))
+        sending = spawn_linked(_relay_to_replica(from_client, stream))
         while buffered or (buffered := await stream.read(CHUNK_BYTES)):
             await _write(response, buffered)
             buffered = b""

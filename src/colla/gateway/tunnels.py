@@ -26,6 +26,7 @@ import msgspec
 from colla.gateway.interface import ANONYMOUS_CALLER, ByteStream, CallerClaim, TunnelError, TunnelErrorCode
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, ServiceId
+from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -187,7 +188,7 @@ async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], Non
                 on_bytes(len(data))
         await sink.finish()
 
-    both = [asyncio.create_task(copy_stream(one, other)), asyncio.create_task(copy_stream(other, one))]
+    both = [spawn_awaited(copy_stream(one, other)), spawn_awaited(copy_stream(other, one))]
     try:
         await asyncio.gather(*both)
     finally:

@@ -47,6 +47,7 @@ from colla.gateway.interface import (
 )
 from colla.gateway.url_rewrite import UrlRewriter
 from colla.model.ids import ReplicaId, ServiceId, digest
+from colla.tasks import spawn, spawn_awaited
 
 FAILED_REPLICAS_MAX = 1024
 ALIVE_REPLICAS_MAX = 1024
@@ -381,7 +382,7 @@ class UpstreamConnectionPool:
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a short coroutine as a task, which `close` waits for."""
-        running = asyncio.get_running_loop().create_task(work)
+        running = spawn(work)
         self._background_tasks.add(running)
         running.add_done_callback(self._background_tasks.discard)
 
@@ -586,7 +587,7 @@ class UpstreamAttempt:
         """Whether the attempt used a pooled connection."""
         self.started_at = self.progressed_at = self._loop.time()
         balancer.record_request(location.replica, self.started_at)
-        self.task = self._loop.create_task(self._run())
+        self.task = spawn_awaited(self._run())
 
     @property
     def in_flight(self) -> bool:
@@ -716,7 +717,7 @@ class UpstreamAttempt:
         if request.upload is None and len(request.body) <= INLINE_BYTES_MAX:
             await connection.stream.write(request.head + request.body if request.body else request.head)
         else:
-            self._sending = self._loop.create_task(self._send(connection))
+            self._sending = spawn_awaited(self._send(connection))
         head = await connection.read_head(request.method)
         if head.status == 101 and not request.upgrade:
             raise BadResponseError("the replica switched protocols without an upgrade request")
@@ -1142,7 +1143,7 @@ class _HedgedRequest:
             and now < self._deadline
             and sum(self._attempt_counts.values()) < ATTEMPTS_MAX
         ):
-            self._refresh = self._loop.create_task(self._refresh_candidates())
+            self._refresh = spawn_awaited(self._refresh_candidates())
             self._refresh.add_done_callback(lambda _: self._wake())
 
     async def _refresh_candidates(self) -> None:
@@ -1287,7 +1288,7 @@ class _StickyRequest(_HedgedRequest):
             self._refresh = None
         if self._refresh is None and self._queried_group_at + REFRESH_INTERVAL_S <= now < self._deadline:
             self._queried_group_at, self._queried_group = now, False
-            self._refresh = self._loop.create_task(self._refresh_candidates())
+            self._refresh = spawn_awaited(self._refresh_candidates())
 
 
 def _describe_failure(attempt: UpstreamAttempt) -> str:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
+
+from colla.tasks import FailureHandler, spawn, spawn_restarting
 
 T = TypeVar("T")
 
@@ -12,7 +14,7 @@ T = TypeVar("T")
 class BackgroundTasks:
     """A set of running asyncio tasks.
 
-    An exception that escapes a task is a bug. It goes to the event loop's exception handler, which logs it.
+    An exception that escapes a task is a bug, which `colla.tasks` reports.
     """
 
     def __init__(self) -> None:
@@ -21,14 +23,23 @@ class BackgroundTasks:
     def __len__(self) -> int:
         return len(self._active)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start `coroutine` as a task that can be canceled with the rest of this set, and return it.
+    def spawn(
+        self, work: Coroutine[Any, Any, T], on_failure: FailureHandler | None = None
+    ) -> asyncio.Task[T]:
+        """Start `work` as a task that can be canceled with the rest of this set, and return it.
 
-        The task leaves the set when it ends. If it raises an exception, the exception is logged.
+        The task leaves the set when it ends. If it raises an exception, that is reported and `on_failure` is
+        called.
         """
-        task = asyncio.create_task(coroutine)
+        return self._add(spawn(work, on_failure))
+
+    def spawn_restarting(self, start: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+        """Start a task in this set that awaits `start()`, and does so again after each exception."""
+        return self._add(spawn_restarting(start))
+
+    def _add(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         self._active[task] = None
-        task.add_done_callback(self._on_task_done)
+        task.add_done_callback(self._active.pop)
         return task
 
     async def wait(self) -> None:
@@ -49,13 +60,3 @@ class BackgroundTasks:
         for task in self._active:
             if task is not asyncio.current_task():
                 task.cancel()
-
-    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self._active.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            context = {
-                "message": "unhandled exception in a background task",
-                "exception": error,
-                "task": task,
-            }
-            task.get_loop().call_exception_handler(context)

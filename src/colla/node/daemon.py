@@ -13,13 +13,14 @@ import logging
 import os
 import signal
 import time
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
 import msgspec
 
 import colla
-from colla.api.paths import PID_NAME, archive_group_directory
+from colla.api.paths import IDENTITY_NAME, PID_NAME, archive_group_directory
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent
@@ -77,6 +78,8 @@ from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, Volu
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
+from colla.process_identity import ProcessIdentity
+from colla.tasks import TaskFailureLog, spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +110,7 @@ class NodeDaemon:
         self.identity = NodeIdentity(group, read_node_key(directory, self.settings.current))
         self.node_events = NodeEventLog()
         self.corruption = CorruptionMonitor(self.node_events.publish)
+        self.task_failures = TaskFailureLog()
         self.runner = CoreRunner()
         self.core_client = CoreClient(self.runner)
         self.started_s = time.time()
@@ -331,7 +335,7 @@ class NodeDaemon:
         steps are skipped if `keep_replicas` is set. It also tells the group that the node is stopping, and
         closes all components.
         """
-        spawn, settings = self._tasks.spawn, self.settings.current
+        spawn, settings = self._tasks.spawn_restarting, self.settings.current
         contributed = settings.contribution
         timer: ShutdownTimer | None = None
         try:
@@ -340,35 +344,38 @@ class NodeDaemon:
             await self.replicas.set_kinds(contributed.environments)
             await self.replicas.wait_all_attached(ENVIRONMENTS_WAIT_S)
             for work in (
-                self._watch_addresses(),
-                trim_periodically(),
-                self.scrubber.run(),
-                self._share_keys_periodically(),
+                self._watch_addresses,
+                trim_periodically,
+                self.scrubber.run,
+                self._share_keys_periodically,
             ):
                 spawn(work)
-            runner_task = asyncio.create_task(
-                self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed),
-                name="runner",
+            runner_task = spawn_awaited(
+                self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed)
             )
-            spawn(self.replicas.stop_idle_environments(self._needs_warm_environment))
-            spawn(self.replicas.prefetch_periodically(lambda: self.core.executor.standby_services(now())))
-            spawn(self.custom_environments.enable_process_when_sandboxed())
-            spawn(self._dial_bootstrap_peers())
-            spawn(self._discover())
-            spawn(self.snapshot_service.run())
-            spawn(self._watch_disk_space())
-            spawn(hand_over_on_sleep(lambda: bool(self.core.volumes.controllers), self._hand_over))
-            spawn(self.corruption.verify_periodically(self.replicas))
-            spawn(self.installer_server.run())
+            spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
+            spawn(
+                partial(
+                    self.replicas.prefetch_periodically, lambda: self.core.executor.standby_services(now())
+                )
+            )
+            spawn(self.custom_environments.enable_process_when_sandboxed)
+            spawn(self._dial_bootstrap_peers)
+            spawn(self._discover)
+            spawn(self.snapshot_service.run)
+            spawn(self._watch_disk_space)
+            spawn(partial(hand_over_on_sleep, lambda: bool(self.core.volumes.controllers), self._hand_over))
+            spawn(partial(self.corruption.verify_periodically, self.replicas))
+            spawn(self.installer_server.run)
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(contributed.gateway)
             await self.relaying.start(contributed.relay)
-            spawn(self._resolve_configured_names())
+            spawn(self._resolve_configured_names)
             await self.api.start()
             if settings.join_token:
-                spawn(self.joiner.run(lambda: self.core.joined))
+                spawn(partial(self.joiner.run, lambda: self.core.joined))
             log.info("node %s of group %s is up", settings.node_name, settings.group_name)
-            stopping = asyncio.create_task(self.stop_requested.wait())
+            stopping = spawn_awaited(self.stop_requested.wait())
             await asyncio.wait({stopping, runner_task}, return_when=asyncio.FIRST_COMPLETED)
             stopping.cancel()
             if runner_task.done():
@@ -641,18 +648,22 @@ class NodeDaemon:
         `kind` selects the handler: object downloads, tunnels to replicas, volume replication, snapshots,
         installer queries or RPCs about replicas. A stream of an unknown kind is aborted.
         """
+
+        def abort(_: BaseException) -> None:
+            self._tasks.spawn(stream.abort())
+
         if kind == OBJECT_STREAM:
-            self._tasks.spawn(serve_objects(stream, self.objects))
+            self._tasks.spawn(serve_objects(stream, self.objects), abort)
         elif kind == TUNNEL_STREAM:
-            self._tasks.spawn(self.tunnels.serve(peer, stream))
+            self._tasks.spawn(self.tunnels.serve(peer, stream), abort)
         elif kind == VOLUME_STREAM:
-            self._tasks.spawn(self.volumes.serve(peer, stream))
+            self._tasks.spawn(self.volumes.serve(peer, stream), abort)
         elif kind == SNAPSHOT_STREAM:
-            self._tasks.spawn(self.snapshot_service.serve(peer, stream))
+            self._tasks.spawn(self.snapshot_service.serve(peer, stream), abort)
         elif kind == BUNDLE_STREAM:
-            self._tasks.spawn(self.installer_server.serve(stream))
+            self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:
-            self._tasks.spawn(self.replica_rpc.serve(peer, stream))
+            self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
         else:
             self._tasks.spawn(stream.abort())
 
@@ -668,12 +679,15 @@ async def run_node(directory: Path) -> int:
     limit_arenas()
     raise_open_file_limit()
     node = await NodeDaemon.open(directory)
+    node.task_failures.install()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.stop_requested.set)
-    stop_waiter = asyncio.create_task(node.stop_requested.wait())
+    stop_waiter = spawn_awaited(node.stop_requested.wait())
     stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory))
     with ignore_disk_full():
+        (directory / IDENTITY_NAME).parent.mkdir(mode=0o700, exist_ok=True)
+        (directory / IDENTITY_NAME).write_bytes(msgspec.json.encode(ProcessIdentity.of(os.getpid())))
         (directory / PID_NAME).write_text(f"{os.getpid()}\n")
     try:
         await node.run()

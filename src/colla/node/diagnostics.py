@@ -17,15 +17,18 @@ from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
 from colla.model.errors import disk_full_error
 from colla.model.ids import ObjectId, short_id
+from colla.model.text import escape_controls
 from colla.node.object_store import ChunkCorruption, ObjectStore
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import now
+from colla.tasks import TaskFailureLog
 
 FINDINGS_MAX = 64
 """How many findings of each kind are kept. The log contains all of them."""
 VERIFY_INTERVAL_S = 600.0
 VERIFY_DUTY_CYCLE = 0.001
 """The interval between verifications is extended so that they take at most this fraction of the time."""
+TASK_HINT = "This is a bug in colla. Please report it with the traceback from `colla node logs`."
 DISK_HINT = "Replace the disk if this happens again."
 DISK_FULL = DoctorCheck(
     "problem",
@@ -56,6 +59,21 @@ def diagnose_core(core: Core) -> list[DoctorCheck]:
         )
     for loss in map(core.repository.loss_error, core.repository.lost_objects()[:FINDINGS_MAX]):
         checks.append(DoctorCheck("problem", "lost", loss.message, loss.hint))
+    return checks
+
+
+async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[DoctorCheck]:
+    """Return the failures of background tasks in this node and its environments, for `colla doctor`.
+
+    A failure of the node's own tasks is a problem for ten minutes, and then a warning.
+    """
+    checks = [
+        DoctorCheck("problem" if one.is_recent else "warning", "task", one.describe(), TASK_HINT)
+        for one in failures.list_failures()
+    ]
+    for kind, text in (await replicas.collect_environment_warnings()).items():
+        hint = f"Its log is in {replicas.runtime_directory(kind)}."
+        checks.append(DoctorCheck("warning", f"environment {kind}", escape_controls(text), hint))
     return checks
 
 

@@ -118,7 +118,7 @@ class LanGatewayManager:
         except CollaError:
             await self._gateway.close()
             raise
-        self._tasks.spawn(self._refresh_periodically())
+        self._tasks.spawn_restarting(self._refresh_periodically)
 
     async def close(self) -> None:
         """Close all listeners and withdraw the mDNS announcement."""

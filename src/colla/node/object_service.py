@@ -64,6 +64,7 @@ from colla.node.object_store import (
 from colla.node.object_store.store import ChunkScrubber, ExcludeFilter, ScrubResult
 from colla.node.object_store.transfer import ObjectFetcher
 from colla.node.runner import CoreClient
+from colla.tasks import spawn_awaited
 
 TRANSFERS_MAX = 32
 ID_CHARS_MAX = 64
@@ -157,7 +158,7 @@ class TransferRegistry:
             running = transfer
             running.id = running.id[:ID_CHARS_MAX] or secrets.token_hex(8)
             self._running[dedup_key] = running
-            running.task = asyncio.ensure_future(self._run_and_unregister(dedup_key, work(running)))
+            running.task = spawn_awaited(self._run_and_unregister(dedup_key, work(running)))
         elif transfer.id and len(running.alias_ids) < ALIASES_MAX:
             running.alias_ids[transfer.id[:ID_CHARS_MAX]] = None
         assert running.task is not None

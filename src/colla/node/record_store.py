@@ -47,6 +47,7 @@ from colla.model.ids import digest
 from colla.model.record import SignedRecord
 from colla.node.durable_files import ignore_disk_full, sync_directory, translate_disk_errors
 from colla.node.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, readable_rows
+from colla.tasks import describe_failure, start_thread
 
 try:
     import fcntl
@@ -112,7 +113,9 @@ class RecordStore:
         self._generation = 0
         self._failure = "the store was not loaded"
         self._closed = False
-        self._thread = threading.Thread(target=self._commit_loop, name="colla-records", daemon=True)
+        self._thread: threading.Thread
+        self._batch: list[_QueuedPersist] = []
+        """The writes that the thread has taken from the queue and has not yet answered."""
         self.commits = 0
         self._needs_checkpoint = False
 
@@ -128,7 +131,9 @@ class RecordStore:
             CollaError: `already_running`, `disk_full`, `unreadable` or `disk_failed`.
         """
         store = cls(path, notify, _lock(path))
-        store._thread.start()
+        store._thread = start_thread(
+            store._commit_loop, "colla-records", restart=True, on_failure=store._fail_batch
+        )
         return store
 
     def load(self) -> DurableState:
@@ -190,11 +195,21 @@ class RecordStore:
             if is_last:
                 return
 
+    def _fail_batch(self, error: BaseException) -> None:
+        """Fail the writes that the thread held when it crashed, and all later ones until `load` is called."""
+        self._failure = f"internal error ({describe_failure(error)})"
+        batch, self._batch = self._batch, []
+        if batch:
+            outcomes: list[PersistOutcome] = [PersistFailed(one[0].id, self._failure) for one in batch]
+            batch[0][1].get_loop().call_soon_threadsafe(self._resolve_futures, batch, outcomes)
+        if self._closed:
+            self._queue.put(None)
+
     def _next_batch(self) -> tuple[list[_QueuedPersist], bool]:
         """Wait for a write, then return all queued writes up to the limits, and whether the store is
         closing.
         """
-        batch: list[_QueuedPersist] = []
+        batch = self._batch = []
         size = 0
         queued = self._wait_for_persist()
         while queued is not None:

@@ -29,6 +29,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.replicas import ReplicaFailureRecord, ReplicaManager
+from colla.tasks import spawn_awaited, spawn_linked
 
 REPLICA_RPC_STREAM: Final = "question"
 REQUEST_BYTES_MAX: Final = 64 << 10
@@ -261,7 +262,7 @@ class ReplicaRpc:
     ) -> None:
         for node in (*self._list_replica_nodes(rpc_request.service), *more):
             if node not in readers:
-                readers[node] = asyncio.create_task(self._read_into_queue(node, rpc_request, queue))
+                readers[node] = spawn_linked(self._read_into_queue(node, rpc_request, queue))
 
     async def _read_into_queue(
         self,
@@ -353,9 +354,9 @@ class ReplicaRpc:
             await stream.abort()  # The request was missing or malformed.
             return
         self._active_requests[rpc_request.method] += 1
-        writer_task = asyncio.ensure_future(self._write_response(stream, peer, rpc_request))
+        writer_task = spawn_awaited(self._write_response(stream, peer, rpc_request))
         # The client sends nothing more, so this read completes only when it disconnects.
-        disconnect_task = asyncio.ensure_future(stream.read(1))
+        disconnect_task = spawn_awaited(stream.read(1))
         try:
             await asyncio.wait({writer_task, disconnect_task}, return_when=asyncio.FIRST_COMPLETED)
             if writer_task.done():

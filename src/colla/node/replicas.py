@@ -47,6 +47,7 @@ from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, Serv
 from colla.model.service import SignedSpecification
 from colla.node.object_store import ObjectStore
 from colla.node.volumes import VolumeManager
+from colla.tasks import report_failure, spawn_restarting
 
 log = logging.getLogger(__name__)
 
@@ -223,9 +224,7 @@ class ReplicaManager:
         for kind in kinds:
             if kind not in self._supervisors:
                 self._unsurveyed_kinds[kind] = None
-                self._supervisors[kind] = asyncio.create_task(
-                    self._supervise_environment(kind), name=f"environment {kind}"
-                )
+                self._supervisors[kind] = spawn_restarting(partial(self._supervise_environment, kind))
         if not kinds:
             self._all_attached.set()
         self.publish_kinds()
@@ -259,6 +258,17 @@ class ReplicaManager:
     def get_environment_error(self, kind: str) -> str:
         """Return why the latest attempt to start the runtime `kind` failed, or "" if it did not fail."""
         return self._errors.get(kind, "")
+
+    async def collect_environment_warnings(self) -> dict[str, str]:
+        """Return the problem that each running environment reports of itself, such as a failed task."""
+        warnings = {}
+        for kind, client in list(self._clients.items()):
+            try:
+                async with asyncio.timeout(RESPONSE_WAIT_S):
+                    warnings[kind] = "" if client.is_suspended else (await client.health()).message
+            except (CollaError, TimeoutError):
+                warnings[kind] = "The environment does not respond."
+        return {kind: text for kind, text in warnings.items() if text}
 
     def attached_kinds(self) -> tuple[str, ...]:
         """Return the sorted names of the connected execution environments, such as `container`."""
@@ -632,6 +642,8 @@ class ReplicaManager:
                 await self._handle_events(client.events())
             except CollaError as error:
                 log.warning("lost the connection to the environment %s: %s", kind, error)
+            except Exception as error:
+                report_failure(f"that follows the environment {kind}", error)
             finally:
                 self._clients.pop(kind, None)
             self.publish_kinds()

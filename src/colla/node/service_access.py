@@ -60,6 +60,7 @@ from colla.node.lan_gateway import LanGatewayManager, NodeAccessTokens
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
 from colla.node.volumes import VolumeManager
+from colla.tasks import spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
 UNKNOWN_RTT_S = 0.05
@@ -133,7 +134,7 @@ class NodeResolver:
         """Return the running lookup for a service, or start one. Concurrent requests share it."""
         running = self._lookups.get(service)
         if running is None:
-            running = asyncio.ensure_future(self._core_client.submit(LocateService(service), timeout_s))
+            running = spawn_awaited(self._core_client.submit(LocateService(service), timeout_s))
             self._lookups[service] = running
             running.add_done_callback(lambda done: self._on_lookup_done(service, done))
         return running

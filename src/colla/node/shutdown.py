@@ -21,6 +21,8 @@ from pathlib import Path
 
 from colla.api.paths import PID_NAME, STOPPING_LOG_PREFIX
 from colla.environments.runtime import RuntimeDirectory
+from colla.process_identity import ProcessIdentity
+from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +54,7 @@ class ShutdownTimer:
 
         Failures and timeouts are logged instead of raised, because the later steps must still run.
         """
-        step = asyncio.ensure_future(work)
+        step = spawn_awaited(work)
         await asyncio.wait({step}, timeout=min(LOG_AFTER_S, self.remaining_s(deadline_s)))
         if not step.done():
             log.info("%swaiting for %s", STOPPING_LOG_PREFIX, description)
@@ -88,14 +90,13 @@ def schedule_forced_exit(directory: Path) -> None:
         timer.start()
 
 
-def kill_node(directory: Path, pid: int, *, keep_replicas: bool) -> None:
-    """Kill the node process `pid` with SIGKILL, and remove the PID file from its group directory `directory`.
+def kill_node(directory: Path, process: ProcessIdentity, *, keep_replicas: bool) -> None:
+    """Kill the node's process with SIGKILL, and remove the PID file from its group directory `directory`.
 
     This is the last resort of `colla down`. The node's replicas are killed too, unless `keep_replicas` is
     set.
     """
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)
+    process.send_signal(signal.SIGKILL)
     if not keep_replicas:
         for replicas in sorted((directory / RUN_DIRECTORY).glob("*/replicas")):
             RuntimeDirectory(replicas.parent).kill_all()

@@ -249,6 +249,23 @@ def test_down_kills_a_node_that_does_not_stop(
     assert process.wait() == -9
 
 
+@pytest.mark.parametrize("has_boot_id", [False, True])
+def test_down_does_not_kill_a_process_that_has_the_pid_of_an_earlier_node(
+    colla: RunColla, node: Any, process: Any, monkeypatch: pytest.MonkeyPatch, *, has_boot_id: bool
+) -> None:
+    async def time_out(_: object) -> None:
+        raise TimeoutError
+
+    monkeypatch.setattr("colla.client.client.Client.get_node", time_out)
+    monkeypatch.setattr("colla.cli.local_node.STOP_TIMEOUT_S", 0.3)
+    (node.directory / "node.pid").write_text(str(process.pid))
+    if has_boot_id:
+        (node.directory / "run").mkdir(exist_ok=True)
+        (node.directory / "run/node.json").write_text(json.dumps([process.pid, "an earlier boot", "17"]))
+    result = colla("down")
+    assert process.poll() is None and "its process ID is unknown" in result.stderr
+
+
 def test_leave_needs_confirmation_and_archives_the_directory(colla: RunColla, node: Any, home: Path) -> None:
     node.respond("POST leave", {})
     assert colla("group", "leave").exit_code == 1 and not node.bodies("POST leave")

@@ -21,7 +21,6 @@ from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.process import ShimStatus, read_log_lines, read_shim_status
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import (
-    ProcessIdentity,
     ReplicaPaths,
     ReplicaRecord,
     RuntimeDirectory,
@@ -36,6 +35,7 @@ from colla.environments.runtime import (
 from colla.environments.server import probe_http, validate_health_check
 from colla.environments.shim.main import LINE_BYTES_MAX, LogSegments, OutputPipeReader
 from colla.model.service import HealthCheck, ResourceLimits
+from colla.process_identity import ProcessIdentity
 
 SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16)
 

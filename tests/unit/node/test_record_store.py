@@ -529,3 +529,17 @@ async def test_unusable_path_is_reported(tmp_path: Path) -> None:
         store.load()
     assert caught.value.code == "unreadable"
     await store.close()
+
+
+async def test_crash_of_the_commit_thread_fails_its_writes(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crashes: list[threading.ExceptHookArgs] = []
+    monkeypatch.setattr(threading, "excepthook", crashes.append)
+    store = opener()
+    store.load()
+    with monkeypatch.context() as patch:
+        patch.setattr(store_module, "_size", lambda _: 1 / 0)
+        assert await store.persist(cell(1)) == PersistFailed(1, "internal error (ZeroDivisionError)")
+    store.load()
+    assert await store.persist(cell(2)) == Persisted(2) and len(crashes) == 1

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import psutil
 import pytest
 from waiting import eventually
 
@@ -26,7 +27,6 @@ from colla.core.contract.events import (
     SurveyedReplica,
 )
 from colla.environments.protocol import ReplicaPhase, ReplicaStatus, ReplicaUnixEndpoint
-from colla.environments.runtime import find_by_argument
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import HealthCheck, SecretText, SignedSpecification
 from colla.node.object_store.store import ObjectStore
@@ -34,6 +34,10 @@ from colla.node.replicas import ReplicaManager, TrackedReplica
 
 REPLICA = ReplicaId(b"r" * 16)
 STOP = StopReplica(1, REPLICA, 5.0)
+
+
+def find_by_argument(argument: str) -> list[int]:
+    return [one.pid for one in psutil.process_iter(["cmdline"]) if argument in (one.info["cmdline"] or [])]
 
 
 @pytest.fixture

@@ -56,6 +56,7 @@ from colla.environments.protocol import (
 from colla.model.ids import ReplicaId
 from colla.model.public_json import to_public
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
+from colla.tasks import spawn_awaited
 
 CheckFunction = Callable[[EnvironmentUnderTest], Awaitable[None]]
 
@@ -434,7 +435,7 @@ async def wait(subject: EnvironmentUnderTest) -> None:
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
     expect((await subject.client.wait(spec.replica_id, 0.01)).phase, "ready", "its phase")
-    waiting = asyncio.create_task(subject.client.wait(spec.replica_id, 30.0))
+    waiting = spawn_awaited(subject.client.wait(spec.replica_id, 30.0))
     await subject.client.stop(spec.replica_id, 5.0)
     expect((await waiting).phase, "exited", "its phase")
     await subject.client.delete(spec.replica_id)
@@ -531,7 +532,7 @@ async def freeze(subject: EnvironmentUnderTest) -> None:
     endpoint = await subject.start_until_ready(spec)
     async with aclosing(subject.client.freeze(spec.replica_id, 1.0)) as reported:
         require((await anext(reported)).frozen, "the server does not report the program as frozen")
-        asking = asyncio.create_task(subject.get(endpoint))
+        asking = spawn_awaited(subject.get(endpoint))
         done, _ = await asyncio.wait([asking], timeout=SHORT_WAIT_S)
         require(not done, "the program responds while it is frozen")
     expect((await asking)[0], 200, "its response after the thaw")
@@ -678,7 +679,7 @@ async def logs(subject: EnvironmentUnderTest) -> None:
     """Log lines have increasing numbers, can be read from any number, and stream until the replica exits."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
-    following = asyncio.create_task(_all_lines(subject, spec, follow=True))
+    following = spawn_awaited(_all_lines(subject, spec, follow=True))
     retained = await _all_lines(subject, spec)
     numbers = [line.number for line in retained]
     require(numbers == sorted(set(numbers)) and 0 not in numbers, f"the numbers are {numbers}")

@@ -32,6 +32,7 @@ from colla.environments.protocol import (
     ReplicaUnixEndpoint,
 )
 from colla.model.service import Specification
+from colla.tasks import spawn_awaited
 
 OPERATION_TIMEOUT_S: Final = 30.0
 """The longest time that any operation of the environment may take."""
@@ -128,7 +129,7 @@ class EnvironmentUnderTest:
         """
         self._error = None
         self.client = await self.create_client()
-        self._collecting = asyncio.create_task(self._collect(self.client))
+        self._collecting = spawn_awaited(self._collect(self.client))
 
     async def create_client(self) -> EnvironmentClient:
         """Return an additional client for the server, starting the server if it is not running."""

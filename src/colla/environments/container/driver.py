@@ -83,6 +83,7 @@ from colla.environments.runtime import (
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import make_builtin_info
 from colla.model.service import EGRESS_USE, PROGRAMS_MAX, LimitName, ResourceLimits
+from colla.tasks import spawn_awaited
 
 RETRY_S: Final = 0.05
 COMMANDS_MAX: Final = 4
@@ -179,7 +180,7 @@ class ContainerReplica:
         the node.
         """
         more_s = RUNNER_EXIT_TIMEOUT_S + (LAST_BATCH_S_MAX if self._spec.volume_dir else 0.0)
-        stopping = asyncio.create_task(self._inner.stop(signal, grace_s + more_s))
+        stopping = spawn_awaited(self._inner.stop(signal, grace_s + more_s))
         await asyncio.wait([stopping], timeout=grace_s)
         while not stopping.done():
             for init_process in read_report(self._paths.path).init_processes.values():

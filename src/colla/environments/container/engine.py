@@ -36,9 +36,10 @@ from colla.atomic_file import write_atomically
 from colla.environments.cgroups import CONTROLLERS
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError
-from colla.environments.runtime import ProcessIdentity, RuntimeDirectory, kill_tree, make_error
+from colla.environments.runtime import RuntimeDirectory, kill_tree, make_error
 from colla.http_head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
+from colla.process_identity import ProcessIdentity
 
 LIBPOD: Final = "/v4.0.0/libpod"
 """The path prefix of Podman's own API."""

@@ -25,7 +25,7 @@ from colla.environments.cgroups import CPU_PERIOD_US
 from colla.environments.container.engine import LABEL, EngineCapabilities, container_name
 from colla.environments.container.image import ContainerImage, is_kernel_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, ReplicaExit, ReplicaSpec
-from colla.environments.runtime import ProcessIdentity, check_artifact, make_error
+from colla.environments.runtime import check_artifact, make_error
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -37,6 +37,7 @@ from colla.model.service import (
     LimitName,
     substitute_secrets,
 )
+from colla.process_identity import ProcessIdentity
 
 SINGLE_CONTAINER_NAME: Final = "app"
 """The name of the container in a pod that consists of a single image."""

@@ -44,7 +44,6 @@ from colla.environments.container.engine import (
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
-    ProcessIdentity,
     ReplicaPaths,
     listen_on,
     log_warning,
@@ -53,6 +52,8 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
+from colla.process_identity import ProcessIdentity
+from colla.tasks import describe_failure, spawn
 
 LISTENER: Final = 3
 """The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
@@ -401,9 +402,8 @@ class PodContainer:
 
     def send_signal(self, number: int) -> None:
         """Send a signal to the container's init process, if it is running."""
-        if self.init_process is not None and self.init_process.is_alive():
-            with suppress(ProcessLookupError):
-                os.kill(self.init_process.pid, number)
+        if self.init_process is not None:
+            self.init_process.send_signal(number)
 
     async def stop(self) -> None:
         """Send the container its stop signal and wait until it has exited.
@@ -477,6 +477,7 @@ class Pod:
         node, removes the containers, and writes the reason for the exit to the status file.
         """
         first = self.containers[plan.get_default_container(self.spec)]
+        self._loop.set_exception_handler(self._on_loop_exception)
         self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
         for number in FORWARDED_SIGNALS:
             self._loop.add_signal_handler(number, first.send_signal, number)
@@ -521,11 +522,18 @@ class Pod:
                 message = f"The pod cannot run: {reason.rstrip('.')}.{_ids_hint(reason) or hint}"
                 self.end(ReplicaExit(reason="lost" if self._report.ready else "not_started", message=message))
 
-        task = asyncio.create_task(guarded())
+        task = spawn(guarded())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: work.close())
         return task
+
+    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """End the replica if a callback fails, because the pod's DNS, ports and signals depend on them."""
+        loop.default_exception_handler(context)
+        error = context.get("exception")
+        if error is not None and "handle" in context and not isinstance(error, OSError):
+            self.end(ReplicaExit(reason="lost", message=f"The pod cannot run: {describe_failure(error)}."))
 
     def end(self, exit: ReplicaExit, at_once: bool = False) -> None:
         """Begin to shut down all of the replica's containers, without waiting for them.

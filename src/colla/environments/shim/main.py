@@ -439,6 +439,8 @@ class HealthCheckRunner:
     def __init__(self, shim: Shim) -> None:
         self.shim, self.config = shim, shim.config
         self.pid = 0
+        self.killed = False
+        """Whether the shim itself has killed the running command, and not the kernel's OOM killer."""
         self.due = time.monotonic()
         self.last_result: str | None = None
         self.changes = 0
@@ -479,9 +481,11 @@ class HealthCheckRunner:
         seconds.
         """
         code = os.waitstatus_to_exitcode(status)
-        if code != -signal.SIGKILL:  # SIGKILL means a timeout, which is already recorded.
+        if code == -signal.SIGKILL and not self.killed:
+            self.record_result("the health check command was killed, probably for lack of memory")
+        elif code != -signal.SIGKILL:  # A timeout is already recorded.
             self.record_result("" if code == 0 else f"the health check command exited with code {code}")
-        self.pid = 0
+        self.pid, self.killed = 0, False
         # An unhealthy program is checked again sooner.
         self.due = time.monotonic() + min(
             self.config["check_interval_s"], 0.2 if self.last_result else 3600.0
@@ -501,6 +505,7 @@ class HealthCheckRunner:
         """Kill the running check's process group, if there is one."""
         with contextlib.suppress(ProcessLookupError):
             if self.pid:
+                self.killed = True
                 os.killpg(self.pid, signal.SIGKILL)
 
 
@@ -735,9 +740,13 @@ class ShimVolumeWorkload:
         monitor = DiskQuotaMonitor(
             {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max}, VOLUME_FILES_MAX
         )
-        while not (found := monitor.step())[1]:
-            time.sleep(found[0] or 0.0)
-        self.abort(f"it wrote {found[1]} to its volume directories")
+        try:
+            while not (found := monitor.step())[1]:
+                time.sleep(found[0] or 0.0)
+        except Exception as error:
+            self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
+        else:
+            self.abort(f"it wrote {found[1]} to its volume directories")
 
     def list_pids(self) -> list[int]:
         return list_descendants()

@@ -21,7 +21,7 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.diagnostics import diagnose_core
+from colla.node.diagnostics import diagnose_core, diagnose_tasks
 from colla.version import build_version
 
 BUILD_VERSION = build_version()
@@ -79,7 +79,10 @@ def _measure_resources(node: NodeComponents) -> types.NodeResources:
 async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     """Run the node's health and connectivity checks."""
     await call.node.port_mapper.wait_for_mapping()
-    return tuple(_collect_doctor_checks(call.node))
+    return (
+        *_collect_doctor_checks(call.node),
+        *await diagnose_tasks(call.node.task_failures, call.node.replicas),
+    )
 
 
 @routes.get("node/events")

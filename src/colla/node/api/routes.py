@@ -56,6 +56,7 @@ from colla.node.runner import CoreClient, CoreRunner
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.tasks import TaskFailureLog, spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +110,7 @@ class NodeComponents(Protocol):
     node_events: NodeEventLog
     objects: ObjectStore
     corruption: CorruptionMonitor
+    task_failures: TaskFailureLog
     files: ObjectService
     snapshot_service: SnapshotService
     forwards: PortForwardManager
@@ -423,7 +425,7 @@ async def _stream_response(request: web.BaseRequest, values: AsyncIterator[Any])
     """
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     headers_sent = asyncio.Event()
-    writer_task = asyncio.ensure_future(_write_stream(response, values, headers_sent))
+    writer_task = spawn_awaited(_write_stream(response, values, headers_sent))
     try:
         await asyncio.wait({writer_task}, timeout=EARLY_ERROR_WAIT_S)
         if writer_task.done():

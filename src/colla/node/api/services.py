@@ -216,8 +216,15 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         else (),
         failures=await _collect_failures(call, service, found),
         serving_versions=tuple(one.version for one in found.replicas if one.phase in SERVING),
-        advice=await _address_advice(call, service) if call.body.advice else (),
+        advice=(*await _address_advice(call, service), *_list_task_failures(call))
+        if call.body.advice
+        else (),
     )
+
+
+def _list_task_failures(call: ApiCall[Any]) -> list[str]:
+    recent = [one for one in call.node.task_failures.list_failures() if one.is_recent]
+    return [f"{one.describe()} Run `colla doctor` for this node's problems." for one in recent]
 
 
 async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[str, ...]:

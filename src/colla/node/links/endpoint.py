@@ -25,7 +25,6 @@ import re
 import socket
 import struct
 import sys
-import threading
 from collections.abc import Callable
 from functools import cache
 from importlib.metadata import version
@@ -38,6 +37,7 @@ from iroh import iroh_ffi
 
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
+from colla.tasks import start_thread
 
 logger = logging.getLogger("colla.links")
 
@@ -105,7 +105,7 @@ def install_finalizer_thread() -> None:
         if isinstance(kind, type) and "__del__" in vars(kind):
             setattr(kind, "__del__", guarded(vars(kind)["__del__"]))  # noqa: B010 - not known to types
     gc.callbacks.append(on_gc_phase)
-    threading.Thread(target=run_finalizers, name="iroh-garbage", daemon=True).start()
+    start_thread(run_finalizers, "iroh-garbage", restart=True)
 
 
 @cache

@@ -20,6 +20,7 @@ import secrets
 import struct
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
 import iroh
@@ -49,6 +50,7 @@ from colla.node.links.link import (
 )
 from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
+from colla.tasks import spawn_awaited
 
 logger = logging.getLogger("colla.links")
 
@@ -446,8 +448,8 @@ async def connect_known(
     """
     while True:
         address_added.clear()
-        attempt = asyncio.ensure_future(connect_any(endpoint, peer, addresses(), alpn, relays))
-        more = asyncio.ensure_future(address_added.wait())
+        attempt = spawn_awaited(connect_any(endpoint, peer, addresses(), alpn, relays))
+        more = spawn_awaited(address_added.wait())
         try:
             await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
             if attempt.done():
@@ -488,7 +490,7 @@ async def _connect_by_name(
 
 
 async def _first_success(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> iroh.Connection:
-    waiting = {asyncio.ensure_future(attempt): None for attempt in attempts}
+    waiting = {spawn_awaited(attempt): None for attempt in attempts}
     tasks = list(waiting)
     failures: list[str] = []
     chosen: iroh.Connection | None = None
@@ -633,9 +635,8 @@ class IrohLinks:
         """
         endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
         links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
-        links._background.spawn(
-            LinkListener(links._on_hello, links._background, links._counters).accept_connections(endpoint)
-        )
+        listener = LinkListener(links._on_hello, links._background, links._counters)
+        links._background.spawn_restarting(partial(listener.accept_connections, endpoint))
         return links
 
     # -- the `Links` interface --------------------------------------------------------------------------

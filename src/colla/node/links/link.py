@@ -29,6 +29,7 @@ from colla.model.ids import NodeId
 from colla.node.background import BackgroundTasks
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo
 from colla.node.links.endpoint import describe_error, parse_close_reason
+from colla.tasks import spawn_awaited
 
 _Result = TypeVar("_Result")
 
@@ -364,7 +365,7 @@ class IrohStream:
             on_end(self)
 
     async def _run(self, operation: Coroutine[Any, Any, _Result]) -> _Result:
-        task = asyncio.ensure_future(operation)
+        task = spawn_awaited(operation)
         self._pending[task] = None
         try:
             return await task
@@ -473,7 +474,7 @@ class IrohLink:
                 await self._take_slot()
                 # iroh's bindings leak the result of a call that is canceled after it has completed. A leaked
                 # stream never closes and counts against the peer's limit forever, so opening is not canceled.
-                opening = asyncio.create_task(self._open_in_slot(header))
+                opening = spawn_awaited(self._open_in_slot(header))
                 try:
                     return await asyncio.shield(opening)
                 except asyncio.CancelledError:
@@ -593,7 +594,7 @@ class IrohLink:
     # -- background tasks -------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self._background.spawn(self._guarded(work))
+        return self._background.spawn(self._guarded(work), lambda _: self._end("internal error"))
 
     async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
         try:

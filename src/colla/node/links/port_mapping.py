@@ -138,7 +138,7 @@ class PortMapper:
         """
         if os.environ.get(SWITCH_VARIABLE) != "off":
             self.enabled = True
-            self._background.spawn(self._renew_loop())
+            self._background.spawn_restarting(self._renew_loop)
 
     @property
     def is_settled(self) -> bool:

@@ -24,6 +24,7 @@ from colla.node.links.addresses import (
     with_default_port,
 )
 from colla.node.links.port_mapping import PortMapping
+from colla.tasks import spawn
 
 RELAY_ONLINE_TIMEOUT_S = 5.0
 RELAYS_MAX = 8
@@ -166,7 +167,7 @@ class Reachability:
         # Without `quic_port`, iroh does not wait for address discovery, which members' relays do not offer.
         await endpoint.insert_relay(iroh.RelayConfig(url=wanted))
         if self._online_task is None:
-            self._online_task = asyncio.create_task(self._wait_online(endpoint))
+            self._online_task = spawn(self._wait_online(endpoint))
         await asyncio.wait((self._online_task,), timeout=RELAY_ONLINE_TIMEOUT_S)
         return self._online
 

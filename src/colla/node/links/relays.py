@@ -38,6 +38,7 @@ from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import resolve_public_relay
 from colla.node.links.port_mapping import PortMapper
 from colla.node.settings import SettingsStore
+from colla.tasks import spawn_linked, spawn_restarting
 
 logger = logging.getLogger("colla.relay")
 
@@ -113,10 +114,11 @@ class _RelayClient:
 
     async def send_loop(self) -> None:
         """Send queued messages for as long as the socket is open."""
-        while True:
-            message = await self._waiting.get()
-            self._bytes -= len(message)
-            await self.socket.send_bytes(message)
+        with contextlib.suppress(ConnectionError):  # The task that reads the socket notices that too.
+            while True:
+                message = await self._waiting.get()
+                self._bytes -= len(message)
+                await self.socket.send_bytes(message)
 
 
 class RelayServer:
@@ -227,8 +229,8 @@ class RelayServer:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
             else:
                 older.put(bytes((HEALTH,)) + b"another endpoint connected with the same id")
-        sender = asyncio.create_task(client.send_loop())
-        pinger = asyncio.create_task(self._ping(client))
+        sender = spawn_linked(client.send_loop())
+        pinger = spawn_linked(self._ping(client))
         logger.debug("%s is connected", short_id(client.node_id))
         try:
             await self._read(client)
@@ -364,7 +366,7 @@ class RelayManager:
         """
         self._url = url
         await self._ensure_server()
-        self._reconcile_task = asyncio.create_task(self._reconcile_loop(), name="relays")
+        self._reconcile_task = spawn_restarting(self._reconcile_loop)
 
     async def set_relay_url(self, url: str) -> None:
         """Change the URL of this node's relay, starting or restarting it as needed. An empty URL stops it.

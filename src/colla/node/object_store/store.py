@@ -75,6 +75,7 @@ from colla.node.object_store.materializer import (
     encrypt_into_chunks,
     write_decrypted,
 )
+from colla.tasks import spawn_awaited
 
 JOB_THREADS = 4
 """Threads for puts, materialization and reads. More would only cause disk seeks."""
@@ -627,7 +628,7 @@ class ObjectStore:
             CollaError: An error of `scan`, `quota_exceeded` or `disk_full`.
         """
         put = PutOperation(self._chunk_store, self._put_journals, self._writers, on_progress)
-        running = asyncio.ensure_future(self._run(lambda: put.run(path, encrypted, exclude)))
+        running = spawn_awaited(self._run(lambda: put.run(path, encrypted, exclude)))
         self._puts[put] = None
         try:
             return await asyncio.shield(running)

@@ -40,6 +40,7 @@ from colla.node.object_store.chunk_store import (
     ObjectIncompleteError,
 )
 from colla.node.object_store.store import ObjectStore, OnProgress, TransferProgress
+from colla.tasks import spawn, spawn_awaited
 
 OBJECT_STREAM = "object"
 CHUNKS_PER_REQUEST_MAX = 64
@@ -347,7 +348,7 @@ class _Fetch:
                 return
             holder = _Holder(self._untried.popleft())
             self._holders.append(holder)
-            self._tasks.append(asyncio.create_task(self._run_holder(holder)))
+            self._tasks.append(spawn(self._run_holder(holder)))
 
     def _failure_reason(self) -> str:
         if not self._holders:
@@ -461,7 +462,7 @@ class _Fetch:
             raise BadManifestError("A chunk's size does not match the manifest.")
         self._storing += 1
         await self._write_slots.acquire()
-        write_task = asyncio.create_task(self._store_chunk(ChunkData(chunk.id, data)))
+        write_task = spawn(self._store_chunk(ChunkData(chunk.id, data)))
         self._write_tasks[write_task] = None
         write_task.add_done_callback(self._write_tasks.pop)
 
@@ -522,7 +523,7 @@ class ObjectFetcher:
         if running is None:
             running = self._running[object_id] = _SharedFetch()
             others = [node for node in holders if node != self._me]
-            running.task = asyncio.create_task(self._fetch(object_id, others, running.on_progress))
+            running.task = spawn_awaited(self._fetch(object_id, others, running.on_progress))
         assert running.task is not None
         running.waiting += 1
         if on_progress is not None:

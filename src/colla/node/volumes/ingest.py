@@ -124,8 +124,8 @@ class ChangeIngest:
             self._acknowledged_segment = (
                 self._acknowledged_segment or self.volume_replica.head.position.number
             )
-            self._session = self.volume_replica.fenceable_tasks.spawn(
-                self._run_sessions(self.volume_replica.ballot)
+            self._session = self.volume_replica.fenceable_tasks.spawn_restarting(
+                partial(self._run_sessions, self.volume_replica.ballot)
             )
 
     def on_replica_ready(self) -> None:

@@ -294,7 +294,7 @@ class VolumeManager:
             self._warm_caches[volume_replica.service] = WarmCache(
                 volume_replica, free_bytes, idle, self._delete_in_background
             )
-            self._background.spawn(self._warm_caches[volume_replica.service].run())
+            self._background.spawn_restarting(self._warm_caches[volume_replica.service].run)
 
     def _update_senders(self, volume_replica: VolumeReplica) -> None:
         wanted, senders = (
@@ -310,8 +310,8 @@ class VolumeManager:
             senders.pop(node).cancel()
         for node in wanted.standbys:
             if node not in senders:
-                senders[node] = volume_replica.fenceable_tasks.spawn(
-                    replication.ReplicationSender(volume_replica, node).run()
+                senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
+                    replication.ReplicationSender(volume_replica, node).run
                 )
 
     async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:

@@ -52,6 +52,7 @@ from colla.node.volumes.store import (
     VolumeVersion,
     translate_store_errors,
 )
+from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -278,8 +279,8 @@ class VolumeReplica:
                 await self.run(open_store)
             if self.exists:
                 self._reset_versions(self.store.metadata.head, self.store.metadata.branches)
-                for work in (self._sync_loop(), self._maintenance_loop(), self._scrub_loop()):
-                    self._maintenance.spawn(work)
+                for work in (self._sync_loop, self._maintenance_loop, self._scrub_loop):
+                    self._maintenance.spawn_restarting(work)
 
     def _reset_versions(
         self, head: VolumeVersion, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]
@@ -335,7 +336,7 @@ class VolumeReplica:
             self.fence()
             if self.exists:
                 # Submit this now, so that it runs before any later store operation.
-                self._thread.submit(self._discard_uncommitted, self.store)
+                spawn_awaited(asyncio.wrap_future(self._thread.submit(self._discard_uncommitted, self.store)))
 
     def _discard_uncommitted(self, store: VolumeStore) -> None:
         try:
@@ -647,7 +648,7 @@ async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:
     """Run the awaitables concurrently until one finishes, cancel the rest, and raise its exception,
     if any.
     """
-    running = [asyncio.ensure_future(work) for work in awaitables]
+    running = [spawn_awaited(work) for work in awaitables]
     try:
         done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     finally:

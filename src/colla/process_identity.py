@@ -1,0 +1,89 @@
+"""Identification of processes by pid, boot ID and start time.
+
+The kernel reuses pids, at once after a reboot, and threads draw from the same numbers. A pid that colla
+stores or keeps while it waits is therefore a `ProcessIdentity`, and signals go through its `send_signal`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import msgspec
+
+
+class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies one process despite pid reuse, by its pid, boot ID and kernel start time."""
+
+    pid: int
+    boot: str
+    started: str
+
+    @classmethod
+    def of(cls, pid: int) -> ProcessIdentity | None:
+        """Return the identity of the process with this pid, or None if there is none or it is a zombie.
+
+        Raises:
+            OSError: The process could not be examined, for example for lack of file descriptors.
+        """
+        started = _read_start_time(pid) if pid > 0 else None
+        return None if started is None else cls(pid, _read_boot_id(), started)
+
+    def is_alive(self) -> bool:
+        """Return whether this exact process is still running."""
+        return ProcessIdentity.of(self.pid) == self
+
+    def open_pidfd(self) -> int | None:
+        """Return a pidfd for the pid, or None if the system gives none, for whatever reason.
+
+        The descriptor refers to this process only if `is_alive` is true after this call.
+        """
+        try:
+            return os.pidfd_open(self.pid)
+        except (AttributeError, OSError, OverflowError):
+            return None
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to this process if it is still running, and never to another that has its pid."""
+        pidfd = self.open_pidfd()
+        try:
+            with suppress(ProcessLookupError):
+                if not self.is_alive():
+                    return
+                if pidfd is None:
+                    os.kill(self.pid, number)
+                else:
+                    signal.pidfd_send_signal(pidfd, number)
+        finally:
+            if pidfd is not None:
+                os.close(pidfd)
+
+
+@cache
+def _read_boot_id() -> str:
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except (FileNotFoundError, PermissionError):
+        import psutil
+
+        return str(int(psutil.boot_time()))
+
+
+def _read_start_time(pid: int) -> str | None:
+    if sys.platform == "linux":
+        try:
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            return None
+        return None if not fields or fields[0] in (b"Z", b"X") else fields[19].decode()
+    import psutil
+
+    try:
+        process = psutil.Process(pid)
+        return None if process.status() == psutil.STATUS_ZOMBIE else f"{process.create_time():.2f}"
+    except psutil.Error:
+        return None

@@ -1,0 +1,246 @@
+"""Supervised creation of asyncio tasks and threads, and the log of their failures.
+
+All other modules start background work through this one, which `tests/conventions/test_tasks.py` checks.
+The invariant is that an exception which ends such work is always reported, and that the caller has chosen
+what happens to the things that depend on it:
+
+- `spawn_restarting` runs the work again, like a supervisor in Erlang/OTP;
+- `spawn` calls `on_failure`, and `spawn_linked` cancels the task that started the work;
+- `spawn_awaited` passes the exception to the code that awaits the task.
+
+Reports go to the event loop's exception handler and to `threading.excepthook`. A long-running process
+installs a `TaskFailureLog` in both places, which thereby also sees failed callbacks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, NamedTuple, TypeVar
+
+from colla.model.errors import CollaError
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+FailureHandler = Callable[[BaseException], object]
+
+RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 0.5, 30.0
+RECENT_S = 600.0
+FAILURES_MAX = 32
+"""How many different failures a `TaskFailureLog` retains. The log file contains all of them."""
+BUGS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    LookupError,
+    MemoryError,
+    NameError,
+    RuntimeError,
+    TypeError,
+)
+"""Exceptions that are never the expected outcome of an operation."""
+
+_running: dict[asyncio.Task[Any], None] = {}
+"""The event loop holds only weak references to tasks, so a waiting task could be garbage-collected."""
+
+
+def report_failure(name: str, error: BaseException) -> None:
+    """Report that the background work `name` failed with `error`. Call this from the event loop's thread."""
+    asyncio.get_running_loop().call_exception_handler(
+        {"message": f"the background task {name} failed", "exception": error, "name": name}
+    )
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return the exception's type and, for a system error, its reason.
+
+    The exception's message is left out, because it may quote a request or a secret.
+    """
+    reason = f": {error.strerror}" if isinstance(error, OSError) and error.strerror else ""
+    return f"{type(error).__name__}{reason}"
+
+
+def spawn(
+    work: Coroutine[Any, Any, T], on_failure: FailureHandler | None = None, *, name: str = ""
+) -> asyncio.Task[T]:
+    """Start a task whose result nobody needs. If it raises an exception, report it and call `on_failure`.
+
+    Pass `on_failure` whenever something would otherwise wait for the work or keep relying on it.
+    """
+
+    def on_done(task: asyncio.Task[T]) -> None:
+        del _running[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            report_failure(task.get_name(), error)
+            if on_failure is not None:
+                on_failure(error)
+
+    task = asyncio.create_task(work, name=name or _name_of(work))
+    _running[task] = None
+    task.add_done_callback(on_done)
+    return task
+
+
+def spawn_linked(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task like `spawn`, and cancel the calling task if the new one raises an exception."""
+    caller = asyncio.current_task()
+    assert caller is not None
+    return spawn(work, lambda _: caller.cancel())
+
+
+def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+    """Start a task that awaits `start()`, and does so again each time that raises an exception.
+
+    Each failure is reported. The pause before a restart doubles from 0.5 s to 30 s while failures follow each
+    other quickly. The task ends when the work returns or is canceled.
+    """
+
+    async def supervise() -> None:
+        loop, pause_s = asyncio.get_running_loop(), RESTART_PAUSE_FIRST_S
+        while True:
+            started_s = loop.time()
+            try:
+                await start()
+                return
+            except Exception as error:
+                report_failure(_name_of(start), error)
+            if loop.time() - started_s > RESTART_PAUSE_MAX_S:
+                pause_s = RESTART_PAUSE_FIRST_S
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, RESTART_PAUSE_MAX_S)
+
+    return spawn(supervise(), name=_name_of(start))
+
+
+def spawn_awaited(work: Awaitable[T]) -> asyncio.Task[T]:
+    """Start a task whose result or exception the caller is going to retrieve.
+
+    An exception in `BUGS` is also reported at once, because the caller may have gone by then. asyncio reports
+    any other exception that nobody retrieves.
+    """
+
+    async def observe() -> T:
+        try:
+            return await work
+        except BUGS as error:
+            report_failure(_name_of(work), error)
+            raise
+
+    def on_done(task: asyncio.Task[T]) -> None:
+        del _running[task]
+        # If the task was canceled before its first step, it has not passed the cancellation on.
+        if isinstance(work, asyncio.Future):
+            work.cancel()
+        elif isinstance(work, Coroutine) and task.cancelled():
+            work.close()
+
+    task = asyncio.create_task(observe(), name=_name_of(work))
+    _running[task] = None
+    task.add_done_callback(on_done)
+    return task
+
+
+def start_thread(
+    work: Callable[[], object], name: str, *, restart: bool = False, on_failure: FailureHandler | None = None
+) -> threading.Thread:
+    """Run `work` in a daemon thread. If it raises an exception, report it and call `on_failure` there.
+
+    With `restart`, the thread then calls `work` again after a short pause.
+    """
+
+    def supervise() -> None:
+        while True:
+            try:
+                work()
+                return
+            except Exception as error:
+                threading.excepthook(
+                    threading.ExceptHookArgs((type(error), error, error.__traceback__, thread))
+                )
+                if on_failure is not None:
+                    on_failure(error)
+            if not restart:
+                return
+            time.sleep(RESTART_PAUSE_FIRST_S)
+
+    thread = threading.Thread(target=supervise, name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def _name_of(work: object) -> str:
+    function = getattr(work, "func", work)  # A `functools.partial` has no name of its own.
+    return str(getattr(function, "__qualname__", type(function).__name__)).replace(".<locals>", "")
+
+
+class TaskFailure(NamedTuple):
+    """Failures of one kind of background work with one kind of exception.
+
+    Attributes:
+        cause: The text from `describe_failure`.
+        last_s: When it last happened, on `time.monotonic()`.
+    """
+
+    name: str
+    cause: str
+    times: int
+    last_s: float
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether it last happened within ten minutes."""
+        return time.monotonic() - self.last_s < RECENT_S
+
+    def describe(self) -> str:
+        """Return a sentence for `colla doctor` and `colla why`."""
+        times = "" if self.times == 1 else f" {self.times} times, most recently"
+        age_s = time.monotonic() - self.last_s
+        return f"The background task {self.name} failed{times} {age_s:.0f} s ago ({self.cause})."
+
+
+class TaskFailureLog:
+    """Logs and retains the failures of all tasks, callbacks and threads of this process."""
+
+    def __init__(self) -> None:
+        self._failures: dict[tuple[str, str], TaskFailure] = {}
+        self._lock = threading.RLock()  # The garbage collector can report a task while the lock is held.
+
+    def install(self) -> None:
+        """Become the exception handler of the running event loop and of all threads."""
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_exception)
+        threading.excepthook = self._on_thread_exception
+
+    def list_failures(self) -> list[TaskFailure]:
+        """Return the retained failures, the most recent last."""
+        with self._lock:
+            return list(self._failures.values())
+
+    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        name, error = context.pop("name", ""), context.get("exception")
+        # asyncio also reports connections that broke and operations that failed after their caller had gone.
+        # Nothing depends on those, so they are only logged.
+        abandoned = not name and "handle" not in context
+        is_routine = isinstance(error, ConnectionError | TimeoutError | CollaError) or "socket" in context
+        if error is not None and not (abandoned and is_routine):
+            functions = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)]
+            self._add(name or (functions[-1] if functions else "of the event loop"), error)
+        loop.default_exception_handler(context)
+
+    def _on_thread_exception(self, failed: threading.ExceptHookArgs) -> None:
+        name = failed.thread.name if failed.thread else "of an unknown thread"
+        if failed.exc_value is not None:
+            self._add(name, failed.exc_value)
+        log.error("the background task %s failed", name, exc_info=failed.exc_value)
+
+    def _add(self, name: str, error: BaseException) -> None:
+        key = name, describe_failure(error)
+        with self._lock:
+            before = self._failures.pop(key, None)
+            self._failures[key] = TaskFailure(*key, before.times + 1 if before else 1, time.monotonic())
+            if len(self._failures) > FAILURES_MAX:
+                del self._failures[next(iter(self._failures))]
