@@ -27,11 +27,12 @@ from colla.client.deploy_plan import DeployOptions, to_dns_label
 from colla.core.services.requests import SetActive, SetSecrets
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
+from colla.model.manifest import is_excluded
 from colla.model.service import SecretText
 from colla.node.api.members import list_nodes
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.services import check_placement, deploy
-from colla.node.object_service import PutOptions, is_excluded
+from colla.node.object_service import PutOptions
 
 CONCURRENT_INSTALLS_MAX: Final = 3
 """Each installation occupies one of the node's few threads while it downloads images."""

@@ -38,10 +38,11 @@ from colla.client.deploy_plan import (
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
 from colla.model.errors import CollaError
+from colla.model.manifest import is_excluded
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.services import deploy
 from colla.node.durable_files import translate_disk_errors
-from colla.node.object_service import PutOptions, is_excluded
+from colla.node.object_service import PutOptions
 
 UPLOADS_DIRECTORY: Final = "dropped"
 FILES_MAX: Final = 20_000

@@ -9,7 +9,7 @@ changing a file changes only the chunks around it. Large files have their own ch
 Invariants: equal files produce equal ids (paths are sorted, and there are no timestamps or owners). A
 manifest is no larger than a chunk, and only its canonical encoding is accepted. Every limit is checked before
 memory is allocated. A directory that does not fit in one manifest becomes a manifest of manifests, one level
-deep. As in Git, empty directories are not stored.
+deep. A manifest lists only files, so an empty directory is stored as one (`EMPTY_DIRECTORY_MARKER`).
 
 This module does no I/O; see `colla.node.object_store`.
 """
@@ -58,6 +58,15 @@ LINKS_NAME = ".colla-links"
 
 It maps each link to its target, both relative to the top.
 """
+EMPTY_DIRECTORY_MARKER = ".colla-empty"
+"""An empty file of this name stands for its directory, and is not written out.
+
+Older versions of colla write it out as an ordinary file, so the directory exists on their nodes too.
+"""
+CACHE_NAMES = ("__pycache__", ".DS_Store")
+"""The excluded names that are re-created when they are needed, so that users need not be told about them."""
+EXCLUDED_NAMES = (".git", ".hg", ".svn", ".venv", *CACHE_NAMES)
+"""The files and directories that a deployment leaves out, at any depth."""
 
 # The most bytes that one element adds to an encoded manifest. The builder closes a part before the sum
 # exceeds the limit.
@@ -292,6 +301,16 @@ def file_slices(manifest: DirectoryManifest) -> Iterator[tuple[ManifestEntry, li
             used += taken
             wanted -= taken
         yield entry, slices
+
+
+def is_directory_marker(path: str, size: int) -> bool:
+    """Return whether the file at `path`, which has `size` bytes, only stands for an empty directory."""
+    return not size and path.rpartition("/")[2] == EMPTY_DIRECTORY_MARKER
+
+
+def is_excluded(path: str) -> bool:
+    """Return whether a deployment leaves out `path`, which is relative to the service's directory."""
+    return any(part in EXCLUDED_NAMES for part in path.split("/"))
 
 
 def check_path(path: str) -> None:

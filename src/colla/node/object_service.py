@@ -69,7 +69,6 @@ from colla.tasks import spawn_awaited
 TRANSFERS_MAX = 32
 ID_CHARS_MAX = 64
 ALIASES_MAX = 32
-EXCLUDED_NAMES = (".git", ".hg", ".svn", ".venv", "__pycache__", ".DS_Store")
 PLACE_TIMEOUT_S = 24 * 3600.0
 HOLDERS_MAX = 64
 """The maximum number of nodes that are asked for an object."""
@@ -733,11 +732,3 @@ def _require_binding(version: ObjectNameVersion) -> ObjectNameBody:
     if version.binding is None:
         raise object_not_found_error("")
     return version.binding
-
-
-def is_excluded(path: str) -> bool:
-    """Return whether a deployment leaves out this file path, which is relative to the service's directory.
-
-    It does if any component is `.git`, `.hg`, `.svn`, `.venv`, `__pycache__` or `.DS_Store`.
-    """
-    return any(part in EXCLUDED_NAMES for part in path.split("/"))

@@ -18,8 +18,9 @@ from colla.core.objects.names import (
 from colla.core.services.catalog import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
+from colla.model.manifest import is_excluded
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable, parse_object_id
-from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions, is_excluded
+from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions
 
 routes = RouteTable()
 

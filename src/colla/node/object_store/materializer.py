@@ -35,6 +35,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
+    EMPTY_DIRECTORY_MARKER,
     FILES_MAX,
     LINKS_NAME,
     BadManifestError,
@@ -51,8 +52,8 @@ from colla.model.manifest import (
     check_path,
     check_size,
     content_size,
-    file_count,
     file_slices,
+    is_directory_marker,
 )
 from colla.node.durable_files import drop_page_cache, remove_tree, translate_disk_errors, write_all
 from colla.node.object_store.chunk_store import ChunkStore
@@ -246,7 +247,8 @@ class ObjectMaterializer:
                     path.parent.mkdir(parents=True, exist_ok=True)
                     directories.update(dict.fromkeys(_directories_up_to(destination, path.parent)))
                 mode_of_file = mode | (0o111 if entry.executable else 0)
-                _write_file(path, map(chunks.read, slices), mode_of_file)
+                if not is_directory_marker(entry.path, entry.size):
+                    _write_file(path, map(chunks.read, slices), mode_of_file)
         if links and (destination / LINKS_NAME).is_file():
             _make_links(destination)
         if read_only:
@@ -257,14 +259,21 @@ class ObjectMaterializer:
         """Return whether the target matches the object exactly, with no file missing, changed or added."""
         if not self._has_files(object_id, target, self._written_this_boot(object_id, target)):
             return False
-        manifest = self._chunk_store.manifest(object_id)
+        if isinstance(self._chunk_store.manifest(object_id), FileManifest):
+            return True
         linked = (target / LINKS_NAME).is_file()
         files_found = sum(
             not (linked and Path(directory, name).is_symlink())
             for directory, _, names in os.walk(target)
             for name in names
+            # An older version of colla has written the markers out.
+            if name != EMPTY_DIRECTORY_MARKER or Path(directory, name).lstat().st_size
         )
-        return isinstance(manifest, FileManifest) or files_found == file_count(manifest)
+        return files_found == sum(
+            not is_directory_marker(entry.path, entry.size)
+            for directory in self._chunk_store.directory_manifests(object_id)
+            for entry in directory.entries
+        )
 
     def _has_files(self, object_id: ObjectId, target: Path, unchanged_since_ns: int | None) -> bool:
         manifest = self._chunk_store.manifest(object_id)
@@ -274,7 +283,12 @@ class ObjectMaterializer:
         if target.is_symlink() or not target.is_dir():
             return False
         for directory in self._chunk_store.directory_manifests(object_id):
-            files = [(target / entry.path, entry.size, entry.executable) for entry in directory.entries]
+            files: list[tuple[Path, int, bool | None]] = []
+            for entry in directory.entries:
+                if not is_directory_marker(entry.path, entry.size):
+                    files.append((target / entry.path, entry.size, entry.executable))
+                elif not (target / entry.path).parent.is_dir():
+                    return False
             if not _are_intact(files, directory.chunks, unchanged_since_ns):
                 return False
         return True
@@ -566,7 +580,8 @@ def write_decrypted(
     for entry in reader.index.entries:
         path = destination / entry.path if reader.index.directory else destination
         path.parent.mkdir(parents=True, exist_ok=True)
-        _write_file(path, content(entry), _WRITABLE | (0o111 if entry.executable else 0))
+        if not is_directory_marker(entry.path, entry.size):
+            _write_file(path, content(entry), _WRITABLE | (0o111 if entry.executable else 0))
 
 
 def _read_index(data: bytes) -> EncryptedObjectIndex:

@@ -2,9 +2,9 @@
 
 `colla.model.manifest` defines objects. `chunk_store.py` describes the crash-safe disk layout.
 
-Only regular files become part of an object. A symbolic link is followed if it points to a file inside the
-same directory tree. Other links, sockets, pipes and devices are refused, so that an object never includes
-data from outside that tree. A file that changes while it is read causes an error.
+Only regular files and directories become part of an object. A symbolic link is followed if it points to a
+file inside the same directory tree. Other links, sockets, pipes and devices are refused, so that an object
+never includes data from outside that tree. A file that changes while it is read causes an error.
 
 Puts are resumable. A running put appends the 32-byte ID of each chunk to a journal (`puts/NAME`). The journal
 references these chunks, so neither the startup cleanup nor the deletion of another object removes them, and
@@ -41,6 +41,7 @@ from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
     DEPTH_MAX,
+    EMPTY_DIRECTORY_MARKER,
     FILES_MAX,
     BadManifestError,
     BadPathError,
@@ -58,6 +59,7 @@ from colla.model.manifest import (
     check_size,
     file_changed_error,
     file_slices,
+    is_directory_marker,
     too_many_files_error,
 )
 from colla.node.durable_files import ignore_disk_full, translate_disk_errors
@@ -177,10 +179,12 @@ def _scan_directory(root: Path, exclude: ExcludeFilter | None) -> list[SourceFil
     pending: list[tuple[Path, str, int]] = [(root, "", 1)]
     while pending:
         directory, prefix, depth = pending.pop()
-        for entry in _list(directory):
+        entries = [one for one in _list(directory) if exclude is None or not exclude(prefix + one.name)]
+        if prefix and not entries:
+            check_path(prefix.rstrip("/"))
+            found.append(SourceFile(prefix + EMPTY_DIRECTORY_MARKER, directory, 0, False))
+        for entry in entries:
             path = prefix + entry.name
-            if exclude is not None and exclude(path):
-                continue
             if entry.is_dir(follow_symlinks=False):
                 if depth >= DEPTH_MAX:
                     raise BadPathError(path, f"is nested more than {DEPTH_MAX} directories deep")
@@ -193,8 +197,8 @@ def _scan_directory(root: Path, exclude: ExcludeFilter | None) -> list[SourceFil
             except OSError as error:
                 raise _unreadable_error(location, error) from error
             found.append(_source_file(path, location, status))
-            if len(found) > FILES_MAX:
-                raise too_many_files_error()
+        if len(found) > FILES_MAX:
+            raise too_many_files_error()
     return found
 
 
@@ -239,6 +243,8 @@ def read_file(file: SourceFile) -> Iterator[bytes]:
     Raises:
         CollaError: The file is unreadable, or its size or type has changed since `scan`.
     """
+    if is_directory_marker(file.path, file.size):
+        return
     # Repeat the scan's checks on the opened file: it must not be a link, or a pipe that would block forever.
     flags = os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
     left = file.size
@@ -492,7 +498,8 @@ class PutOperation:
                 return _split_into_chunks(is_directory, files, sink)
 
             built = self._store(split, journal, total_bytes)
-            return StoredObject(built.object, built.size, len(files), total_bytes, key, is_directory)
+            count = sum(not is_directory_marker(file.path, file.size) for file in files)
+            return StoredObject(built.object, built.size, count, total_bytes, key, is_directory)
         except CollaError as error:
             resumable = error.code not in NON_RESUMABLE_CODES
             raise

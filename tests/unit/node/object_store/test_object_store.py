@@ -140,7 +140,7 @@ async def test_excluded_paths_are_not_stored(stores: Any, site: Path, write: Any
 
 async def test_missing_or_empty_source_is_rejected(stores: Any, tmp_path: Path) -> None:
     store = await stores.open()
-    (tmp_path / "empty/deep").mkdir(parents=True)
+    (tmp_path / "empty").mkdir()
     assert (await error_of(store.put(tmp_path / "empty"))).code == "directory_empty"
     assert (await error_of(store.put(tmp_path / "nowhere"))).code == "file_missing"
     assert stores.files() == {}
