@@ -9,11 +9,15 @@ from pathlib import Path
 
 
 def make_wheel(
-    directory: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = ""
+    directory: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = "", python: str = ""
 ) -> Path:
-    """Write a wheel with these files into a directory and return its path. `needs` names one dependency."""
+    """Write a wheel with these files into a directory and return its path.
+
+    `needs` names one dependency, and `python` is a version specifier.
+    """
     about = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+    metadata += f"Requires-Python: {python}\n" if python else ""
     content = files | {
         f"{about}/METADATA": metadata + (f"Requires-Dist: {needs}\n" if needs else ""),
         f"{about}/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",

@@ -42,6 +42,8 @@ RESOLVE_TIMEOUT_S: Final = 300.0
 DOWNLOAD_TIMEOUT_S: Final = 60.0
 """How long a package index may stay silent during a download."""
 TARGETS_MAX: Final = 24
+LATEST_PATCH: Final = 99
+"""Stands for the latest patch release of a Python version, whose number is not known here."""
 UV_PLATFORMS: Final = {
     "linux-x86_64": "x86_64-manylinux_2_28",
     "linux-aarch64": "aarch64-manylinux_2_28",
@@ -55,7 +57,7 @@ RESOLVE_HINT: Final = (
 BUILD_HINT: Final = (
     "Install the package's build dependencies (a compiler, headers), or choose a version that has a wheel."
 )
-_VERSION: Final = re.compile(r"3\.\d{1,2}")
+_VERSION: Final = re.compile(r"3\.\d{1,2}(\.\d{1,3})?")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
 ProgressCallback = Callable[[str], None]
@@ -64,7 +66,7 @@ ProgressCallback = Callable[[str], None]
 class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `[python]` section of colla.toml: the Python versions and platforms to bundle packages for.
 
-    Examples are `3.12` and `linux-aarch64`. Both default to those of the deploying machine.
+    Examples are `3.12` or `3.12.4`, and `linux-aarch64`. Both default to those of the deploying machine.
     """
 
     versions: tuple[str, ...] = ()
@@ -204,7 +206,7 @@ def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
                 raise CollaError(
                     "bad_colla_toml",
                     f"No packages can be bundled for Python {version} on {name}.",
-                    f"Write versions like 3.12. The supported platforms are {', '.join(UV_PLATFORMS)}.",
+                    f"Write versions like 3.12 or 3.12.4. The platforms are {', '.join(UV_PLATFORMS)}.",
                 )
             yield WheelTarget(version, *name.split("-", 1))
 
@@ -243,7 +245,8 @@ def bundle_wheels(
     fetched: dict[str, int] = {}
     with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
         source, hashes = _source(uv, directory, requirements.source, Path(temporary))
-        for target in requirements.targets:
+
+        def bundle_for(target: WheelTarget) -> str:
             report(f"resolving {requirements.source} for {target}")
             wheels = []
             for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
@@ -257,15 +260,43 @@ def bundle_wheels(
                 if not package.wheels and requirements.may_build:
                     report(f"building {package.name}")
                     package, allowed = (
-                        _build(uv, package, allowed, target, directory, Path(temporary)),
+                        _build(uv, package, allowed, target.without_patch, directory, Path(temporary)),
                         frozenset(),
                     )
                 wheels.append(_fetch(package, allowed, wheelhouse, fetched, report))
-            (wheelhouse / target.lock).write_text(write_lock(wheels))
+            return write_lock(wheels)
+
+        remarks = [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
     where = ", ".join(str(target) for target in requirements.targets)
     origin = f" from {requirements.source}" if requirements.source else ""
     megabytes = sum(fetched.values()) / 1e6
-    return f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
+    summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
+    return summary + "".join(dict.fromkeys(remarks))
+
+
+def _write_locks(target: WheelTarget, bundle_for: Callable[[WheelTarget], str], wheelhouse: Path) -> str:
+    """Write the lock files for a target, and return a remark for the user, or "".
+
+    Requirements can depend on the patch release, and the nodes of a group have different ones. The packages
+    are therefore resolved for the first patch release, and again for the requested or local one.
+
+    Args:
+        bundle_for: Resolves and fetches the packages for a target, and returns the text of its lock file.
+    """
+    first = target.without_patch
+    patch = target.patch or (sys.version_info.micro if first.python == _local_target().python else 0)
+    later = msgspec.structs.replace(first, python=f"{first.python}.{patch or LATEST_PATCH}")
+    try:
+        lock = bundle_for(first)
+    except CollaError as error:
+        if error.code != "packages_missing":
+            raise
+        (wheelhouse / first.lock).write_text(bundle_for(later))
+        return f" Nodes with an early patch release of Python {first.python} cannot install them."
+    (wheelhouse / first.lock).write_text(lock)
+    if patch and (later_lock := bundle_for(later)) != lock:
+        (wheelhouse / later.lock).write_text(later_lock)
+    return ""
 
 
 def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:

@@ -77,10 +77,14 @@ def read_bundle(artifact: Path, contained: bool) -> WheelBundle | None:
     if not wheelhouse.is_dir():
         return None
     local_target = WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
-    locks = sorted(path for path in wheelhouse.iterdir() if WheelTarget.from_lock_name(path.name) is not None)
-    for lock in sorted(locks, key=lambda path: path.name != local_target.lock):
+    locks = sorted(wheelhouse.iterdir())
+    targets = {lock: target for lock in locks if (target := WheelTarget.from_lock_name(lock.name))}
+    own = [lock for lock, target in targets.items() if target.without_patch == local_target]
+    own = [lock for lock in own if targets[lock].patch <= sys.version_info.micro]
+    others = [lock for lock, target in targets.items() if not target.patch]
+    for lock in (*sorted(own, key=lambda lock: -targets[lock].patch), *others):
         wheels = _read_lock(lock)
-        if lock.name == local_target.lock or all(wheel.is_universal for wheel in wheels):
+        if lock in own or all(wheel.is_universal for wheel in wheels):
             key = digest(
                 b"\0".join(
                     [
@@ -93,7 +97,7 @@ def read_bundle(artifact: Path, contained: bool) -> WheelBundle | None:
                 )
             )
             return WheelBundle(wheelhouse, lock, tuple(wheels), key.hex()[:32])
-    known = ", ".join(str(WheelTarget.from_lock_name(lock.name)) for lock in locks) or "nothing"
+    known = ", ".join(map(str, targets.values())) or "nothing"
     raise make_error(
         "packages_do_not_fit",
         f"The service's Python packages are for {known}, but this node has {local_target}.",

@@ -2,7 +2,8 @@
 
 A service's directory may contain `wheelhouse/`, with wheels and one lock file per target, such as
 `python3.12-linux-x86_64.txt`. The lock file lists each package with its version and the SHA-256 hash of the
-wheel for that target. This module only handles names and text, and does no I/O.
+wheel for that target. A lock file such as `python3.12.4-linux-x86_64.txt` replaces it from that patch release
+on; older versions of colla ignore it. This module only handles names and text, and does no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ LOCK_BYTES_MAX: Final = 1 << 20
 """The largest lock file, in bytes. A lock file with 2,000 packages takes a quarter of it."""
 WHEELS_MAX: Final = 1000
 """The most packages for one target."""
-_LOCK: Final = re.compile(r"python(\d{1,2}\.\d{1,3})-([a-z0-9]{1,20})-([a-z0-9_]{1,30})\.txt")
+_LOCK: Final = re.compile(r"python(\d{1,2}\.\d{1,3}(?:\.\d{1,3})?)-([a-z0-9]{1,20})-([a-z0-9_]{1,30})\.txt")
 _LINE: Final = re.compile(
     r"([A-Za-z0-9._-]+)==([A-Za-z0-9.!+_-]+) --hash=sha256:([0-9a-f]{64})(?: # ([^\s/\\]+\.whl))"
 )
@@ -52,6 +53,16 @@ class WheelTarget(msgspec.Struct, frozen=True, order=True):
     def platform(self) -> str:
         """The operating system and architecture, such as `linux-x86_64`."""
         return f"{self.system}-{self.machine}"
+
+    @property
+    def patch(self) -> int:
+        """The patch release of Python, or 0 if the target names none."""
+        return int([*self.python.split("."), "0"][2])
+
+    @property
+    def without_patch(self) -> WheelTarget:
+        """The target for all patch releases of this Python version."""
+        return WheelTarget(".".join(self.python.split(".")[:2]), self.system, self.machine)
 
     @property
     def lock(self) -> str:
