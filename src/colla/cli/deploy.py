@@ -253,8 +253,10 @@ async def _deploy_plan(
             progress.update(f"{plan.specification.name}: {text}")
 
         with stage_plan(plan, show_progress) as ready:
-            if ready.note:
-                out.note(ready.note)
+            for text in ready.notes:
+                out.note(text)
+            for text in ready.warnings:
+                out.warn(text)
             plan = plan.with_image_volumes(ready.volumes)
             if wait_s is not None:
                 await client.check_placement(

@@ -30,7 +30,9 @@ from colla.client.compose import COMPOSE_NAMES
 from colla.client.frameworks import MIB, BuildSteps, RunRecipe, detect_persistent_writes, detect_recipes
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import read_image_volumes, unpack_image
-from colla.client.project_build import EXCLUDED_DIRECTORIES, copy_project_files, run_build
+from colla.client.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
+from colla.client.project_build import blank_denied_files, copy_project_files, outside_link_error, run_build
+from colla.client.project_review import ProjectReview, review_project
 from colla.client.volumes import VolumeSettings, apply_volume_options, build_volume_spec, format_volume_hint
 from colla.client.wheels import (
     PackageRequirements,
@@ -42,6 +44,7 @@ from colla.client.wheels import (
 from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
+from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
 from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
@@ -73,6 +76,7 @@ class DirectoryContent(msgspec.Struct, frozen=True):
         second_level: The relative paths one level down.
         databases: SQLite databases at any depth.
         private: Paths that look private, such as `.env`, at any depth.
+        has_files: Whether there is any file to upload.
     """
 
     top_level: frozenset[str]
@@ -80,6 +84,7 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     databases: tuple[str, ...]
     private: tuple[str, ...]
     has_vendored_packages: bool
+    has_files: bool = True
 
 
 EMPTY_CONTENT = DirectoryContent(frozenset(), frozenset(), (), (), False)
@@ -90,7 +95,8 @@ def scan_directory(directory: Path) -> DirectoryContent:
     """Scan a directory that is about to be deployed, and summarize its files.
 
     Raises:
-        CollaError: `directory_missing`, `not_a_directory`, `unreadable` or `directory_empty`.
+        CollaError: `directory_missing`, `not_a_directory`, `unreadable`, or `link_refused` if a file that
+            says how to run the project is a link to the outside.
     """
     if not os.path.lexists(directory):
         raise CollaError("directory_missing", f"The directory {directory} does not exist.", "Check its path.")
@@ -114,13 +120,12 @@ def scan_directory(directory: Path) -> DirectoryContent:
             and _is_database(directory / path)
         ):
             databases.append(path)
-    if not files:
-        raise CollaError(
-            "directory_empty", f"The directory {directory} has no files.", "Add at least one file to it."
-        )
+    for name in (SETTINGS_NAME, *DOCKERFILE_NAMES):
+        if not Path(os.path.realpath(directory / name)).is_relative_to(directory.resolve()):
+            raise outside_link_error(name)
     installed = any(path.endswith(".dist-info") for path in top_level)
     return DirectoryContent(
-        frozenset(top_level), frozenset(second_level), tuple(databases), tuple(private), installed
+        frozenset(top_level), frozenset(second_level), tuple(databases), tuple(private), installed, files > 0
     )
 
 
@@ -131,7 +136,7 @@ def _walk(root: Path) -> Iterator[tuple[str, bool]]:
     while pending:
         directory, prefix = pending.pop(0)
         for entry in _list_directory(directory):
-            if entry.name in EXCLUDED_DIRECTORIES:
+            if entry.name in EXCLUDED_NAMES:
                 continue
             left -= 1
             if left < 0:
@@ -175,19 +180,21 @@ class StagedDirectory(msgspec.Struct, frozen=True):
     """A directory that is ready to upload.
 
     Attributes:
-        note: A sentence for the user about what was prepared, or "".
+        notes: Sentences for the user about what was prepared or left out.
+        warnings: Sentences about the project's configuration that has no effect.
         volumes: The `VOLUME` paths that the directory's container image declares.
     """
 
     directory: Path
-    note: str = ""
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
 
     def measure_size_bytes(self) -> int:
         """Return the total size of the files that will be uploaded."""
         size = 0
         for directory, directories, names in os.walk(self.directory):
-            directories[:] = [name for name in directories if name not in EXCLUDED_DIRECTORIES]
+            directories[:] = [name for name in directories if name not in EXCLUDED_NAMES]
             size += sum(Path(directory, name).lstat().st_size for name in names)
         return size
 
@@ -220,13 +227,16 @@ def stage_plan(
     if plan.build is not None:
         path = run_build(path, plan.build, plan.specification.name, report)
     environment = plan.specification.environment
-    if path.is_dir() and environment != PROCESS and not plan.from_dockerfile:
-        yield StagedDirectory(path)
+    review = ProjectReview()
+    if path.is_dir() and environment != CONTAINER:
+        review = review_project(plan.path, path, plan.specification, uses_procfile=plan.uses_procfile)
+    if path.is_dir() and environment != PROCESS and not (plan.from_dockerfile or review.denied):
+        yield StagedDirectory(path, review.notes, review.warnings)
         return
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         # Use a subdirectory, because it takes on the permissions of the copied directory. The parent stays
         # private.
-        directory, note = Path(temporary) / "files", ""
+        directory, notes = Path(temporary) / "files", list(review.notes)
         directory.mkdir()
         if plan.from_dockerfile:
             from colla.client.engine import build_image
@@ -236,18 +246,21 @@ def stage_plan(
             unpack_image(path, directory)
         elif environment == WASM:
             shutil.copyfile(path, directory / path.name)
+        elif environment == STATIC:
+            copy_project_files(path, directory, is_program=False)
+            blank_denied_files(directory, review.denied)
         elif packages is not None:
-            note = bundle_wheels(
-                path, msgspec.structs.replace(packages, may_build=may_build), directory, report
-            )
+            packages = msgspec.structs.replace(packages, may_build=may_build)
+            notes.append(bundle_wheels(path, packages, directory, report))
         else:
             copy_project_files(path, directory)
         for name, text in plan.extra_files.items():
             if not os.path.lexists(directory / name):  # A user's own file of that name takes precedence.
                 (directory / name).write_text(text)
-        yield StagedDirectory(
-            directory, note, read_image_volumes(directory) if environment == CONTAINER else ()
-        )
+        if not any(directory.iterdir()):
+            (directory / EMPTY_DIRECTORY_MARKER).touch()
+        volumes = read_image_volumes(directory) if environment == CONTAINER else ()
+        yield StagedDirectory(directory, tuple(notes), review.warnings, volumes)
 
 
 SETTINGS_NAME = "colla.toml"
@@ -389,6 +402,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The files that colla adds for the start command, as name -> content."""
     proposal: str = ""
     """A suggestion to add a volume, if the program seems to write data and has no volume."""
+    uses_procfile: bool = False
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
         """Return a copy of the plan that persists `directories`, the `VOLUME` paths of its container image.
@@ -448,6 +462,8 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     command = _split_command(options.command) if options.command is not None else _read_command(settings)
     wanted = options.environment or settings.environment
     environment, command, description, recipe = _detect_directory(path, content, wanted, command)
+    if environment == PROCESS:
+        command, recipe = _adapt_command(path, command, recipe)
     requested_replicas = options.replicas if options.replicas is not None else settings.replicas
     replicas = (
         (SITE_REPLICAS if environment == STATIC else 1) if requested_replicas is None else requested_replicas
@@ -551,6 +567,7 @@ def _complete_plan(
         build=recipe.build,
         from_dockerfile=recipe is IMAGE_RECIPE,
         extra_files=recipe.extra_files,
+        uses_procfile=recipe.source == "Procfile",
         proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
     )
 
@@ -682,12 +699,33 @@ def _split_command(line: str) -> tuple[str, ...]:
         ) from None
 
 
+def _adapt_command(
+    path: Path, command: tuple[str, ...], recipe: RunRecipe
+) -> tuple[tuple[str, ...], RunRecipe]:
+    """Make a command that works in the project's directory work the same way on a node.
+
+    The project's virtual environment is replaced by one whose commands are on the `PATH`, and PHP's built-in
+    server gets the router that protects private files.
+    """
+    in_shell = command[:2] == ("/bin/sh", "-c") and len(command) == 3
+    original = line = command[2].removeprefix("exec ") if in_shell else shlex.join(command)
+    for name in (re.escape(config.parent.name) for config in path.glob("*/pyvenv.cfg")):
+        line = re.sub(rf"(?<!\S)(\.|source) (\./)?{name}/bin/activate *(&&|;) *", "", line)
+        line = re.sub(rf"(?<!\S)(\./)?{name}/bin/", "", line)
+    if SERVER_WITHOUT_ROUTER.fullmatch(line):
+        line, recipe = f"{line} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=render_router())
+    return command if line == original else _split_command(line), recipe
+
+
 def _detect_directory(
     path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str, RunRecipe]:
     """Return the environment, the command, a description for the user, and the recipe for `path`."""
     if path.is_file():
         return *_detect_file(path, content, environment, command), DEFAULT_RECIPE
+    if not content.has_files and not command:
+        hint = "Add at least one file to it, or name the program to run with --command."
+        raise CollaError("directory_empty", f"The directory {path} has no files.", hint)
     if content.top_level.intersection(DOCKERFILE_NAMES) and (
         environment == CONTAINER or not (environment or command)
     ):

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from colla.client.php_router import ROUTER_NAME, render_router
 from colla.model.errors import CollaError
 
 MIB: Final = 1 << 20
@@ -93,14 +94,20 @@ def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
     )
 
 
-def _read_procfile_command(path: Path) -> str:
-    kinds = []
+def read_procfile(path: Path) -> dict[str, str]:
+    """Return the commands of a Procfile by process type. Of two lines for one type, the first counts."""
+    commands: dict[str, str] = {}
     for line in _read_prefix(path).splitlines():
-        kind, separator, command = line.partition(":")
-        if separator and kind.strip() == "web" and command.strip():
-            return command
-        if separator and not line.lstrip().startswith("#"):
-            kinds.append(kind.strip())
+        kind, _, command = line.partition(":")
+        if command.strip() and not line.lstrip().startswith("#"):
+            commands.setdefault(kind.strip(), command)
+    return commands
+
+
+def _read_procfile_command(path: Path) -> str:
+    kinds = read_procfile(path)
+    if "web" in kinds:
+        return kinds["web"]
     found = f" (it has: {', '.join(kinds)})" if kinds else ""
     raise CollaError(
         "not_recognized", f"{path} has no line `web: COMMAND`{found}.", "Add one, or pass --command."
@@ -373,16 +380,6 @@ def _list_dependencies(package: dict[str, Any]) -> list[str]:
 # -- PHP
 
 PHP: Final = "php -d display_errors=0 -d log_errors=1 -d session.save_path=$TMPDIR -S $HOST:$PORT"
-PHP_ROUTER: Final = r"""<?php
-// Added by colla: PHP's own server would hand out every file, and knows no first page but index.php.
-if (preg_match('~/\.(?!well-known/)|\.(db3?|sqlite3?)(-\w+)?$|^/colla\.toml$~i', $_SERVER['SCRIPT_NAME'])) {
-    http_response_code(404);
-} elseif ($_SERVER['SCRIPT_NAME'] === '/' && 'FIRST' !== '') {
-    header('Location: /FIRST');
-} else {
-    return false;
-}
-"""
 
 
 def _detect_php(directory: Path, top_level: frozenset[str]) -> Iterator[RunRecipe]:
@@ -396,8 +393,8 @@ def _detect_php(directory: Path, top_level: frozenset[str]) -> Iterator[RunRecip
             if "composer.json" in top_level and "vendor" not in top_level
             else None
         )
-        router = {".colla-router.php": PHP_ROUTER.replace("FIRST", "" if root else pages[0])}
-        yield RunRecipe(f"{PHP} -t {root or '.'} .colla-router.php", "PHP", True, build, extra_files=router)
+        router = render_router("" if root else pages[0])
+        yield RunRecipe(f"{PHP} -t {root or '.'} {ROUTER_NAME}", "PHP", True, build, extra_files=router)
 
 
 # -- static site generators

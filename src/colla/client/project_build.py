@@ -17,13 +17,12 @@ from typing import Final
 
 import msgspec
 
+from colla import htaccess
 from colla.client.frameworks import BuildSteps
 from colla.model.errors import CollaError
-from colla.model.manifest import LINKS_NAME
+from colla.model.manifest import EXCLUDED_NAMES, LINKS_NAME
 
 LINES_SHOWN: Final = 15
-EXCLUDED_DIRECTORIES: Final = frozenset({".venv", "__pycache__", ".git"})
-"""The directories that executors do not need. Virtual environments with other names are excluded too."""
 
 
 def run_build(directory: Path, build: BuildSteps, name: str, report: Callable[[str], None]) -> Path:
@@ -95,11 +94,23 @@ def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Ca
         )
 
 
-def copy_project_files(project_directory: Path, destination: Path) -> None:
+def outside_link_error(name: str) -> CollaError:
+    """Return the `link_refused` error for the symbolic link `name`, which leads out of the project."""
+    return CollaError(
+        "link_refused",
+        f"The symbolic link {name!r} points outside the directory.",
+        "Remove the link, or replace it with a copy of its target if every member may read that.",
+    )
+
+
+def copy_project_files(project_directory: Path, destination: Path, *, is_program: bool = True) -> None:
     """Copy or hard-link a project's files into the empty directory `destination`, to prepare their upload.
 
-    Virtual environments, `.git` and `__pycache__` are skipped. Symlinks that point inside the project are
-    listed in a file instead of being copied, and the node that runs the service recreates them.
+    `EXCLUDED_NAMES` are skipped. For a program, so are virtual environments, and symlinks are listed in a
+    file, from which the node that runs the service recreates them. Otherwise symlinks stay symlinks.
+
+    Raises:
+        CollaError: `link_refused` if a symlink points outside the project.
     """
     root, links = project_directory.resolve(), {}
 
@@ -107,12 +118,14 @@ def copy_project_files(project_directory: Path, destination: Path) -> None:
         ignored = []
         for path in (Path(directory, name) for name in names):
             if (
-                path.name in (*EXCLUDED_DIRECTORIES, LINKS_NAME)
+                path.name in EXCLUDED_NAMES
                 or path == destination.parent
-                or (path / "pyvenv.cfg").exists()
+                or (is_program and (path.name == LINKS_NAME or (path / "pyvenv.cfg").exists()))
             ):
                 ignored.append(path.name)
-            elif path.is_symlink() and (target := Path(os.path.realpath(path))).is_relative_to(root):
+            elif path.is_symlink():
+                if not (target := Path(os.path.realpath(path))).is_relative_to(root):
+                    raise outside_link_error(path.relative_to(root).as_posix())
                 links[path.relative_to(root).as_posix()] = target.relative_to(root).as_posix()
                 ignored.append(path.name)
         return ignored
@@ -127,5 +140,30 @@ def copy_project_files(project_directory: Path, destination: Path) -> None:
         root, destination, symlinks=True, ignore=ignore_names, copy_function=link_or_copy, dirs_exist_ok=True
     )
     destination.chmod(0o700)
-    if links:
+    if is_program and links:
         (destination / LINKS_NAME).write_bytes(msgspec.json.encode(links, order="sorted"))
+    for link, target in () if is_program else links.items():
+        _make_writable((destination / link).parent)
+        (destination / link).symlink_to(destination / target)
+
+
+def blank_denied_files(directory: Path, denied: frozenset[str]) -> None:
+    """Replace the files of a copied site that `.htaccess` protects with empty files.
+
+    A static site never reads them, and without their content neither a member nor a node with an older
+    version of colla can reveal them.
+
+    Args:
+        denied: The protected paths, as in `HtaccessReport`.
+    """
+    for parent, _, names in os.walk(directory):
+        for path in (Path(parent, name) for name in names if name != htaccess.FILE_NAME):
+            if htaccess.is_denied(denied, path.relative_to(directory).as_posix()):
+                _make_writable(path.parent)
+                path.unlink()  # The copy may be a hard link to the user's file.
+                path.touch()
+
+
+def _make_writable(directory: Path) -> None:
+    """Let this process change a copied directory, which has the permissions of the original."""
+    directory.chmod(0o700)

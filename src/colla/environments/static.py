@@ -5,8 +5,8 @@ files. Its `200.html`, or the page named by the `FALLBACK` variable, is served f
 file extension, as single-page applications need.
 
 An ETag is a hash of the content, so it is the same on every replica and a client can resume at another one
-(RFC 9110). No path or symlink leads outside the directory, and hidden files are not served. Lookups are
-cached, so the directory must not change while it is served.
+(RFC 9110). No path or symlink leads outside the directory, and neither hidden files nor those that an
+`.htaccess` denies are served. Lookups are cached, so the directory must not change while it is served.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from blake3 import blake3
 
+from colla import htaccess
 from colla.environments.protocol import (
     PrepareProgress,
     ReplicaExit,
@@ -195,11 +196,13 @@ def parse_accept_encoding(header: str) -> frozenset[str]:
 class StaticSite:
     """Finds the file for a URL path in a static site's directory, and caches its content and headers.
 
-    Hidden files and files outside the directory are never served. The files must not change while in use.
+    Hidden files and files outside the directory are never served, and neither are the paths in `denied`,
+    which come from `htaccess.scan`. The files must not change while in use.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, denied: frozenset[str] = frozenset()) -> None:
         self.root = root.resolve()
+        self._denied = denied
         self._found: OrderedDict[str, StaticFile | str] = OrderedDict()
         self._pages: OrderedDict[tuple[StaticFile, frozenset[str]], FileRepresentation] = OrderedDict()
         self._bytes = 0
@@ -223,6 +226,14 @@ class StaticSite:
                 self._found.popitem(last=False)
         return known
 
+    def is_denied(self, path: str) -> bool:
+        """Return whether an `.htaccess` rule protects the URL path, or the page that it stands for."""
+        if not self._denied or len(path) > PATH_BYTES_MAX:
+            return False
+        name = "/".join(part for part in path.split("/") if part)
+        pages = (f"{name}/index.html".lstrip("/"), f"{name}.html")
+        return htaccess.is_denied(self._denied, name) or not self._denied.isdisjoint(pages)
+
     def _resolve_path(self, path: str) -> StaticFile | str | None:
         parts = [part for part in path.split("/") if part]
         hidden = any(part.startswith(".") and part != ".well-known" for part in parts)
@@ -244,6 +255,8 @@ class StaticSite:
                 return None
             found = real.stat()
         except (OSError, RuntimeError):
+            return None
+        if htaccess.is_denied(self._denied, real.relative_to(self.root).as_posix()):
             return None
         if not stat.S_ISREG(found.st_mode) or not os.access(real, os.R_OK):
             return None
@@ -344,12 +357,12 @@ class RejectingProtocol(asyncio.Protocol):
 class StaticReplica:
     """Serves one static site on one Unix socket until it is stopped."""
 
-    def __init__(self, spec: ReplicaSpec, paths: ReplicaPaths, root: Path) -> None:
+    def __init__(self, spec: ReplicaSpec, paths: ReplicaPaths, site: StaticSite) -> None:
         self.handle = "static"
         self.limits_enforced: tuple[LimitName, ...] = ()
         self._spec = spec
         self._paths = paths
-        self._site = StaticSite(root)
+        self._site = site
         self._encodings: dict[str, frozenset[str]] = {}
         self._server = web.Server(self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S)
         self._listener: asyncio.Server | None = None
@@ -400,6 +413,8 @@ class StaticReplica:
                 status=405, headers={"Allow": "GET, HEAD"}, text="405: only GET and HEAD are allowed\n"
             )
         found = self._site.find(request.path)
+        if found is None and self._site.is_denied(request.path):
+            return web.Response(status=403, text="403: access denied\n")
         if found is None:
             return await self._handle_not_found(request)
         if isinstance(found, str):
@@ -519,7 +534,12 @@ class StaticDriver:
         return count_artifact(artifact)
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> StaticReplica:
-        replica = StaticReplica(spec, paths, check_artifact(spec.artifact))
+        root = check_artifact(spec.artifact)
+        try:
+            rules = await asyncio.to_thread(htaccess.scan, root)
+        except OSError as error:
+            raise OSError(f"its .htaccess files cannot be evaluated: {error}") from None
+        replica = StaticReplica(spec, paths, StaticSite(root, rules.denied))
         await replica.open()
         return replica
 

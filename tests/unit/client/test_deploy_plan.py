@@ -240,7 +240,7 @@ def test_a_module_is_staged_as_a_directory(tmp_path: Path) -> None:
         assert (directory / "app.wasm").read_bytes() == b"module"
     assert not directory.exists()
     with stage_plan(plan_deploy(tmp_path, DeployOptions(name="x", environment="static"))) as same:
-        assert same.directory == tmp_path and not same.note
+        assert same.directory == tmp_path and not same.notes
 
 
 def test_hint_names_the_build_output(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import wheels as support
 from colla.client import wheels
 from colla.client.deploy_plan import DeployPlan, StagedDirectory, stage_plan
 from colla.client.wheels import PackageRequirements
+from colla.environments.packages import read_bundle
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 from colla.model.wheelhouse import LockedWheel, WheelTarget, read_lock
@@ -70,9 +72,41 @@ def test_wheels_are_bundled_with_the_service(service: Path, monkeypatch: pytest.
             assert hashlib.sha256((wheelhouse / wheel.file).read_bytes()).hexdigest() == wheel.sha256
             assert wheel.is_universal
         assert len(list(wheelhouse.iterdir())) == 4
-        assert "2 Python packages" in ready.note and "Python 3.13 on linux-aarch64" in ready.note
+        assert "2 Python packages" in ready.notes[-1] and "3.13 on linux-aarch64" in ready.notes[-1]
     assert progress.count("fetching words 1.0") == 1 and not ready.directory.exists()
     assert (service / ".venv" / "large").exists() and not (service / "wheelhouse").exists()
+
+
+@pytest.mark.skipif(not sys.version_info.micro, reason="this is the first patch release of Python")
+def test_packages_are_resolved_for_the_full_python_version(service: Path) -> None:
+    local, index = wheels._local_target(), service.parent / "index"
+    patched = f"{local.python}.{sys.version_info.micro}"
+    support.make_wheel(index, "recent", {}, python=f">={patched}")
+    support.make_wheel(index, "words", {}, "2.0", python=f">={patched}")
+
+    def bundle(requirement: str) -> list[list[str]]:
+        """Return the packages that this node would install, and those for the first patch release."""
+        (service / "requirements.txt").write_text(requirement)
+        with staged(service, PackageRequirements("requirements.txt", (local,))) as ready:
+            first = read_lock((ready.directory / "wheelhouse" / local.lock).read_text())
+            locks = (read_bundle(ready.directory, False).wheels, first)
+        return [[f"{wheel.name} {wheel.version}" for wheel in lock] for lock in locks]
+
+    assert bundle("recent")[0] == ["recent 1.0"]
+    assert bundle(f"words\ngreeting; python_full_version < '{patched}'") == [
+        ["words 2.0"],
+        ["greeting 1.0", "words 1.0"],
+    ]
+
+
+@pytest.mark.parametrize("version", ["3.14", "3.14.5"])
+def test_a_package_may_require_a_patch_release_of_another_python(service: Path, version: str) -> None:
+    support.make_wheel(service.parent / "index", "recent", {}, python=">=3.14.5")
+    (service / "requirements.txt").write_text("recent")
+    wanted = PackageRequirements("requirements.txt", (WheelTarget(version, "linux", "x86_64"),))
+    with staged(service, wanted) as ready:
+        assert "recent" in (ready.directory / "wheelhouse/python3.14-linux-x86_64.txt").read_text()
+        assert "early patch release of Python 3.14" in ready.notes[-1]
 
 
 def test_requirement_hashes_are_enforced(service: Path) -> None:

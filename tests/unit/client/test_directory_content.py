@@ -1,0 +1,111 @@
+"""A directory is deployed as it is, and `deploy` reports everything that it leaves out or does not honor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.model.errors import CollaError
+from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
+from colla.node.object_store.store import ObjectStore, scan
+
+
+def write(directory: Path, files: dict[str, str]) -> Path:
+    """Create files, and an empty directory for each name that ends with a slash."""
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        if name.endswith("/"):
+            (directory / name).mkdir()
+        else:
+            (directory / name).write_text(text)
+    return directory
+
+
+def list_tree(directory: Path) -> list[str]:
+    return sorted(f"{path.relative_to(directory)}{'/' * path.is_dir()}" for path in directory.rglob("*"))
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_empty_directories_survive_put_and_get(tmp_path: Path, encrypted: bool) -> None:
+    source = write(tmp_path / "in", {"a.txt": "a", "data/cache/": "", "data/x/y/": "", "data-b": "b"})
+    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print)
+    stored = await store.put(source, encrypted=encrypted)
+    await store.export(stored.object, tmp_path / "out", key=stored.key)
+    await store.close()
+    assert list_tree(tmp_path / "out") == list_tree(source) and stored.files == 2
+
+
+async def test_empty_directories_are_materialized_and_verified(tmp_path: Path) -> None:
+    source = write(tmp_path / "in", {"a.txt": "a", "log/": "", "plugins/__pycache__/a.pyc": ""})
+    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print)
+    stored, target = await store.put(source, exclude=is_excluded), tmp_path / "out"
+    for _ in range(2):  # The second call would fail if the target did not count as intact.
+        await store.materialize(stored.object, target)
+    assert list_tree(target) == ["a.txt", "log/", "plugins/"]
+    target.chmod(0o755)
+    (target / "log").rmdir()
+    assert not await store.verify_materialized(stored.object, target)
+    await store.close()
+
+
+def test_an_empty_directory_is_stored_as_a_file_that_older_nodes_understand(tmp_path: Path) -> None:
+    _, files = scan(write(tmp_path, {"data/cache/": ""}))
+    assert [(file.path, file.size) for file in files] == [(f"data/cache/{EMPTY_DIRECTORY_MARKER}", 0)]
+
+
+@pytest.mark.parametrize("name", [".venv", "env"])
+@pytest.mark.parametrize("line", ["python3 -m x", "{}/bin/python3 -m x", ". {}/bin/activate && python3 -m x"])
+def test_a_directory_with_only_a_virtual_environment_runs(tmp_path: Path, name: str, line: str) -> None:
+    write(tmp_path, {f"{name}/pyvenv.cfg": ""})
+    options = DeployOptions(name="it", command=line.format(name))
+    plan = plan_deploy(tmp_path, options)
+    assert plan.specification.command == ("python3", "-m", "x")
+    with stage_plan(plan) as ready:
+        assert scan(ready.directory, is_excluded)[1]
+    write(tmp_path, {f"{name}/lib/python3.11/site-packages/x-1.0.dist-info/METADATA": ""})
+    assert plan_deploy(tmp_path, options).packages.source == name
+    with pytest.raises(CollaError, match="has no files"):
+        plan_deploy(tmp_path, DeployOptions(name="it"))
+
+
+@pytest.mark.parametrize(
+    ("files", "words"),
+    [
+        ({"index.html": "", "_redirects": "", "_headers": ""}, "does not apply _headers, _redirects"),
+        ({"index.php": "", "conf/nginx.conf": "", "Web.config": ""}, "Web.config, conf/nginx.conf"),
+        ({"index.php": "", "data/.user.ini": ""}, "data/.user.ini"),
+        ({"Procfile": "release: migrate\nweb: run\nworker: work\n# old: x"}, "ignored: release, worker."),
+        (
+            {"colla.toml": "command = 'run'", "Procfile": "web: x", "compose.yaml": ""},
+            "Procfile, compose.yaml",
+        ),
+        ({"index.html": "", ".htaccess": "RewriteEngine on\nRequire valid-user"}, "Require valid-user"),
+        ({"Procfile": "web: run", "data/.htaccess": "Require all denied"}, "does not apply data/.htaccess"),
+        (
+            {"app.py": "", ".git/HEAD": "", "a/.svn/x": "", "env/pyvenv.cfg": ""},
+            "uploaded: .git, env, a/.svn",
+        ),
+    ],
+)
+def test_what_is_not_honored_is_reported(tmp_path: Path, files: dict[str, str], words: str) -> None:
+    plan = plan_deploy(write(tmp_path, files), DeployOptions(name="it"))
+    with stage_plan(plan) as ready:
+        assert words in "\n".join((*plan.warnings, *ready.warnings, *ready.notes))
+
+
+def test_a_plain_project_gets_no_remarks(tmp_path: Path) -> None:
+    plan = plan_deploy(write(tmp_path, {"Procfile": "web: run", "data/": ""}), DeployOptions(name="it"))
+    with stage_plan(plan) as ready:
+        assert not (plan.warnings or ready.warnings or ready.notes)
+
+
+@pytest.mark.parametrize("target", ["../secret", "{}/secret", "../secret/key"])
+@pytest.mark.parametrize("start", ["app.py", "index.html"])
+def test_a_link_that_leaves_the_project_is_refused(tmp_path: Path, start: str, target: str) -> None:
+    write(tmp_path, {f"it/{start}": "", "secret/key": "key"})
+    (tmp_path / "it/theme").symlink_to(target.format(tmp_path))
+    plan = plan_deploy(tmp_path / "it")
+    with pytest.raises(CollaError, match=r"'theme' points outside"), stage_plan(plan) as ready:
+        scan(ready.directory)
