@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -18,7 +19,7 @@ import pytest
 from colla.client import engine
 from colla.client.compose import find_compose
 from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import ComposeProject, read_compose, stage_project
+from colla.client.compose.project import ComposeProject, read_compose, stage_project, write_content
 from colla.client.deploy_plan import DeployOptions
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
@@ -285,6 +286,61 @@ def test_bind_mounts_become_content_or_seeded_volumes(read: Read) -> None:
     } | dict.fromkeys(("/n", "/x", "/anon"), "volume")
     assert "./new" in read(text, {"new/app.py": ""}, after=first).volumes, "an existing volume stays a volume"
     assert "./src" in read(text, options=DeployOptions(volume_paths=("./src",))).volumes
+
+
+@pytest.mark.parametrize(
+    ("mount", "names", "kind"),
+    [
+        ("./config:/etc/app", ".gitkeep", "volume"),
+        ("./a:/etc/app", "app.ini", "volume"),
+        ("./a:/a", ".gitignore", "volume"),
+        ("./a:/a", "hook.sh settings.yaml", "volume"),
+        ("./a:/a", "app.py notes.json", "volume"),
+        ("./a:/a", "app.py saved/.gitignore", "volume"),
+        ("./a:/a", "index.php uploads/index.html", "volume"),
+        ("./a:/data", "settings.js package.json", "volume"),
+        ("./conf:/var/www/a", "local.php", "volume"),
+        ("./a:/app", "app.py lib/b.py requirements.txt Dockerfile README.md .git/HEAD", "content"),
+        ("./a:/docker-entrypoint-initdb.d", "schema.sql", "content"),
+        ("./config:/etc/app:ro", "app.db", "content"),
+    ],
+)
+def test_writable_directory_is_a_volume_unless_it_is_plainly_code(
+    read: Read, mount: str, names: str, kind: str
+) -> None:
+    source = mount.partition(":")[0]
+    project = read(one_service(f"volumes: ['{mount}']"), {f"{source}/{name}": "" for name in names.split()})
+    assert programs(project)[0].mounts[0].kind == kind
+    (decision,) = [note for note in project.notes if note.startswith(f"{source[2:]}: ")]
+    assert ("a volume" in decision) == (kind == "volume")
+
+
+def test_a_changed_file_that_is_not_applied_is_reported(read: Read, tmp_path: Path) -> None:
+    text = one_service("volumes: ['./config:/etc/app']")
+    first = read(text, {"config/a.ini": "1", "config/b.ini": "1"})
+    os.utime(tmp_path / "shop/config/a.ini", ns=(1, 1))
+    same = read(text, after=first)
+    assert not same.plan.warnings and same.plan.specification == first.plan.specification
+    (changed := tmp_path / "shop/config/b.ini").write_text("2")
+    os.utime(changed, ns=(2**62, 2**62))
+    for _ in range(2):
+        (warning,) = (same := read(text, after=same)).plan.warnings
+        assert "of config/b.ini is not applied" in warning
+    advised = read(text + warning.split("`")[-2], after=same)
+    assert programs(advised)[0].mounts[0].kind == "content" and not advised.plan.warnings
+
+
+def test_ignored_nested_keys_are_reported(read: Read) -> None:
+    text = one_service("healthcheck: {test: x, start_interval: 1s}, ports: [{target: 80, host_ip: '::1'}]")
+    notes = " ".join(read(text + "networks: {back: {internal: true}}").notes)
+    assert "web.healthcheck.start_interval, web.ports.host_ip, networks.back.internal: ignored" in notes
+
+
+def test_mounted_directory_keeps_empty_directories_and_reports_omissions(read: Read, tmp_path: Path) -> None:
+    project = read(one_service("volumes: ['./d:/d']"), {"d/.git/HEAD": "", "d/home/.ssh/config": ""})
+    (tmp_path / "shop/d/cache").mkdir()
+    assert sorted(path.name for path in write_content(project, tmp_path / "out")) == [".git", ".ssh"]
+    assert (tmp_path / "out" / programs(project)[0].mounts[0].seed / "cache").is_dir()
 
 
 def test_volume_option_must_match_a_mount(read: Read) -> None:

@@ -7,6 +7,8 @@ The input follows compose-spec.io, with Coolify's extensions.
 - `document.py`: merging files, with overrides, `include`, `extends` and profiles.
 - `ports.py`: the ports, the main port and their URLs.
 - `mounts.py`: volumes, configs and secret files.
+- `bind_directories.py`: whether a mounted directory is code or data, and whether it has changed.
+- `nested_keys.py`: the nested keys that have no effect.
 - `containers.py`: one Compose service as one container.
 - `project.py`: the resulting specification, and the directory that is stored for it.
 

@@ -4,7 +4,8 @@ A service moves between nodes, so no host directory is mounted. Files next to th
 either as content that each deployment replaces, or as the initial data of a volume.
 
 Invariants:
-- A directory that was persistent stays persistent.
+- A writable directory is persistent unless it is plainly source code or `x-colla.code` lists it.
+- A directory that was persistent stays persistent unless `x-colla.code` lists it.
 - No absolute host path is read, except for the time zone.
 - Files that look private are uploaded as secrets or not at all.
 """
@@ -12,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-import itertools
+import json
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
@@ -21,6 +22,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from colla.client.compose.bind_directories import SeedVersion, is_source_code
 from colla.client.compose.context import (
     ComposeContext,
     ComposeValueError,
@@ -35,10 +37,9 @@ from colla.client.compose.context import (
     parse_size_bytes,
 )
 from colla.client.compose.variables import ComposeVariables
+from colla.client.project_review import format_names
 from colla.model.service import SECRET_PLACEHOLDER, ContainerMount
 
-SCANNED_ENTRIES_MAX: Final = 5000
-"""The most directory entries that are inspected to decide whether a directory holds data."""
 PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
 _TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
 _IN_EVERY_IMAGE: Final = re.compile(
@@ -52,13 +53,7 @@ _FILE_NAME: Final = re.compile(
     r".*(\.(ya?ml|json|toml|ini|conf|cnf|cfg|xml|env|sh|sql|js|py|php|txt|pem|crt|key|html|css|png|ico|svg|log|db|sqlite3?|properties|template)"
     r"|Caddyfile|\w\.config)"
 )
-_DATA_DIRECTORY_NAME: Final = re.compile(
-    r"(?i)(?<![a-z])(\w*data|db|database|uploads?|media|storage|backups?|var/lib)(?![a-z])"
-)
 _DATA_FILE_NAME: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|uploads|.*\.(db|sqlite3?|rdb|aof)")
-_CODE_FILE_NAME: Final = re.compile(
-    r"Dockerfile|package\.json|.*\.(py|[jt]sx?|php|rb|go|rs|java|vue|html|sh|sql)"
-)
 
 
 class ComposeMounts:
@@ -101,6 +96,10 @@ class ComposeMounts:
         self._previous_volumes = {
             one.source.partition("/")[0] for program in programs for one in program.mounts
         }
+        self._previous_seeds = {
+            one.source: one.seed for program in programs for one in program.mounts if one.kind == "volume"
+        }
+        self._code_paths = [_normalize_source(one) for one in as_texts(extension.get("code"))]
         self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
         self._required_volumes = self._previous_volumes | {
             _make_volume_name(_normalize_source(one)) for one in self._requested_paths
@@ -113,6 +112,9 @@ class ComposeMounts:
         The user asks with `--volume` or `x-colla.volume.paths`, and would otherwise wrongly assume that data
         there is safe. Call this after `read_mounts` has run for every Compose service.
         """
+        for source in self._code_paths:
+            if source not in self._writable_targets:
+                self._compose_context.add_error(f"x-colla.code {source}", "the file mounts no such directory")
         volumes = [
             PurePosixPath(_normalize_source(one))
             for one in (*self.volumes.values(), *sorted(self._volume_targets))
@@ -227,12 +229,15 @@ class ComposeMounts:
             compose_context.add_note(source, "replaced by a colla volume, which starts empty")
             yield self._make_volume_mount(mount, source)
         elif (path := compose_context.resolve_path(source)).is_file():
+            if mount.read_only:
+                compose_context.add_note(source, "read-only code, which each deployment replaces")
             yield self._mount_file(mount, path)
         elif path.is_dir() and any(path.iterdir()):
             yield self._mount_directory(mount, source, path)
         elif is_file and not path.is_dir():
             raise compose_context.missing_file_error(path)
         else:
+            compose_context.add_note(source, "empty or missing here, so it is a volume")
             yield self._make_volume_mount(mount, source)
 
     def _make_volume_mount(self, mount: ContainerMount, source: str) -> ContainerMount:
@@ -249,43 +254,52 @@ class ComposeMounts:
         return replace(mount, source=str(_make_volume_name(whole) / path.relative_to(whole)))
 
     def _holds_data(self, source: str) -> bool:
-        """Guess whether a bind-mounted directory holds data or code. A Compose file does not say which."""
+        """Decide whether a bind-mounted directory holds data or code. A Compose file does not say which."""
         path = PurePosixPath(source)
-        if source[0] in "/~" or any(
-            _make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)
-        ):
+        if source[0] in "/~":
             return True
-        entries = itertools.islice(self._compose_context.resolve_path(source).rglob("*"), SCANNED_ENTRIES_MAX)
-        inside, written = (
-            [one.name for one in entries if "node_modules" not in one.parts],
-            self._writable_targets[source],
-        )
-        if not inside or not written:
-            return not inside
-        if any(map(_DATA_FILE_NAME.fullmatch, inside)):
-            return True
-        if all(re.match(r"/etc/|/docker-entrypoint", one) for one in written):
+        if source in self._code_paths:
             return False
-        return any(map(_DATA_DIRECTORY_NAME.search, (path.name, *written))) or not any(
-            map(_CODE_FILE_NAME.fullmatch, inside)
-        )
+        if any(_make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)):
+            return True
+        directory, written = self._compose_context.resolve_path(source), self._writable_targets[source]
+        if not directory.is_dir() or not any(directory.iterdir()):
+            return True
+        return bool(written) and not is_source_code(directory, (source, *written))
 
     def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
-        content = self._mount_content(mount, path)
         if self._holds_data(source):
+            return self._seed_volume(self._make_volume_mount(mount, source), source, path)
+        how = "read-only code, which each deployment replaces"
+        if self._writable_targets[source]:
+            how = (
+                "code, which each deployment replaces; the program's writes there are lost unless you pass "
+                "it to --volume"
+            )
+        self._compose_context.add_note(source, how)
+        return self._mount_content(mount, path)
+
+    def _seed_volume(self, volume: ContainerMount, source: str, path: Path) -> ContainerMount:
+        """Return the volume mount with the files in `path` as its initial content."""
+        first = current = SeedVersion.read(path)
+        if volume.source not in self._previous_seeds:
             how = (
                 "becomes a volume that starts with the current files (which every member can read); later "
                 "deployments do not overwrite it"
             )
-            self._compose_context.add_note(source, how)
-            return replace(self._make_volume_mount(mount, source), seed=content.source)
-        if self._writable_targets[source]:
-            how = (
-                "replaced by each deployment; the program's writes there are lost unless you pass "
-                "it to --volume"
+        else:
+            how = "stays a volume, which deployments do not overwrite"
+            first = SeedVersion.from_name(self._previous_seeds[volume.source]) or SeedVersion("0" * 12, 0)
+        if first.digest != current.digest:
+            newer = [posixpath.join(source, name) for name in first.list_newer_files(path)]
+            text = (
+                f"The local state of {format_names(newer or [source])} is not applied, because {source} is "
+                "a volume that already exists. Change the files in the app or with `colla exec`, or let each "
+                f"deployment replace them with `x-colla: {{code: [{json.dumps(source)}]}}`."
             )
-            self._compose_context.add_note(source, how)
-        return content
+            self._compose_context.warnings[text] = None
+        self._compose_context.add_note(source, how)
+        return replace(volume, seed=self._mount_content(volume, path, first.suffix).source)
 
     def _mount_file(self, mount: ContainerMount, path: Path) -> ContainerMount:
         shown = self._compose_context.display_path(path)
@@ -313,13 +327,13 @@ class ComposeMounts:
             self._mount_content(mount, content.encode()), has_secrets=bool(SECRET_PLACEHOLDER.search(content))
         )
 
-    def _mount_content(self, mount: ContainerMount, what: Path | bytes) -> ContainerMount:
+    def _mount_content(self, mount: ContainerMount, what: Path | bytes, suffix: str = "") -> ContainerMount:
         named = (
             self._compose_context.display_path(what).encode()
             if isinstance(what, Path)
             else b"\0%r\0%b" % ((mount.mode, mount.owner), what)
         )
-        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}"
+        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}{suffix}"
         self.files[place] = what
         return replace(mount, kind="content", source=place)
 

@@ -42,6 +42,7 @@ from colla.client.compose.context import (
 )
 from colla.client.compose.document import ComposeLoader, bad_compose_error
 from colla.client.compose.mounts import PRIVATE_FILE, ComposeMounts
+from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.client.deploy_plan import CONTAINER, DeployPlan, to_dns_label
@@ -51,6 +52,7 @@ from colla.model import legacy_names
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
+from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.service import (
     EGRESS_USE,
     PROGRAMS_MAX,
@@ -70,7 +72,7 @@ from colla.model.service import (
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size",
+    "volume.size", "code",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -213,6 +215,7 @@ class _ProjectReader:
         self.containers = self._read_containers()
         self.mounts.check_requested_volumes()
         self._add_extra_env()
+        note_ignored_keys(compose_context, document)
         for name, network in document["networks"].items():
             if as_mapping(network).get("external") not in (None, "false"):
                 compose_context.add_note(
@@ -491,6 +494,8 @@ def stage_project(project: ComposeProject, report: engine.ProgressReporter) -> I
                 _build(image, image.context, directory / place, report)
         warnings = [
             f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
+            if one.is_file()
+            else f"{one} was not uploaded, although it is in a mounted directory."
             for one in left_out
         ]
         plan = project.plan
@@ -543,8 +548,8 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     """Copy the files that a Compose project mounts into `directory`, from which they are uploaded.
 
     Returns:
-        The files inside mounted directories that were skipped because they look private (such as keys and
-        `.env`) or are used as secrets.
+        The entries of mounted directories that were skipped: files that look private (such as keys and
+        `.env`) or are used as secrets, special files, and directories such as `.git` and `.ssh`.
 
     Raises:
         CollaError: `unreadable` if a file cannot be copied.
@@ -559,9 +564,10 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
             if (PRIVATE_FILE.fullmatch(one.name) or one in project.secret_files)
             and "node_modules" not in one.parts
         ]
-        left_out.extend(private)
         special_files = [one for one in paths if not (one.is_symlink() or one.is_dir() or one.is_file())]
-        return [".git", ".venv", ".ssh", *(one.name for one in private + special_files)]
+        excluded = [one for one in paths if one.name in (".ssh", *EXCLUDED_NAMES)]
+        left_out.extend(private + special_files + [one for one in excluded if one.name not in CACHE_NAMES])
+        return [one.name for one in private + special_files + excluded]
 
     for place, what in project.files.items():
         (directory / place).parent.mkdir(parents=True, exist_ok=True)

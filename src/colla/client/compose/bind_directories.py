@@ -1,0 +1,117 @@
+"""Inspects a directory that a Compose file mounts: whether it is source code, and whether it has changed.
+
+A Compose file does not say whether a writable mount holds code or data. Treating code as data only delays an
+update, and the user is warned about that. Treating data as code loses it. So every doubt means data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from colla.model.manifest import EXCLUDED_NAMES
+
+SCANNED_ENTRIES_MAX: Final = 5000
+"""A directory with more entries than this is not plainly source code."""
+_DATA_DIRECTORY_NAME: Final = re.compile(
+    r"(?i)(data|(?<![a-z])(db|databases?|uploads?|media|storage|backups?|var/lib|conf|config|configs|etc|"
+    r"settings|state|logs?|files|instance|home|work|workspace|notebooks?|plugins|themes|content))(?![a-z])"
+)
+_CODE_FILE_NAME: Final = re.compile(
+    r"(Docker|Container)file|.*\.(py|[cm]?[jt]sx?|php|rb|go|rs|java|c|cs|ex|lua|pl|vue|svelte|html|sh|sql)"
+)
+_PROJECT_FILE_NAME: Final = re.compile(
+    r".*\.(s?css|svg|ico|woff2?|h|lock|csproj)|(README|LICENSE|CHANGELOG|requirements|tsconfig).*|Makefile"
+    r"|Procfile|Gemfile|(package|package-lock|composer)\.json|(pyproject|Cargo)\.toml|go\.(mod|sum)|pom\.xml"
+    r"|(docker-)?compose[\w.-]*\.ya?ml|\.(env(\.example)?|dockerignore|editorconfig|gitattributes|gitignore)"
+)
+"""Matches the files that accompany source code and that no running program writes."""
+_SEED_NAME: Final = re.compile(r".*-([0-9a-f]{12})-([0-9a-f]{1,20})")
+
+
+def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
+    """Return whether a directory plainly holds only source code.
+
+    It must have code, nothing but code and project files, and no directory that is empty or named like data.
+
+    Args:
+        mounted_as: The paths of the directory in the Compose file and in the containers.
+    """
+    if any(map(_DATA_DIRECTORY_NAME.search, mounted_as)):
+        return False
+    entries = list(itertools.islice(_walk(directory, ("node_modules",)), SCANNED_ENTRIES_MAX + 1))
+    files = [path for path in entries if not path.is_dir()]
+    # A directory with only hidden files, such as `.gitignore`, is a placeholder for data.
+    in_use = {parent for path in files if not path.name.startswith(".") for parent in path.parents}
+    return (
+        len(entries) <= SCANNED_ENTRIES_MAX
+        and any(_CODE_FILE_NAME.fullmatch(path.name) for path in files)
+        and all(
+            _CODE_FILE_NAME.fullmatch(one.name) or _PROJECT_FILE_NAME.fullmatch(one.name) for one in files
+        )
+        and all(
+            one in in_use and not _DATA_DIRECTORY_NAME.search(one.name) for one in entries if one.is_dir()
+        )
+    )
+
+
+class SeedVersion(NamedTuple):
+    """Identifies the local files that a volume started with.
+
+    It is part of the name under which these files are uploaded, so every later deployment finds it in the
+    service's specification.
+
+    Attributes:
+        digest: A hash of the names and contents of the files.
+        modified_ns: The latest modification time among them.
+    """
+
+    digest: str
+    modified_ns: int
+
+    @classmethod
+    def read(cls, directory: Path) -> SeedVersion:
+        """Return the version of the files that are now in `directory`."""
+        hasher, modified_ns = blake3(), 0
+        for path in _walk(directory):
+            hasher.update(os.fsencode(path.relative_to(directory)) + b"\0")
+            # An unreadable file is reported when the directory is copied.
+            with contextlib.suppress(PermissionError):
+                if path.is_file() and not path.is_symlink():
+                    hasher.update(blake3().update_mmap(path).digest())
+                    modified_ns = max(modified_ns, path.stat().st_mtime_ns)
+        return cls(hasher.hexdigest()[:12], modified_ns)
+
+    @classmethod
+    def from_name(cls, name: str) -> SeedVersion | None:
+        """Return the version in a name that ends with `suffix`, or None if it has none."""
+        found = _SEED_NAME.fullmatch(name)
+        return cls(found[1], int(found[2], 16)) if found else None
+
+    @property
+    def suffix(self) -> str:
+        """The text that is appended to the name of the uploaded directory."""
+        return f"-{self.digest}-{self.modified_ns:x}"
+
+    def list_newer_files(self, directory: Path) -> list[str]:
+        """Return the relative paths of the files in `directory` that were modified after this version."""
+        files = (path for path in _walk(directory) if not path.is_dir())
+        return [
+            str(one.relative_to(directory)) for one in files if one.lstat().st_mtime_ns > self.modified_ns
+        ]
+
+
+def _walk(root: Path, skipped: tuple[str, ...] = ()) -> Iterator[Path]:
+    """Yield the entries below `root` that a deployment uploads, in a fixed order."""
+    for parent, directories, files in os.walk(root):
+        directories[:] = sorted(name for name in directories if name not in (*EXCLUDED_NAMES, *skipped))
+        yield from (
+            Path(parent, name) for name in (*directories, *sorted(files)) if name not in EXCLUDED_NAMES
+        )
