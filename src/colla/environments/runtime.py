@@ -48,7 +48,7 @@ SHIM_MODULES = ("shim.main", "bridge.main")
 """What identifies a shim by its command line. Shims that earlier versions started have the second name."""
 SOCKET_PATH_BYTES_MAX: Final = 100
 """The longest socket path that colla uses. macOS allows 104 bytes and Linux 108."""
-LISTEN_BACKLOG: Final = 512
+LISTEN_BACKLOG: Final = 4096
 OPEN_FILES_MAX: Final = 65_536
 LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
 """The maximum size of each of the two segments of a replica's log."""

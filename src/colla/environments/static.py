@@ -36,6 +36,7 @@ from colla.environments.protocol import (
     StopSignal,
 )
 from colla.environments.runtime import (
+    LISTEN_BACKLOG,
     ReplicaPaths,
     check_artifact,
     count_artifact,
@@ -63,8 +64,8 @@ PATH_BYTES_MAX: Final = 4096
 FALLBACK_VARIABLE: Final = "FALLBACK"
 FALLBACK_PAGE: Final = "200.html"
 MISSING_PAGE: Final = "404.html"
-CONNECTIONS_MAX: Final = 512
-"""The connection limit per replica, so that no site starves the others. Partial headers can hold 1 MB."""
+CONNECTIONS_MAX: Final = 4096
+"""The connection limit per replica. The node admits fewer, and shares them among sites and callers."""
 IDLE_TIMEOUT_S: Final = 60.0
 """A connection without a complete request for this long is closed. Gateways close theirs sooner."""
 ENCODING_HEADERS_MAX: Final = 64
@@ -371,7 +372,9 @@ class StaticReplica:
     async def open(self) -> None:
         """Start serving the site on the replica's Unix socket. Raises `OSError` if it cannot be created."""
         loop = asyncio.get_running_loop()
-        self._listener = await loop.create_unix_server(self._connection, sock=self._paths.listen())
+        self._listener = await loop.create_unix_server(
+            self._connection, sock=self._paths.listen(), backlog=LISTEN_BACKLOG
+        )
 
     def _connection(self) -> asyncio.Protocol:
         return self._server() if len(self._server.connections) < CONNECTIONS_MAX else RejectingProtocol()

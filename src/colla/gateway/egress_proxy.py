@@ -16,7 +16,9 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Executor
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -71,7 +73,11 @@ class EgressTarget(msgspec.Struct, frozen=True):
 
 
 async def serve_egress(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, public_addresses: Sequence[str] = ()
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    public_addresses: Sequence[str] = (),
+    resolver_threads: Executor | None = None,
+    on_bytes: Callable[[int], object] | None = None,
 ) -> None:
     """Serve one proxy connection from a replica until it ends.
 
@@ -81,13 +87,15 @@ async def serve_egress(
     Args:
         public_addresses: The public IP addresses or host names of this machine, which replicas must not
             reach.
+        resolver_threads: The threads that look up the destination, which a slow DNS server can block.
+        on_bytes: Called with the size of each relayed chunk.
     Raises:
         ConnectionError: The connection to either side failed.
     """
     client = SocketStream(reader, writer)
     try:
         destination = parse_egress_request(await _receive_head(reader))
-        upstream = await _connect(destination, public_addresses)
+        upstream = await _connect(destination, public_addresses, resolver_threads)
     except EgressRejectedError as refused:
         await client.write(encode_text_response(refused.status, refused.reason))
         await client.finish()
@@ -98,7 +106,7 @@ async def serve_egress(
             if destination.initial_bytes
             else client.write(b"HTTP/1.1 200 Connected\r\n\r\n")
         )
-        await pump(client, upstream)
+        await pump(client, upstream, on_bytes)
     finally:
         await upstream.abort()
 
@@ -145,13 +153,17 @@ def parse_egress_request(head: bytes) -> EgressTarget:
     return EgressTarget(parts.hostname, port, encode_head(f"{method} {path} {version}", own + forwarded))
 
 
-async def _connect(destination: EgressTarget, public_addresses: Sequence[str]) -> SocketStream:
+async def _connect(
+    destination: EgressTarget, public_addresses: Sequence[str], threads: Executor | None
+) -> SocketStream:
     if destination.port in PORTS_REFUSED:
         raise EgressRejectedError("403 Forbidden", f"The egress proxy blocks port {destination.port}.")
     own = await asyncio.to_thread(list_local_networks)
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
-            return await _connect_checked(destination, own + await resolve_to_networks(public_addresses))
+            return await _connect_checked(
+                destination, own + await resolve_to_networks(public_addresses), threads
+            )
     except TimeoutError:
         raise EgressRejectedError(
             "504 Gateway Timeout", f"The connection to {destination.host_name} timed out."
@@ -161,13 +173,17 @@ async def _connect(destination: EgressTarget, public_addresses: Sequence[str]) -
         raise EgressRejectedError("502 Bad Gateway", reason) from None
 
 
-async def _connect_checked(destination: EgressTarget, own: list[Network]) -> SocketStream:
+async def _connect_checked(
+    destination: EgressTarget, own: list[Network], threads: Executor | None
+) -> SocketStream:
     """Resolve the destination and connect to an allowed address.
 
     Raises `OSError` or `EgressRejectedError`.
     """
     loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(destination.host_name, destination.port, type=socket.SOCK_STREAM)
+    found = await loop.run_in_executor(
+        threads, partial(socket.getaddrinfo, destination.host_name, destination.port, type=socket.SOCK_STREAM)
+    )
     addresses = dict.fromkeys(str(sockaddr[0]) for _, _, _, _, sockaddr in found)
     allowed = [address for address in addresses if is_external_address(address, own)]
     if not allowed:

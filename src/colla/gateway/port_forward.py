@@ -24,6 +24,7 @@ from contextlib import suppress
 from random import Random
 from socket import socket
 
+from colla.fair_pool import MEMBERS, PoolSlot, fit_to_file_limit, identify_client
 from colla.gateway.http1 import HEAD_BYTES_MAX
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import (
@@ -61,8 +62,10 @@ from colla.tasks import spawn, spawn_awaited
 
 log = logging.getLogger(__name__)
 
-CONNECTIONS_MAX = 256
-"""The most open connections per forward. Further ones are closed at once."""
+CONNECTIONS_MAX = 4096
+"""The most open connections per forward, if the limit of open files allows that many."""
+FILES_DIVISOR = 8
+UDP_SENDERS_MAX = 256
 FORWARDS_MAX = 256
 CONNECT_TIMEOUT_S = 10.0
 """How long a new connection keeps trying to reach a replica."""
@@ -97,7 +100,9 @@ class PortForward:
         self.to, self.udp = to, to is not None and to.protocol == "udp"
         self.host_name, self.address, self.port = host_name, address, port
         self._forwards = forwards
-        self._connections = ConnectionLimiter(self._serve, CONNECTIONS_MAX, f"a connection to {host_name}")
+        self._connections = ConnectionLimiter(
+            self._serve, fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR), f"a connection to {host_name}"
+        )
         self._listening: list[asyncio.Server] = []
 
     @property
@@ -118,17 +123,18 @@ class PortForward:
         self._forwards.unregister(self)
         await self._connections.close()
 
-    async def _serve(self, client: SocketStream) -> None:
+    async def _serve(self, client: SocketStream, slot: PoolSlot) -> None:
         if is_loopback(self.address) and can_identify_peers():
             user = find_peer_uid(client.writer.get_extra_info("socket"))
             if user != os.geteuid():
                 raise TunnelError("refused", f"local user {user} is not the user who runs this node")
+        slot.move((MEMBERS, identify_client(client.writer.transport)))
         stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to)
         located = self._forwards.resolver.locate(self.host_name)
         if self.to.protocol == "tcp" if self.to else located is not None and located.raw_tcp:
-            await pump(_BrowserRejectingStream(client.reader, client.writer), stream)
+            await pump(_BrowserRejectingStream(client.reader, client.writer), stream, slot.record_progress)
         else:
-            await pump(client, IdentityProxyStream(stream, self._check_request))
+            await pump(client, IdentityProxyStream(stream, self._check_request), slot.record_progress)
 
     def _check_request(self, head: bytes) -> bytes:
         text = head.decode("latin-1")
@@ -190,7 +196,7 @@ class UdpPortForward(PortForward):
             data, source = self._socket.recvfrom(0xFFFF)
             if source not in self._senders:
                 check_uid = is_loopback(self.address) and can_identify_peers()
-                if len(self._senders) >= CONNECTIONS_MAX or (
+                if len(self._senders) >= UDP_SENDERS_MAX or (
                     check_uid and find_udp_port_uids(source[1]) != {os.geteuid()}
                 ):
                     return

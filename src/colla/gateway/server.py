@@ -28,7 +28,6 @@ import functools
 import json
 import logging
 import re
-import resource
 import socket
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -40,9 +39,11 @@ import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from colla.fair_pool import MEMBERS, PUBLIC, FairPool, PooledConnection, fit_to_file_limit, identify_client
 from colla.gateway.http1 import HOP_BY_HOP, Headers, split_header_list
 from colla.gateway.interface import (
     ANONYMOUS_CALLER,
+    BACKLOG,
     GATEWAY_PORT,
     LOOPBACK,
     MEMBER_CALLER,
@@ -765,7 +766,7 @@ async def relay_response(
         response.force_close()
     try:
         async for chunk in attempt.stream_body():
-            await _write(response, page(chunk, last=False) if page else chunk)
+            await _write(request, response, page(chunk, last=False) if page else chunk)
         await response.write_eof(page(b"", last=True) if page else b"")
     except ConnectionError:
         _abort_client(request, response)
@@ -779,12 +780,26 @@ def _abort_client(request: web.BaseRequest, response: web.StreamResponse) -> Non
         request.transport.close()
 
 
-async def _write(response: web.StreamResponse, chunk: bytes) -> None:
+async def _write(request: web.BaseRequest, response: web.StreamResponse, chunk: bytes) -> None:
+    _record_output(request, len(chunk))
     try:
         async with asyncio.timeout(CLIENT_WRITE_TIMEOUT_S):
             await response.write(chunk)
     except TimeoutError:
         raise ConnectionResetError("the client stopped reading") from None
+
+
+def _record_output(request: web.BaseRequest, size_bytes: int) -> None:
+    if connection := PooledConnection.find(request.transport):
+        connection.record_output(size_bytes)
+
+
+def _assign_share(request: web.BaseRequest, kind: str, service: bytes = b"") -> None:
+    """Charge the request's connection to a class of callers, a service and the client's address."""
+    if connection := PooledConnection.find(request.transport):
+        # Anyone can forge the header, but it only divides the share of its own address, such as a proxy's.
+        forwarded_for = request.headers.get("X-Forwarded-For", "").rpartition(",")[2]
+        connection.assign((kind, service, connection.client, forwarded_for))
 
 
 class _UpgradeResponse(web.StreamResponse):
@@ -848,7 +863,7 @@ async def _relay_websocket(
         request.protocol.set_parser(cast(Any, from_client))
         sending = spawn_linked(_relay_to_replica(from_client, stream))
         while buffered or (buffered := await stream.read(CHUNK_BYTES)):
-            await _write(response, buffered)
+            await _write(request, response, buffered)
             buffered = b""
     except ConnectionError:
         _abort_client(request, response)
@@ -872,14 +887,15 @@ async def _relay_to_replica(source: _UpgradedClientReader, stream: ByteStream) -
 
 # -- the gateway
 
-CONNECTIONS_MAX = 2048
+CONNECTIONS_MAX = 8192
 """The most concurrent clients per listener, if the limit of open files allows that many."""
-FILES_PER_CONNECTION = 8
-"""The file descriptors budgeted per connection: two listeners, two files each, and as many for the rest of
-the node.
-"""
+FILES_DIVISOR = 4
+"""Each of the two listeners may use a quarter of the node's file descriptors."""
 ADDRESS_SHARE_DIVISOR = 4
-"""One IP address may use a quarter of a contributed listener's connections, unless it is a trusted proxy."""
+"""On a contributed listener, an address other than a trusted proxy may use a quarter of `CONNECTIONS_MAX`.
+
+If the limit of open files allows fewer connections, it may use at most half of them.
+"""
 FIRST_REQUEST_TIMEOUT_S = 10.0
 """The time within which a new client must send the head of its first request."""
 IDLE_CLIENT_S = 75.0
@@ -1018,7 +1034,9 @@ class Gateway:
             max_field_size=16 * 1024,
         )
 
-        listening = await asyncio.get_running_loop().create_server(clients.create_protocol, sock=listener)
+        listening = await asyncio.get_running_loop().create_server(
+            clients.create_protocol, sock=listener, backlog=BACKLOG
+        )
         self._listeners.append(listening)
         return listening
 
@@ -1102,6 +1120,7 @@ class Gateway:
                     raise GatewayRejectionError(denial)
                 if config.public_only or self._page is None:
                     return make_html_response(render_public_front_page())
+                _assign_share(request, MEMBERS)
                 return await self._page(request, target)
             if denial is CROSS_SITE_REQUEST and isinstance(route, ServiceHost):
                 known = self._resolver.locate(route.host_name)
@@ -1143,6 +1162,9 @@ class Gateway:
         located: ResolvedService,
         extra: Headers,
     ) -> web.StreamResponse:
+        _assign_share(
+            request, PUBLIC if upstream_request.caller == ANONYMOUS_CALLER else MEMBERS, located.service
+        )
         session, cookie = SHARED_SESSION, ""
         if located.sticky and located.desired_replicas > 1:
             cookie = sticky_cookie_name(located.service)
@@ -1154,6 +1176,7 @@ class Gateway:
                 extra = [*extra, ("Set-Cookie", f"{cookie}={replica_tag}; Path=/; HttpOnly; SameSite=Lax")]
             if upstream_request.caller == MEMBER_CALLER:
                 extra = [*extra, ("X-Colla-Replica", short_id(attempt.location.replica))]
+            _record_output(request, 0)
             reply = await relay_response(request, attempt, extra, upstream_request.rewriter)
             if attempt.failure is None:
                 self.counts.delivered += 1
@@ -1286,8 +1309,8 @@ def _classify_host_cached(config: ListenerConfig, hosts: tuple[str, ...]) -> Hos
 class _ListenerServer(web.Server):
     """The HTTP server for one listener, with connection limits.
 
-    A client must send its first request within `FIRST_REQUEST_TIMEOUT_S`. Until then, it is evicted if the
-    listener is full.
+    A client must send its first request within `FIRST_REQUEST_TIMEOUT_S`. Members, the public, each
+    service and each address share the connections as `fair_pool` describes.
     """
 
     def __init__(
@@ -1298,44 +1321,38 @@ class _ListenerServer(web.Server):
     ) -> None:
         async def on_request(request: web.BaseRequest) -> web.StreamResponse:
             self._cancel_first_request_timer(request.protocol)
-            return await handle(request)
+            _assign_share(request, PUBLIC)
+            try:
+                return await handle(request)
+            finally:
+                if connection := PooledConnection.find(request.transport):
+                    connection.end_request()
 
         super().__init__(on_request, **options)
-        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        unlimited = files == resource.RLIM_INFINITY
-        self._connections_max = (
-            CONNECTIONS_MAX if unlimited else min(CONNECTIONS_MAX, files // FILES_PER_CONNECTION)
-        )
+        self._pool = FairPool(fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR))
+        self._address_max = max(1, min(CONNECTIONS_MAX // ADDRESS_SHARE_DIVISOR, self._pool.capacity // 2))
         self._config = config
         self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
         self._connections_by_address: dict[str, int] = {}
         self._addresses: dict[web.RequestHandler, str] = {}
 
     def create_protocol(self) -> asyncio.Protocol:
-        """Return the protocol for a new connection.
-
-        At the limit, evict a silent client or reject the new one.
-        """
-        if len(self._addresses) >= self._connections_max:
-            if not self._first_request_timers:
-                return _OverLimitProtocol()
-            self._abort_client(next(iter(self._first_request_timers)))
-        return self()
+        """Return the protocol for a new connection."""
+        return PooledConnection(self(), self._pool)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Count the connection against its address's limit, and start the timer for its first request."""
         super().connection_made(handler, transport)
-        address = str((transport.get_extra_info("peername") or ("",))[0])
+        address = identify_client(transport)
         self._addresses[handler] = address
         self._connections_by_address[address] = self._connections_by_address.get(address, 0) + 1
         loop = asyncio.get_running_loop()
         self._first_request_timers[handler] = loop.call_later(
             FIRST_REQUEST_TIMEOUT_S, self._abort_client, handler
         )
-        bounded = self._config.public_only and address not in self._config.proxies
-        if bounded and self._connections_by_address[address] > max(
-            1, self._connections_max // ADDRESS_SHARE_DIVISOR
-        ):
+        is_proxy = (transport.get_extra_info("peername") or ("",))[0] in self._config.proxies
+        bounded = self._config.public_only and not is_proxy
+        if bounded and self._connections_by_address[address] > self._address_max:
             self._abort_client(handler)
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
@@ -1357,13 +1374,6 @@ class _ListenerServer(web.Server):
         self._cancel_first_request_timer(handler)
         if handler.transport is not None:
             handler.transport.abort()
-
-
-class _OverLimitProtocol(asyncio.Protocol):
-    """Closes a connection that exceeds the listener's limit."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport.close()
 
 
 def sticky_cookie_name(service: bytes) -> str:

@@ -23,6 +23,7 @@ from typing import assert_never
 
 import msgspec
 
+from colla.fair_pool import UNIDENTIFIED, FairPool, PoolSlot, identify_client
 from colla.gateway.interface import ANONYMOUS_CALLER, ByteStream, CallerClaim, TunnelError, TunnelErrorCode
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, ServiceId
@@ -121,11 +122,15 @@ async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
 class ConnectionLimiter:
     """Serves the connections of an asyncio server up to a limit, and can close them all together.
 
-    Pass `accept` to `asyncio.start_server` as its callback. Connections over the limit are closed at once.
+    Pass `accept` to `asyncio.start_server` as its callback. The connections share a `FairPool`, at first by
+    client address. `serve` may move a connection's slot to another share.
     """
 
     def __init__(
-        self, serve: Callable[[SocketStream], Awaitable[None]], connections_max: int, description: str
+        self,
+        serve: Callable[[SocketStream, PoolSlot], Awaitable[None]],
+        connections_max: int,
+        description: str,
     ) -> None:
         """Create a limiter with no connections.
 
@@ -134,7 +139,7 @@ class ConnectionLimiter:
             description: Names the connections in log messages.
         """
         self._serve = serve
-        self._connections_max = connections_max
+        self._pool = FairPool(connections_max)
         self._description = description
         self._running: dict[asyncio.Task[None], None] = {}
 
@@ -142,23 +147,26 @@ class ConnectionLimiter:
         return len(self._running)
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve a new connection, or close it at once if the limit is reached."""
+        """Serve a new connection, or close it at once if it gets no slot."""
         # asyncio keeps no reference to a connection's task. We keep one, so that `close` can cancel it.
         running = asyncio.current_task()
         assert running is not None
         self._running[running] = None
         client = SocketStream(reader, writer)
+        slot = self._pool.acquire((UNIDENTIFIED, identify_client(writer.transport)), running.cancel)
         try:
-            if len(self._running) <= self._connections_max:
-                await self._serve(client)
+            if slot is not None:
+                await self._serve(client, slot)
         except TunnelError as error:
             log.info("%s could not be established: %s", self._description, error)
         except ConnectionError as error:
             log.debug("%s failed: %s", self._description, error)
         except asyncio.CancelledError:
-            # `close` canceled the task, and nothing needs its result.
+            # `close` or an eviction canceled the task, and nothing needs its result.
             pass
         finally:
+            if slot is not None:
+                slot.release()
             await client.abort()
             del self._running[running]
 
@@ -170,7 +178,7 @@ class ConnectionLimiter:
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], None] | None = None) -> None:
+async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], object] | None = None) -> None:
     """Copy bytes between two streams in both directions until both directions have ended.
 
     On failure or cancellation, both streams are aborted.

@@ -25,6 +25,7 @@ from colla.api.types import InstallCommandInfo
 from colla.client.bundle import SAFE_ADDRESS, build_install_command, find_bundle, read_requirements
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.node import Core
+from colla.fair_pool import FairPool, identify_client
 from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, digest
@@ -51,9 +52,10 @@ SEND_TIMEOUT_S = 1800.0
 PENDING_CONNECTIONS_MAX = 64
 """Limit on connections that have not sent a request.
 
-The oldest is closed, so idle ones cannot block others.
+The oldest one of the address with the most is closed, so idle ones cannot block others.
 """
 DOWNLOADS_MAX = 32
+"""Limit on concurrent downloads, which addresses share fairly."""
 ADDRESSES_MAX = 2
 """Limit on own and on peer addresses in an install command. Each dead one delays the invitee by 9 s."""
 
@@ -94,8 +96,8 @@ class InstallerServer:
         self._port_mapper: PortMapper | None = None
         self._error = ""
         self._refresh_lock = asyncio.Lock()
-        self._pending: dict[asyncio.StreamWriter, None] = {}
-        self._download_count = 0
+        self._pending = FairPool(PENDING_CONNECTIONS_MAX, idle_s=0.0)
+        self._downloads = FairPool(DOWNLOADS_MAX, idle_s=SEND_TIMEOUT_S)
         self._connection_tasks = BackgroundTasks()
 
     async def run(self) -> None:
@@ -212,16 +214,13 @@ class InstallerServer:
     # -- downloads ------------------------------------------------------------------------------------------
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._pending) >= PENDING_CONNECTIONS_MAX:
-            oldest = next(iter(self._pending))
-            del self._pending[oldest]
-            oldest.close()
-        self._pending[writer] = None
+        slot = self._pending.acquire((identify_client(writer.transport),), writer.close)
+        assert slot is not None, "every pending connection counts as idle"
         try:
             try:
                 head = await asyncio.wait_for(reader.readuntil(HEAD_END), HEAD_TIMEOUT_S)
             finally:
-                self._pending.pop(writer, None)
+                slot.release()
             request, bundle = parse_request_head(head), self._bundle
             paths = (
                 [f"/{bundle.download_path(token)}" for token in self._list_open_join_tokens()]
@@ -236,17 +235,19 @@ class InstallerServer:
             writer.close()
 
     async def _send_bundle(self, bundle: InstallerBundle, writer: asyncio.StreamWriter) -> None:
-        if self._download_count >= DOWNLOADS_MAX:
+        task = asyncio.current_task()
+        assert task is not None
+        slot = self._downloads.acquire((identify_client(writer.transport),), task.cancel)
+        if slot is None:
             return
         writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
-        self._download_count += 1
         try:
             async with asyncio.timeout(SEND_TIMEOUT_S):
                 await writer.drain()
                 with bundle.file.open("rb") as file:
                     await asyncio.get_running_loop().sendfile(writer.transport, file)
         finally:
-            self._download_count -= 1
+            slot.release()
 
     # -- queries between nodes ------------------------------------------------------------------------------
 

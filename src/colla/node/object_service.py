@@ -7,7 +7,7 @@ other holders first.
 
 Invariants:
 - A transfer belongs to the node. It continues if the client disconnects, and an identical request joins it.
-- At most `TRANSFERS_MAX` transfers run at a time.
+- At most `TRANSFERS_MAX` transfers run at a time, besides those that the workload API limits itself.
 - A content key is wrapped for every node of every recipient, because each node has its own key. The member
   who puts an object is always a recipient.
 """
@@ -89,6 +89,7 @@ class ObjectTransfer:
             or `checking`. The byte counts refer to this phase.
         object: The content's ID, once an upload has computed it.
         alias_ids: The IDs of later, identical requests that share this transfer.
+        by_workload: Whether a service's program started it.
         task: The task that does the work.
     """
 
@@ -101,6 +102,7 @@ class ObjectTransfer:
     total_bytes: int = 0
     object: ObjectId = NO_OBJECT
     alias_ids: dict[str, None] = field(default_factory=dict)
+    by_workload: bool = False
     task: asyncio.Task[Any] | None = field(default=None, repr=False)
 
     def enter_phase(self, phase: str, total_bytes: int = 0) -> None:
@@ -150,7 +152,10 @@ class TransferRegistry:
         """
         running = self._running.get(dedup_key)
         if running is None:
-            if len(self._running) >= TRANSFERS_MAX:
+            if (
+                not transfer.by_workload
+                and sum(not one.by_workload for one in self.running()) >= TRANSFERS_MAX
+            ):
                 raise CollaError(
                     "busy", "Too many transfers are running on this node.", "Try again when one has finished."
                 )
@@ -287,6 +292,7 @@ class PutOptions(msgspec.Struct, frozen=True):
             and None skips the check.
         exclude: Selects files of a directory to skip.
         transfer: An ID of the caller's choice, for tracking progress and canceling.
+        by_workload: Whether a service's program stores it. Such uploads do not use up the owner's transfers.
     """
 
     path: Path
@@ -296,6 +302,7 @@ class PutOptions(msgspec.Struct, frozen=True):
     expected: ObjectId | None = None
     exclude: ExcludeFilter | None = None
     transfer: str = ""
+    by_workload: bool = False
 
 
 class PutResult(msgspec.Struct, frozen=True):
@@ -374,7 +381,13 @@ class ObjectService:
         if options.encrypted_for is not None:
             self._members(options.encrypted_for)
         dedup_key = ("put", options.path, options.name, options.encrypted_for)
-        transfer = ObjectTransfer(options.transfer, "put", options.name or options.path.name, STORING)
+        transfer = ObjectTransfer(
+            options.transfer,
+            "put",
+            options.name or options.path.name,
+            STORING,
+            by_workload=options.by_workload,
+        )
         done: PutResult = await self.transfers.run(
             dedup_key, transfer, lambda running: self._put(options, running)
         )

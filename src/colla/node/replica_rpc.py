@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -25,6 +25,7 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine
+from colla.fair_pool import FairPool
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.node.links import LinkError, Links, LinkStream
@@ -37,7 +38,7 @@ LINE_BYTES_MAX: Final = 256 << 10
 LINES_MAX: Final = 1000
 """Limit on the past log lines that one node returns per replica."""
 CONCURRENT_REQUESTS_MAX: Final = {"logs": 16, "stats": 16, "exec": 8, "endings": 16, "room": 16}
-"""Limit on the concurrent requests from other nodes, per method."""
+"""Limit on the concurrent requests from other nodes, per method. Members share it fairly."""
 RESPONSE_TIMEOUT_S: Final = 5.0
 """How long a node may take to start responding and to send its past log lines."""
 QUICK_TIMEOUT_S: Final = 2.0
@@ -103,7 +104,9 @@ class ReplicaRpc:
         self._core = core
         self._links = links
         self._replicas = replicas
-        self._active_requests: Counter[str] = Counter()
+        self._pools = {
+            method: FairPool(limit, idle_s=math.inf) for method, limit in CONCURRENT_REQUESTS_MAX.items()
+        }
 
     # -- client ---------------------------------------------------------------------------------------------
 
@@ -353,16 +356,14 @@ class ReplicaRpc:
         except (LinkError, TimeoutError, ValueError, *DECODE_ERRORS):
             await stream.abort()  # The request was missing or malformed.
             return
-        self._active_requests[rpc_request.method] += 1
         writer_task = spawn_awaited(self._write_response(stream, peer, rpc_request))
         # The client sends nothing more, so this read completes only when it disconnects.
         disconnect_task = spawn_awaited(stream.read(1))
         try:
             await asyncio.wait({writer_task, disconnect_task}, return_when=asyncio.FIRST_COMPLETED)
-            if writer_task.done():
+            if writer_task.done() and not writer_task.cancelled():  # An eviction cancels the task.
                 writer_task.result()
         finally:
-            self._active_requests[rpc_request.method] -= 1
             for each in (writer_task, disconnect_task):
                 each.cancel()
             await asyncio.gather(writer_task, disconnect_task, return_exceptions=True)
@@ -373,8 +374,9 @@ class ReplicaRpc:
             try:
                 if refusal := self._rejection_reason(peer, rpc_request):
                     raise CollaError("not_allowed", refusal)
-                async for line in self._handle_locally(peer, rpc_request):
-                    await stream.write(msgspec.json.encode(line) + b"\n")
+                with self._hold_slot(peer, rpc_request.method):
+                    async for line in self._handle_locally(peer, rpc_request):
+                        await stream.write(msgspec.json.encode(line) + b"\n")
             except CollaError as error:
                 await stream.write(msgspec.json.encode(ReplicaRpcFrame(error=str(error))) + b"\n")
             await stream.finish()
@@ -393,10 +395,21 @@ class ReplicaRpc:
             return "Only the service's owner and administrators may read its logs and stats from other nodes."
         if is_exec and not core.contribution.allows_exec:
             return "The owner of this node does not allow others to run commands in replicas."
-        if self._active_requests[rpc_request.method] > CONCURRENT_REQUESTS_MAX[rpc_request.method]:
-            what = "is running too many commands" if is_exec else "is handling too many requests"
-            return f"This node {what} at once. Try again later."
         return ""
+
+    @contextlib.contextmanager
+    def _hold_slot(self, peer: NodeId, method: str) -> Iterator[None]:
+        """Count an authorized request against its member's share. An eviction cancels the calling task."""
+        task = asyncio.current_task()
+        assert task is not None
+        slot = self._pools[method].acquire((self._core().membership.owner_of(peer),), task.cancel)
+        if slot is None:
+            what = "is running too many commands" if method == "exec" else "is handling too many requests"
+            raise CollaError("not_allowed", f"This node {what} at once. Try again later.")
+        try:
+            yield
+        finally:
+            slot.release()
 
     async def _handle_locally(
         self, caller: NodeId, rpc_request: ReplicaRpcRequest

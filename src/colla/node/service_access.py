@@ -43,6 +43,7 @@ from colla.gateway.lan import LanGateway
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
+from colla.gateway.tunnel_pool import TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
     SocketStream,
@@ -238,6 +239,7 @@ class NodeTunnels:
         self._links = links
         self._endpoint_of = endpoint_of
         self._volumes = volumes
+        self._pool = TunnelPool()
 
     async def open(
         self,
@@ -260,6 +262,10 @@ class NodeTunnels:
         header = TunnelHeader(service, replica, caller, port)
         if node == self._core().identity.node:
             return await self._accept_tunnel(node, header)
+        connect = functools.partial(self._open_remote, node, header)
+        return await self._pool.open(node, header, connect, serving=False)
+
+    async def _open_remote(self, node: NodeId, header: TunnelHeader) -> ByteStream:
         try:
             stream = await self._links.open_stream(node, TUNNEL_STREAM)
         except LinkError as error:
@@ -289,8 +295,14 @@ class NodeTunnels:
             except RequestRejectedError as refusal:
                 raise TunnelError("refused", str(refusal)) from None
         connect = functools.partial(self._connect, header, port)
-        if raw:
-            return await connect()
+        if not raw:
+            connect = functools.partial(self._connect_through_proxy, peer, header, port)
+        return await self._pool.open(peer, header, connect, serving=True)
+
+    async def _connect_through_proxy(
+        self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
+    ) -> ByteStream:
+        connect = functools.partial(self._connect, header, port)
         return IdentityProxyStream(
             await connect(),
             lambda head: head + build_identity_headers(self._core(), peer, header).encode(),

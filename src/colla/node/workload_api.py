@@ -5,7 +5,7 @@ forwards connections to the services listed in `uses` and to the Internet.
 
 A token that lives as long as its replica authenticates each caller. A service sees only its own keys, which
 are stored under `.services/ID/` in the group's object namespace. Concurrent requests, connections, reports
-per minute and body sizes are all bounded.
+per minute and body sizes are all bounded, and no service can use up another one's share of them.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import contextlib
 import logging
 import tempfile
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -36,6 +37,7 @@ from colla.environments.protocol import (
     WorkloadApiAccess,
 )
 from colla.environments.runtime import choose_socket_directory, listen_on, make_private_directory
+from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_to_file_limit
 from colla.gateway.egress_proxy import HEAD_BYTES_MAX, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
@@ -55,15 +57,26 @@ log = logging.getLogger(__name__)
 SOCKET_DIRECTORY: Final = "group"
 API_SOCKET: Final = "group.sock"
 EGRESS_SOCKET: Final = "ways.sock"
-REQUESTS_MAX: Final = 32
-"""Limit on concurrent requests from all replicas of this node."""
+SHARED_REQUESTS_MAX: Final = 64
+"""A service may start a request while it has fewer running than are left of these, so one alone gets half.
+
+Requests are refused instead of evicted, because an interrupted write has an unknown outcome.
+Source: dynamic thresholds (Choudhury and Hahne, 1998).
+"""
+GUARANTEED_REQUESTS: Final = 4
+"""The concurrent requests that each service gets, whatever the other services do."""
+API_CONNECTIONS_MAX: Final = 512
 REPORTS_PER_MINUTE_MAX: Final = 30
 """Limit on node events and log lines per replica."""
 KEYS_PER_PAGE_MAX: Final = 1000
 """Limit on the keys in one list response."""
 LOCATE_TIMEOUT_S: Final = 5.0
-CONNECTIONS_MAX: Final = 512
-"""Limit on concurrent egress connections from all replicas of this node."""
+CONNECTIONS_MAX: Final = 1024
+"""Limit on concurrent egress connections, which the services of this node share fairly."""
+FILES_DIVISOR: Final = 16
+"""Each of the two sockets may have connections for this fraction of the node's file descriptors."""
+RESOLVER_THREADS: Final = 4
+"""The concurrent DNS lookups per service."""
 PREAMBLE_TIMEOUT_S: Final = 5.0
 """How long an egress connection may take to send its token and destination."""
 STATUS_OF_CODE: Final = {
@@ -123,7 +136,9 @@ class WorkloadApiServer:
         self._resolver = resolver
         self._volumes = volumes
         self._server: web.AppRunner | None = None
-        self._active_requests = 0
+        self._listener: asyncio.Server | None = None
+        self._connections = FairPool(fit_to_file_limit(API_CONNECTIONS_MAX, FILES_DIVISOR))
+        self._active_requests: Counter[ServiceId] = Counter()
         self._report_times: dict[ReplicaId, deque[float]] = {}
 
     async def open(self) -> None:
@@ -140,11 +155,17 @@ class WorkloadApiServer:
         await self._server.setup()
         socket = Path(build_workload_access(self._replicas.directory).socket)
         make_private_directory(socket.parent)
-        await web.SockSite(self._server, listen_on(socket)).start()
+        server = self._server.server
+        assert server is not None
+        self._listener = await asyncio.get_running_loop().create_unix_server(
+            lambda: PooledConnection(server(), self._connections), sock=listen_on(socket)
+        )
 
     async def close(self) -> None:
         """Stop listening on the socket."""
         serving, self._server = self._server, None
+        if self._listener is not None:
+            self._listener.close()
         if serving is not None:
             await serving.cleanup()
 
@@ -161,14 +182,19 @@ class WorkloadApiServer:
                     "The token is missing or does not belong to a replica running on this node.",
                     f"Send this replica's token in the {protocol.TOKEN_HEADER} header.",
                 )
-            if self._active_requests >= REQUESTS_MAX:
+            if connection := PooledConnection.find(request.transport):
+                connection.assign((SERVICES, found[1]))
+            running, left = (
+                self._active_requests[found[1]],
+                SHARED_REQUESTS_MAX - self._active_requests.total(),
+            )
+            if running >= max(GUARANTEED_REQUESTS, left):
                 raise CollaError(
                     "busy",
-                    f"Too many concurrent requests: this node serves at most {REQUESTS_MAX} from "
-                    "its replicas.",
+                    f"Too many concurrent requests: this service already has {running} on this node.",
                     "Try again soon.",
                 )
-            self._active_requests += 1
+            self._active_requests[found[1]] += 1
             try:
                 if request.method != "GET" and self._volumes.has_hosted_replica(found[1]):
                     # Output gate: a key or event could reveal volume writes that are not replicated yet.
@@ -176,7 +202,7 @@ class WorkloadApiServer:
                     await self._volumes.wait_replicated(found[1], found[0])
                 return await endpoint(request, *found)
             finally:
-                self._active_requests -= 1
+                self._active_requests -= Counter((found[1],))
 
         return handle
 
@@ -297,7 +323,7 @@ class WorkloadApiServer:
         with tempfile.TemporaryDirectory(prefix="name-", dir=self._replicas.directory) as directory:
             path = Path(directory) / "content"
             await asyncio.to_thread(path.write_bytes, content)
-            order = PutOptions(path, name=name, replace=True, expected=expected)
+            order = PutOptions(path, name=name, replace=True, expected=expected, by_workload=True)
             done = await self._files.put(order)
         key = request.match_info["key"]
         return _json_response(
@@ -422,7 +448,10 @@ class EgressServer:
         self._connect = connect
         self._own_hosts = own_hosts
         self._volumes = volumes
-        self._connections = ConnectionLimiter(self._route_connection, CONNECTIONS_MAX, "an egress connection")
+        self._connections = ConnectionLimiter(
+            self._route_connection, fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR), "an egress connection"
+        )
+        self._resolver_threads: dict[ServiceId, ThreadPoolExecutor] = {}
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
@@ -440,7 +469,7 @@ class EgressServer:
             self._server.close()
         await self._connections.close()
 
-    async def _route_connection(self, workload: SocketStream) -> None:
+    async def _route_connection(self, workload: SocketStream, slot: PoolSlot) -> None:
         try:
             async with asyncio.timeout(PREAMBLE_TIMEOUT_S):
                 line = await workload.reader.readline()
@@ -450,12 +479,19 @@ class EgressServer:
         found = self._replicas.find_by_token(token)
         if found is None or (service := self._core().catalog.service(found[1])) is None:
             return
+        slot.move((SERVICES, service.id))
         specification = service.specification
         if destination == EGRESS_USE:
             if specification.needs_egress and self._core().contribution.allows_egress:
-                await serve_egress(workload.reader, workload.writer, self._own_hosts())
+                threads = self._resolver_threads.setdefault(
+                    service.id, ThreadPoolExecutor(RESOLVER_THREADS, "colla-egress")
+                )
+                await serve_egress(
+                    workload.reader, workload.writer, self._own_hosts(), threads, slot.record_progress
+                )
         elif destination in specification.services_used:
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),
                 await self._connect(destination, ServiceCaller(service.id)),
+                slot.record_progress,
             )

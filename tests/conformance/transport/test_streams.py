@@ -182,3 +182,11 @@ async def test_canceled_opens_do_not_use_up_the_streams_of_a_link(pair, loop_ste
         await (await a.links.open_stream(b.id, "object")).abort()
     finally:
         aborting.cancel()
+
+
+async def test_tunnels_do_not_use_up_the_streams_of_other_kinds(pair) -> None:
+    a, b = pair
+    tunnels = await asyncio.gather(*(a.links.open_stream(b.id, "tunnel") for _ in range(3 * STREAMS_IN_MAX)))
+    volume = await a.links.open_stream(b.id, "data")
+    kinds = [(await opened(b))[1] for _ in (*tunnels, volume)]
+    assert (kinds.count("tunnel"), kinds.count("data")) == (len(tunnels), 1)

@@ -402,3 +402,23 @@ async def test_contributed_listener_limits_connections_per_address(open_access, 
         assert await third.read() == b""
     for _, end in ends:
         end.close()
+
+
+async def test_listener_full_of_stalled_uploads_serves_another_address(open_access, group, monkeypatch):
+    monkeypatch.setattr("colla.gateway.server.CONNECTIONS_MAX", 8)
+    replica = await group.add(echo)
+    group.locate_only(replica, public=True)
+    contributed = await open_access(public_only=True)
+    head = b"POST / HTTP/1.1\r\nHost: blog\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n"
+    ends = []
+    for number in range(8):
+        source = (f"127.0.0.{2 + number // 2}", 0)
+        ends.append(await asyncio.open_connection("127.0.0.1", contributed.port, local_addr=source))
+        ends[-1][1].write(head)
+        assert b" 100 " in await ends[-1][0].readuntil(b"\r\n\r\n")
+    async with contributed.ask() as answer:
+        assert answer.status == 200
+    with contextlib.suppress(ConnectionResetError):
+        assert await ends[0][0].read() == b""
+    for _, end in ends:
+        end.close()

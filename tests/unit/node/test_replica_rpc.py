@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from link_streams import MemoryStream, stream_pair
 
@@ -18,7 +19,7 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.node.links import LinkError
-from colla.node.replica_rpc import ReplicaRpc
+from colla.node.replica_rpc import ReplicaRpc, ReplicaRpcRequest
 
 SERVICE, REPLICA = ServiceId(b"s" * 16), ReplicaId(b"r" * 16)
 ANNA, BEN = MemberId(b"anna"), MemberId(b"ben")
@@ -198,3 +199,17 @@ async def test_exec_is_refused_if_audit_record_fails(group: FakeCluster) -> None
     group.add("b", BEN, FakeEnvironment())
     (output,) = [line async for line in group.asking["a"].exec_command(SERVICE, ("untraced",), 5.0, "")]
     assert "disk is full" in output.error and not output.text
+
+
+async def test_rejected_requests_do_not_count_against_the_owner(group: FakeCluster) -> None:
+    group.add("a", ANNA)
+    group.add("b", ANNA, FakeEnvironment(1.0))
+    group.add("c", BEN)
+    streams = [await group.open_stream(NodeId(b"c"), NodeId(b"b")) for _ in range(20)]
+    for stream in streams:
+        await stream.write(msgspec.json.encode(ReplicaRpcRequest(SERVICE, "stats")) + b"\n")
+        assert b"Only the service's owner" in await stream.read(1000)
+    found = await group.asking["a"].fetch_stats(SERVICE)
+    for stream in streams:
+        await stream.abort()
+    assert len(found) == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from pathlib import Path
@@ -10,7 +11,9 @@ from typing import Any, cast
 
 import aiohttp
 import pytest
+from waiting import eventually
 
+from colla.environments.workload_api import TOKEN_HEADER, WORKLOAD_API_CALLS
 from colla.model.ids import ReplicaId, ServiceId
 from colla.node import workload_api
 from colla.node.workload_api import WorkloadApiServer, build_workload_access
@@ -71,3 +74,36 @@ async def test_socket_opens_in_deep_directory(deep: bool, tmp_path: Path) -> Non
         await api.close()
         if deep:
             shutil.rmtree(Path(socket).parent)
+
+
+async def test_one_service_cannot_use_up_requests_or_connections(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(workload_api, "API_CONNECTIONS_MAX", 48, raising=False)
+    replicas = {"own": (b"r", OWN), "other": (b"s", OTHER)}
+    api = make_api(
+        SimpleNamespace(names=FakeNames(), catalog=SimpleNamespace(service=lambda _: None)),
+        SimpleNamespace(directory=tmp_path, find_by_token=replicas.get),
+    )
+    socket = build_workload_access(tmp_path).socket
+    paths = {call.name: call.path for call in WORKLOAD_API_CALLS.values()}
+    await api.open()
+    stalled = []
+    head = (
+        f"POST {paths['group_log']} HTTP/1.1\r\nHost: g\r\n{TOKEN_HEADER}: own\r\nContent-Length: 9\r\n\r\n"
+    )
+    async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, force_close=True)) as session:
+
+        async def get_status(token: str) -> int:
+            async with session.get(f"http://g{paths['group_names']}", headers={TOKEN_HEADER: token}) as told:
+                return told.status
+
+        for _ in range(40):
+            stalled.append(await asyncio.open_unix_connection(socket))
+            stalled[-1][1].write(head.encode())
+        assert b" 429 " in await stalled[-1][0].readline()
+        assert (await get_status("own"), await get_status("other")) == (429, 200)
+        stalled += [await asyncio.open_unix_connection(socket) for _ in range(100)]
+        await eventually(lambda: len(api._server.server.connections) <= 48, "connections are bounded")
+        assert await eventually(lambda: get_status("other")) == 200
+    for _, writer in stalled:
+        writer.close()
+    await api.close()

@@ -27,8 +27,9 @@ PREFIX: Final = "172.29"
 RESOLVER: Final = "127.0.0.11"
 """The address of Docker's embedded DNS server, which nginx configurations often hard-code."""
 BLOCK_BYTES: Final = 64 << 10
-CONNECTIONS_MAX: Final = 512
-"""The maximum number of connections in each direction."""
+INBOUND_CONNECTIONS_MAX: Final = 4096
+"""The node admits fewer than this, because only the node can tell the callers apart."""
+OUTBOUND_CONNECTIONS_MAX: Final = 512
 NEW_LINK, DELETE_LINK, NEW_ADDRESS = 16, 17, 20
 REQUEST_WITH_ACK, CREATE = 0x5, 0x600
 HARDWARE_ADDRESS, NAME, MASTER, LINK_INFO, NAMESPACE = 1, 3, 10, 18, 28
@@ -267,12 +268,13 @@ ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Await
 
 
 class PodConnectionLimiter:
-    """Caps the concurrent inbound, or outbound, connections of one replica's containers at 512.
+    """Caps the concurrent inbound, or outbound, connections of one replica's containers.
 
     Connections beyond the limit are closed immediately.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, connections_max: int) -> None:
+        self._connections_max = connections_max
         self.open = 0
 
     def limit(self, serve: ConnectionHandler) -> ConnectionHandler:
@@ -285,7 +287,7 @@ class PodConnectionLimiter:
         async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self.open += 1
             try:
-                if self.open <= CONNECTIONS_MAX:
+                if self.open <= self._connections_max:
                     await serve(reader, writer)
             except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
                 # The connection was refused or reset, or the runner is exiting. Aborting tells the peer.

@@ -449,7 +449,8 @@ class Pod:
         self.addresses = network.PodAddressTable([program for program, _ in self._programs])
         self.ports, self._primary_port = plan.list_ports(pod_plan.spec), plan.get_primary_port(pod_plan.spec)
         self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
-        self._inbound, self._outbound = network.PodConnectionLimiter(), network.PodConnectionLimiter()
+        self._inbound = network.PodConnectionLimiter(network.INBOUND_CONNECTIONS_MAX)
+        self._outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
         self.outbound_handlers = [
             self._outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line)
             for line in pod_plan.outbound_preambles
@@ -681,7 +682,7 @@ class Pod:
         }
         for listener, serve in listeners.items():
             await asyncio.start_unix_server(
-                self._inbound.limit(serve), sock=listener, backlog=network.CONNECTIONS_MAX
+                self._inbound.limit(serve), sock=listener, backlog=network.INBOUND_CONNECTIONS_MAX
             )
         if self.spec.workload_api is None:
             return None

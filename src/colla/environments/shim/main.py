@@ -48,8 +48,11 @@ from colla.capture.freezer import Freezer
 
 from .port_finder import PortFinder
 
-CONNECTIONS_MAX = 512
-"""The most connections to relay at once. Further ones wait in the listener's backlog."""
+CONNECTIONS_MAX = 4096
+"""The most inbound connections to relay at once. Further ones wait in the listener's backlog.
+
+The node admits fewer, because only the node can tell the callers apart.
+"""
 POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
 DRAIN_BYTES_MAX = 1 << 20
 """How much remaining output is read from each pipe after the program has exited."""
@@ -75,6 +78,7 @@ class Shim:
         self.target: tuple[int, Any] | None = None
         self.finder = PortFinder(config, self.port, self.selector, self.write_status)
         self.relays: dict[int, SocketRelay] = {}
+        self.outbound_relays: dict[int, SocketRelay] = {}
         self.accepting = False
         self.over_quota = self.unpersisted_reported = False
         self.program_pid = 0
@@ -238,6 +242,7 @@ class Shim:
     def on_relay_closed(self, relay: SocketRelay) -> None:
         """Forget a forwarded connection that has closed, and accept clients again if there is now room."""
         self.relays.pop(id(relay), None)
+        self.outbound_relays.pop(id(relay), None)
         self.update_accepting()
 
     def update_accepting(self) -> None:
@@ -853,7 +858,7 @@ class SocketRelay:
 
 
 OUTBOUND_CONNECTIONS_MAX = 256
-"""The number of open relays at which new outbound connections are closed immediately."""
+"""The most outbound connections to relay at once. Further ones are closed immediately."""
 BACKLOG = 64
 
 
@@ -884,7 +889,7 @@ class OutboundPort:
             return
         upstream = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            if len(self.shim.relays) >= OUTBOUND_CONNECTIONS_MAX:
+            if len(self.shim.outbound_relays) >= OUTBOUND_CONNECTIONS_MAX:
                 raise ConnectionRefusedError
             for sock in (client, upstream):
                 sock.setblocking(False)
@@ -896,7 +901,7 @@ class OutboundPort:
                     sock.close()
             return
         relay = SocketRelay(self.shim, client, upstream, self.preamble)
-        self.shim.relays[id(relay)] = relay
+        self.shim.outbound_relays[id(relay)] = relay
 
 
 # -- stdout and stderr --

@@ -10,6 +10,8 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from urllib.parse import urlsplit
 
 import msgspec
@@ -131,12 +133,18 @@ async def resolve_public_relay(text: str) -> str | None:
     return url if parts.scheme == "https" else normalize_relay_url(f"http://{min(found)}")
 
 
+_RESOLVER_THREADS = ThreadPoolExecutor(8, "colla-dns")
+"""Peers choose the names, and a lookup cannot be canceled, so it must not occupy the node's other threads."""
+
+
 async def resolve(host: str, port: int) -> tuple[str, ...]:
     """Resolve a DNS name to `ip:port` addresses. The result is empty on failure or timeout."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
-            found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+            found = await loop.run_in_executor(
+                _RESOLVER_THREADS, partial(socket.getaddrinfo, host, port, type=socket.SOCK_DGRAM)
+            )
     except (OSError, UnicodeError, TimeoutError):
         return ()
     ips = (_usable_ip(str(entry[4][0])) for entry in found)

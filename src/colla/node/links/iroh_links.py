@@ -26,6 +26,7 @@ from typing import Any
 import iroh
 import msgspec
 
+from colla.fair_pool import FairPool
 from colla.model.ids import NodeId, short_id
 from colla.model.keys import SecretKey
 from colla.node.background import BackgroundTasks
@@ -78,7 +79,7 @@ DATAGRAMS_WAITING_MAX = 16
 ABANDONED, NOT_ACCEPTED, LIMIT_EXCEEDED = 3, 4, 5
 """Connection close codes, in addition to those in `link.py`. `ABANDONED` means that it was not needed."""
 HANDSHAKES_MAX = 256
-"""The limit on incoming connections whose handshake is still in progress."""
+"""The limit on incoming connections whose handshake is still in progress. Addresses share it fairly."""
 HANDSHAKES_PER_ADDRESS_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
 RELAYED = "relay"
@@ -551,6 +552,7 @@ class LinkListener:
         self._background = background
         self._counters = counters
         self._handshakes: Counter[str] = Counter()
+        self._pool = FairPool(HANDSHAKES_MAX)
 
     async def accept_connections(self, endpoint: iroh.Endpoint) -> None:
         """Accept connections until the endpoint is closed."""
@@ -558,13 +560,27 @@ class LinkListener:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
             ip = ip_of(origin)
-            full = self._handshakes[ip] >= HANDSHAKES_PER_ADDRESS_MAX
-            if full or self._handshakes.total() >= HANDSHAKES_MAX:
+            if self._handshakes[ip] >= HANDSHAKES_PER_ADDRESS_MAX or not self._start_handshake(
+                incoming, origin
+            ):
                 self._counters.count_drop("handshakes_full")
                 await incoming.refuse()
-                continue
-            self._handshakes[ip] += 1
-            self._background.spawn(self._receive(incoming, origin))
+
+    def _start_handshake(self, incoming: iroh.Incoming, origin: str) -> bool:
+        """Run the handshake in the background. Return False if its address has used up its share."""
+        ip = ip_of(origin)
+        slot = self._pool.acquire((ip,), lambda: task.cancel())
+        if slot is None:
+            return False
+
+        def end_handshake(_: object) -> None:
+            slot.release()
+            self._handshakes -= Counter((ip,))
+
+        self._handshakes[ip] += 1
+        task: asyncio.Task[None] = self._background.spawn(self._receive(incoming, origin))
+        task.add_done_callback(end_handshake)
+        return True
 
     async def _receive(self, incoming: iroh.Incoming, origin: str) -> None:
         connection: iroh.Connection | None = None
@@ -582,7 +598,6 @@ class LinkListener:
             self._counters.count_drop("handshake_failed")
             logger.debug("an incoming connection failed: %s", describe_error(error))
         finally:
-            self._handshakes -= Counter((ip_of(origin),))
             if connection is not None and not used:
                 connection.close(ABANDONED, b"not needed")
 

@@ -9,6 +9,7 @@ Invariants:
   and waits for their acknowledgment. `owner.on_link_ended` is called exactly once, unless the owner closed
   the link.
 - Queues are bounded in both count and bytes.
+- Each kind of stream has its own limit, so that tunnels cannot keep volumes from replicating.
 - Any key holder can open a link, because a joining node is not a member yet. Until the peer is accepted, it
   may send only enough for the membership handshake.
 - Every iroh handle is released when its stream ends, because each handle keeps the endpoint's socket open.
@@ -19,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
 
@@ -40,11 +41,19 @@ FLUSH_TIMEOUT_S = 1.0
 CLOSE_REASON_TIMEOUT_S = 2.0
 """How long to wait for the close reason after the peer has ended its frame stream."""
 STREAMS_OUT_MAX = 100
-"""The limit on open outgoing streams per link. Further ones wait."""
+"""The limit on open outgoing streams of one kind per link. Further ones wait."""
 STREAMS_IN_MAX = 128
-"""The limit on incoming streams.
+"""The limit on incoming streams of one kind, and the number of streams that a peer may open at first.
 
 It exceeds the peer's own limit, to allow for streams that only the peer has closed.
+"""
+EXTRA_STREAMS = {"tunnel": 6400}
+"""How many streams these kinds may have beyond the limits above. Their users limit them more precisely."""
+CREDIT_MAX = 8192
+"""The most streams of all kinds that QUIC lets a peer open.
+
+QUIC allocates memory for each permitted stream, so the credit only grows as the peer uses it. It includes the
+eighth of the credit that QUIC may hold back before it tells the peer about closed streams.
 """
 STREAM_WAITERS_MAX = 256
 OPEN_STREAM_TIMEOUT_S = 10.0
@@ -55,6 +64,8 @@ WRITE_BYTES_MAX = 256 * 1024
 """The size of each bulk write. Larger writes gain nothing, and smaller ones cost more calls."""
 READ_BYTES_MAX = 1024 * 1024
 """The maximum size of one read, because iroh allocates the requested size up front."""
+QUIET_READ_BYTES = 16 * 1024
+"""The size of a read after a short one. An idle stream holds this buffer for as long as its read waits."""
 KIND_BYTES_MAX = 64
 ABORTED, REFUSED = 1, 2
 """Stream reset codes. They only serve to distinguish the cases in a trace."""
@@ -268,6 +279,7 @@ class IrohStream:
         "_finished",
         "_on_end",
         "_pending",
+        "_read_bytes",
         "_read_to_end",
         "_receiving",
         "_sending",
@@ -283,6 +295,7 @@ class IrohStream:
         self._on_end: Callable[[IrohStream], None] | None = on_end
         self._pending: dict[asyncio.Future[Any], None] = {}
         self._finished = False
+        self._read_bytes = QUIET_READ_BYTES
         self._read_to_end = False
         self.close_reason = "the stream is closed"
 
@@ -292,7 +305,8 @@ class IrohStream:
             return b""
         if self._receiving is None:
             raise LinkError(self.close_reason)
-        data = await self._run(self._receiving.read(min(max_bytes, READ_BYTES_MAX)))
+        data = await self._run(self._receiving.read(min(max_bytes, self._read_bytes)))
+        self._read_bytes = READ_BYTES_MAX if len(data) >= QUIET_READ_BYTES else QUIET_READ_BYTES
         self._counters.stream_bytes_in += len(data)
         if not data:
             self._read_to_end = True
@@ -423,9 +437,12 @@ class IrohLink:
         self._counters = counters
         self._wake = asyncio.Event()
         self._closing = False
-        self._slots = asyncio.Semaphore(STREAMS_OUT_MAX)
-        self._waiters = 0
-        self._streams: dict[IrohStream, None] = {}
+        self._slots: dict[str, asyncio.Semaphore] = {}
+        self._waiters: Counter[str] = Counter()
+        self._streams: dict[IrohStream, str] = {}
+        """The open streams and their kinds. The kind is "" until an incoming stream has been admitted."""
+        self._incoming: Counter[str] = Counter()
+        self._credit = STREAMS_IN_MAX
         self._background = BackgroundTasks()
         self.closed_event = asyncio.Event()
         self._writer: asyncio.Task[None] | None = None
@@ -465,16 +482,16 @@ class IrohLink:
     async def open_stream(self, kind: str) -> IrohStream:
         """Open a two-way byte stream to the peer for the protocol named `kind`.
 
-        If 100 outgoing streams are open, this waits for one to close. Raises `LinkError` after 10 seconds, or
-        if the connection fails.
+        If the limit of this kind is reached, this waits for a stream to close. Raises `LinkError` after 10
+        seconds, or if the connection fails.
         """
         header = encode_header(kind)
         try:
             async with asyncio.timeout(OPEN_STREAM_TIMEOUT_S):
-                await self._take_slot()
+                await self._take_slot(kind)
                 # iroh's bindings leak the result of a call that is canceled after it has completed. A leaked
                 # stream never closes and counts against the peer's limit forever, so opening is not canceled.
-                opening = spawn_awaited(self._open_in_slot(header))
+                opening = spawn_awaited(self._open_in_slot(kind, header))
                 try:
                     return await asyncio.shield(opening)
                 except asyncio.CancelledError:
@@ -485,22 +502,24 @@ class IrohLink:
         except iroh.IrohError as error:
             raise LinkError(describe_error(error)) from None
 
-    async def _take_slot(self) -> None:
-        if self._waiters >= STREAM_WAITERS_MAX:
+    async def _take_slot(self, kind: str) -> None:
+        if self._waiters[kind] >= STREAM_WAITERS_MAX:
             self._counters.count_drop("stream_queue_full")
             raise LinkError("too many streams are waiting for this peer")
-        self._waiters += 1
+        if kind not in self._slots:
+            self._slots[kind] = asyncio.Semaphore(STREAMS_OUT_MAX + EXTRA_STREAMS.get(kind, 0))
+        self._waiters[kind] += 1
         try:
-            await self._slots.acquire()
+            await self._slots[kind].acquire()
         finally:
-            self._waiters -= 1
+            self._waiters[kind] -= 1
 
-    async def _open_in_slot(self, header: bytes) -> IrohStream:
+    async def _open_in_slot(self, kind: str, header: bytes) -> IrohStream:
         """Open a stream in a slot that is already taken, and release the slot on failure."""
         try:
-            return await self._open(header)
+            return await self._open(kind, header)
         except BaseException:
-            self._slots.release()
+            self._slots[kind].release()
             raise
 
     async def _abort_when_open(self, opening: asyncio.Task[IrohStream]) -> None:
@@ -508,7 +527,7 @@ class IrohLink:
         with contextlib.suppress(LinkError, iroh.IrohError):
             await (await opening).abort()
 
-    async def _open(self, header: bytes) -> IrohStream:
+    async def _open(self, kind: str, header: bytes) -> IrohStream:
         if self.closed:
             raise LinkError(self._close_reason)
         pair = await self._connection.open_bi()
@@ -516,7 +535,7 @@ class IrohLink:
         if self.closed:
             raise LinkError(self._close_reason)
         stream = IrohStream(pair, self._counters, self._on_outgoing_closed)
-        self._streams[stream] = None
+        self._streams[stream] = kind
         return stream
 
     # -- status -----------------------------------------------------------------------------------------
@@ -664,7 +683,7 @@ class IrohLink:
 
     async def _admit(self, pair: iroh.BiStream) -> None:
         stream = IrohStream(pair, self._counters, self._on_incoming_closed)
-        self._streams[stream] = None
+        self._streams[stream] = ""
         try:
             if not self.accepted:
                 raise ValueError("the peer is not accepted")
@@ -674,9 +693,16 @@ class IrohLink:
             self._counters.count_drop("stream_refused")
             await stream.reset(REFUSED, "the stream was refused")
             return
-        if self.closed or not self.accepted:
+        full = self._incoming[kind] >= STREAMS_IN_MAX + EXTRA_STREAMS.get(kind, 0)
+        if self.closed or not self.accepted or full or stream not in self._streams:
+            self._counters.count_drop("stream_refused", full)
             await stream.reset(REFUSED, "the stream was refused")
             return
+        self._streams[stream] = kind
+        self._incoming[kind] += 1
+        if self._credit < CREDIT_MAX and 2 * self._incoming.total() > self._credit:
+            self._credit *= 2
+            self._connection.set_max_concurrent_bi_streams(self._credit)
         self.used_at = asyncio.get_running_loop().time()
         self._owner.on_stream(self, kind, stream)
 
@@ -684,12 +710,13 @@ class IrohLink:
         self._end(parse_close_reason(await self._connection.closed()))
 
     def _on_incoming_closed(self, stream: IrohStream) -> None:
-        self._streams.pop(stream, None)
+        if kind := self._streams.pop(stream):
+            self._incoming -= Counter((kind,))
         self.used_at = asyncio.get_running_loop().time()
 
     def _on_outgoing_closed(self, stream: IrohStream) -> None:
-        self._on_incoming_closed(stream)
-        self._slots.release()
+        self._slots[self._streams.pop(stream)].release()
+        self.used_at = asyncio.get_running_loop().time()
 
     async def abort_streams(self) -> None:
         """Reset all incoming and outgoing bulk streams, because the peer is no longer trusted."""

@@ -31,6 +31,7 @@ from aiohttp import WSMessage, WSMsgType, web
 from blake3 import blake3
 
 from colla.core.node import Core
+from colla.fair_pool import MEMBERS, UNIDENTIFIED, FairPool, PooledConnection
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
@@ -50,6 +51,7 @@ OFFERS_MAX = 16
 CHECK_CACHE_S = 60.0
 CLIENTS_MAX = 256
 HANDSHAKES_MAX = 64
+"""The connections allowed beyond `CLIENTS_MAX`. Strangers cannot hold them against another address."""
 HANDSHAKE_TIMEOUT_S = 10.0
 MESSAGE_BYTES_MAX = 128 * 1024
 """One message carries at most 64 KiB of packets plus 36 bytes of framing."""
@@ -130,7 +132,8 @@ class RelayServer:
     def __init__(self, is_allowed: Callable[[NodeId], bool]) -> None:
         self._is_allowed = is_allowed
         self._clients: dict[NodeId, _RelayClient] = {}
-        self._handshakes = 0
+        self._pool = FairPool(CLIENTS_MAX + HANDSHAKES_MAX)
+        self._listener: asyncio.Server | None = None
         self._counters = RelayCounters()
         self._runner: web.AppRunner | None = None
         self.port = 0
@@ -143,8 +146,12 @@ class RelayServer:
         app.router.add_get("/generate_204", _handle_connectivity_check)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
         await runner.setup()
+        server = runner.server
+        assert server is not None
         try:
-            await web.TCPSite(runner, host, port).start()
+            self._listener = await asyncio.get_running_loop().create_server(
+                lambda: PooledConnection(server(), self._pool), host, port
+            )
         except OSError as error:
             await runner.cleanup()
             raise CollaError(
@@ -153,11 +160,13 @@ class RelayServer:
                 "Stop the program that uses the port, or choose another port for the relay.",
             ) from error
         self._runner = runner
-        self.port = int(runner.addresses[0][1])
+        self.port = int(self._listener.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
         """Disconnect every client and stop listening."""
         runner, self._runner = self._runner, None
+        if self._listener is not None:
+            self._listener.close()
         await asyncio.gather(*(client.socket.close() for client in self._clients.values()))
         if runner is not None:
             await runner.cleanup()
@@ -176,25 +185,27 @@ class RelayServer:
     # -- one client -------------------------------------------------------------------------------------
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
-        if self._handshakes >= HANDSHAKES_MAX or len(self._clients) >= CLIENTS_MAX:
+        if len(self._clients) >= CLIENTS_MAX:
             self._counters.refused += 1
             return web.Response(status=503)
         socket = web.WebSocketResponse(
             protocols=PROTOCOLS, compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=CLOSE_TIMEOUT_S
         )
         await socket.prepare(request)
-        self._handshakes += 1
+        if connection := PooledConnection.find(request.transport):
+            connection.assign((UNIDENTIFIED, connection.client))
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 node_id = await self._authenticate(socket)
         except TimeoutError:
             node_id = None
-        finally:
-            self._handshakes -= 1
         if node_id is None:
             self._counters.refused += 1
             await socket.close()
             return socket
+        if connection:
+            connection.assign((MEMBERS, node_id))
+            connection.record_output(0)
         await self._serve_client(_RelayClient(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
         return socket
 

@@ -346,3 +346,14 @@ def test_dial_addresses_per_peer_are_limited() -> None:
     assert len(tried) == addresses.ADDRESSES_MAX
     peer.add_reported_addresses(["10.0.0.2:1"], NEW_ADDRESS_WINDOW_S + 1)
     assert peer.addresses[0] == "10.0.0.2:1"
+
+
+async def test_silent_strangers_do_not_keep_members_from_the_relay(relay, bind) -> None:
+    url = f"http://127.0.0.1:{relay.port}"
+    connector = aiohttp.TCPConnector(limit=0, local_addr=("127.0.0.2", 0))
+    async with aiohttp.ClientSession(connector=connector) as session:
+        count = relay_module.HANDSHAKES_MAX
+        silent = [await session.ws_connect(f"{url}/relay") for _ in range(count)]
+        member, _ = await bind(1)
+        relay.admitted[member.node_id] = None
+        assert await member.use_relay(url) and len(silent) == count

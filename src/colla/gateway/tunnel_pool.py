@@ -1,0 +1,160 @@
+"""The limits on a node's tunnels, which members, the public and each service share fairly.
+
+A tunnel holds a slot on the node that opens it and on the node that serves it. The first keeps one class of
+callers from using up the streams of a link. The second protects the serving node and its replicas from any
+one gateway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, assert_never
+from weakref import WeakValueDictionary
+
+from colla.fair_pool import MEMBERS, PUBLIC, SERVICES, FairPool, PoolSlot, SharePath, fit_to_file_limit
+from colla.gateway.interface import (
+    AnonymousCaller,
+    ByteStream,
+    MemberCaller,
+    ServiceCaller,
+    TokenCaller,
+    TunnelError,
+)
+from colla.gateway.tunnels import TunnelHeader
+from colla.model.ids import NodeId, ReplicaId
+from colla.tasks import spawn
+
+TUNNELS_MAX: Final = 6144
+"""The most tunnels that a node opens and serves. It is below the limit of a link's tunnel streams."""
+FILES_DIVISOR: Final = 4
+REPLICA_TUNNELS_MAX: Final = 3072
+"""The most tunnels to one replica.
+
+It is below the limits of the environments and a program's limit on open files, which treat all callers alike.
+"""
+
+
+def choose_share(peer: NodeId, header: TunnelHeader) -> SharePath:
+    """Return the share of a tunnel to or from the node `peer`.
+
+    What a peer can invent comes after its ID in the path, so that it can only divide its own share.
+    """
+    match header.caller:
+        case MemberCaller() | TokenCaller():
+            return MEMBERS, header.service, peer, header.caller
+        case AnonymousCaller():
+            return PUBLIC, header.service, peer
+        case ServiceCaller(service):
+            return SERVICES, peer, service, header.service
+        case _:
+            assert_never(header.caller)
+
+
+class TunnelPool:
+    """Admits a node's tunnels, and evicts idle or stalled ones of the largest share when it is full."""
+
+    def __init__(self) -> None:
+        self._all = FairPool(fit_to_file_limit(TUNNELS_MAX, FILES_DIVISOR))
+        self._by_replica: WeakValueDictionary[ReplicaId, FairPool] = WeakValueDictionary()
+
+    async def open(
+        self,
+        peer: NodeId,
+        header: TunnelHeader,
+        connect: Callable[[], Awaitable[ByteStream]],
+        *,
+        serving: bool,
+    ) -> ByteStream:
+        """Take a slot and return the stream that `connect` opens. Ending that stream frees the slot.
+
+        Args:
+            peer: The node at the other end, which is this node for a local replica.
+            serving: Whether the replica runs on this node.
+        Raises:
+            TunnelError: `endpoint_refused` if the caller's share is full, or the error of `connect`.
+        """
+        pools = [self._all]
+        if serving:
+            pools.insert(0, self._by_replica.setdefault(header.replica, FairPool(REPLICA_TUNNELS_MAX)))
+        tunnel = _PooledTunnel()
+        try:
+            for pool in pools:
+                if (slot := pool.acquire(choose_share(peer, header), tunnel.evict)) is None:
+                    raise _full_error()
+                tunnel.slots.append(slot)
+            tunnel.stream = await connect()
+            if tunnel.evicted:
+                raise _full_error()
+        except BaseException:
+            await tunnel.abort()
+            raise
+        return tunnel
+
+
+def _full_error() -> TunnelError:
+    return TunnelError("endpoint_refused", "the node has too many connections for this kind of caller")
+
+
+class _PooledTunnel:
+    """A `ByteStream` that reports its progress and its stalls to its slots."""
+
+    __slots__ = ("_ended", "_finished", "evicted", "slots", "stream")
+
+    def __init__(self) -> None:
+        self.stream: ByteStream | None = None
+        self.slots: list[PoolSlot] = []
+        self.evicted = self._ended = self._finished = False
+
+    async def read(self, max_bytes: int) -> bytes:
+        stream = self._require_stream()
+        self.slots[-1].end_wait("in")
+        data = await stream.read(max_bytes)
+        # An aborted socket reads like a finished one, but a truncated response must not end cleanly.
+        self._require_stream()
+        if data:
+            # Until the next read, the sender can fill the stream's receive window.
+            self.slots[-1].begin_wait("in", len(data))
+            self._record_progress(len(data))
+        else:
+            self._ended = True
+            self._release_if_done()
+        return data
+
+    async def write(self, data: bytes) -> None:
+        stream = self._require_stream()
+        self.slots[-1].begin_wait("out", len(data))
+        await stream.write(data)
+        self.slots[-1].end_wait("out")
+        self._record_progress(len(data))
+
+    async def finish(self) -> None:
+        await self._require_stream().finish()
+        self._finished = True
+        self._release_if_done()
+
+    async def abort(self) -> None:
+        self._release()
+        if self.stream is not None:
+            await self.stream.abort()
+
+    def evict(self) -> None:
+        self.evicted = True
+        self._release()
+        spawn(self.abort())
+
+    def _require_stream(self) -> ByteStream:
+        if self.evicted or self.stream is None:
+            raise ConnectionResetError("the connection was closed to make room for others")
+        return self.stream
+
+    def _record_progress(self, size_bytes: int) -> None:
+        for slot in self.slots:
+            slot.record_progress(size_bytes)
+
+    def _release_if_done(self) -> None:
+        if self._ended and self._finished:
+            self._release()
+
+    def _release(self) -> None:
+        for slot in self.slots:
+            slot.release()
