@@ -22,18 +22,25 @@ pytestmark = [
 
 # Like many small programs, this one does not read an unexpected request body.
 PROGRAM = """
-import http.client, http.server, os
+import hmac, http.client, http.server, os
 class Greeter(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def do_GET(self):
         member, service = self.headers["X-Colla-Member"], self.headers["X-Colla-Service"]
         body = f"<member {member}, service {service}>".encode()
+        names = ("Group", "Member", "Member-Id", "Service", "Service-Id", "Token-Name", "Token-Id")
+        signed = "\\n".join(self.headers.get("X-Colla-" + name, "") for name in names)
+        expected = hmac.new(os.environ["COLLA_GROUP_TOKEN"].encode(), signed.encode(), "sha256").hexdigest()
+        if (member or service) and self.headers["X-Colla-Signature"] != expected:
+            body += b" unsigned"
         if shop := os.environ.get("COLLA_USES_SHOP"):
             asking = http.client.HTTPConnection(shop.removeprefix("http://"))
             asking.request("GET", "/", headers={"X-Colla-Member": "anna"})
             body = asking.getresponse().read()
         self.send_response(200); self.send_header("Content-Length", str(len(body))); self.end_headers()
         self.wfile.write(body)
+        if self.path == "/careless":
+            self.close_connection = False
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Greeter).serve_forever()
 """
 GET = "GET / HTTP/1.1\r\nHost: localhost\r\n"
@@ -77,15 +84,19 @@ async def test_caller_identity_cannot_be_forged(group: list[RealNode]) -> None:
     await deploy_locally(ben, "till", uses=("shop",))
     await eventually(lambda: shows(ben, "shop", BEN), "the shop greets Ben")
     port = (await ben.ask(lambda client: client.open_port_forward("shop"))).port
-    hidden = f"{GET}Content-Length: {len(FORGED)}\r\n\r\n{FORGED}{GET}Connection: close\r\n\r\n"
+    careless = GET.replace("/", "/careless", 1)
+    hidden = f"{careless}Content-Length: {len(FORGED)}\r\n\r\n{FORGED}{GET}Connection: close\r\n\r\n"
+    unread = f"{GET}Content-Length: {len(GET) + 2}\r\n\r\n{GET}\r\n{GET}Connection: close\r\n\r\n"
     answers = {
         "forward": await send_raw(port, FORGED),
         "in a body": await send_raw(port, hidden),
+        "unread body": await send_raw(port, unread),
         "no switch": await send_raw(port, f"{GET}Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n{FORGED}"),
         "program": await eventually(lambda: fetch_front_page(anna, "till"), "the till answers"),
     }
     assert not [method for method, answer in answers.items() if "<member anna" in answer]
-    assert [answer.count(BEN) for answer in answers.values()] == [1, 2, 2, 0]
+    assert [answer.count(BEN) for answer in answers.values()] == [1, 0, 2, 2, 0]
+    assert "forged_identity" in answers["in a body"]
     assert 'used_by = ["till--member-of-home2"]' in answers["program"]
     assert 'protocol = "tcp"' in await send_raw(port, "PING\r\n")
 

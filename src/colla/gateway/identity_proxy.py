@@ -8,7 +8,9 @@ Invariants:
   HTTP/1 request is rejected. Chunked bodies are re-encoded, and trailers are dropped.
 - A request with a body is the last one on its connection to the replica, which could otherwise mistake an
   unread body for the next request. The client's stream continues on a new connection.
-- Bytes pass uninspected only after the first response on a connection has upgraded it to WebSocket.
+- Bytes pass unparsed only after the first response on a connection has upgraded it to WebSocket.
+- No line that a client sends reaches the replica if it looks like an identity header, even in a body or after
+  an upgrade, because a replica may ignore `Connection: close` and read on (decision 0065).
 - There is no pipelining: a request waits until the previous response has ended.
 
 Source: RFC 9112, section 11.2.
@@ -18,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import re
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
@@ -52,6 +55,16 @@ _FORWARDED_NAME = re.compile(
 _LENGTH = re.compile(r"[0-9]{1,18}")
 _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
 
+SIGNED_HEADERS = ("Group", "Member", "Member-Id", "Service", "Service-Id", "Token-Name", "Token-Id")
+"""The identity headers without their `X-Colla-` prefix, in the order in which they are signed."""
+
+# Besides CR and LF, `str.splitlines` ends a line at these bytes. The last two end U+2028 and U+2029.
+_LINE_ENDS = b"\r\x0b\x0c\x1c\x1d\x1e\x85\xa8\xa9"
+_FOLDED = bytes.maketrans(_LINE_ENDS + b"_.", b"\n" * len(_LINE_ENDS) + b"--").lower()
+_BLANKS = b" \t\0\x1f\xa0\xc2"
+_IDENTITY_LINE = re.compile(rb"\nx-colla-(?:%b)[:\n]" % "|".join(SIGNED_HEADERS).lower().encode())
+_IDENTITY_LINE_BYTES_MAX = 32
+
 
 class RequestRejectedError(Exception):
     """A request must not reach the replica. `response` is the encoded HTTP error to send to the client."""
@@ -70,6 +83,42 @@ def _not_http_error() -> RequestRejectedError:
     return RequestRejectedError(400, "not_http", text)
 
 
+def sign_identity_headers(lines: str, key: str) -> str:
+    """Append `X-Colla-Signature` to identity header lines, each of which starts with CRLF.
+
+    The signature is the hexadecimal HMAC-SHA256 of the values of `SIGNED_HEADERS`, joined by line feeds, with
+    "" for an absent header. A caller who learns a signature can therefore prove only their own identity.
+
+    Args:
+        key: The replica's workload API token, which only the replica and its node know.
+    """
+    values = dict(split_head(lines)[1])
+    message = "\n".join(values.get(f"X-Colla-{name}", "") for name in SIGNED_HEADERS)
+    return f"{lines}\r\nX-Colla-Signature: {hmac.digest(key.encode(), message.encode(), 'sha256').hex()}"
+
+
+class _IdentityLineScanner:
+    """Searches a client's bytes for a line that a lenient parser would read as an identity header."""
+
+    __slots__ = ("_tail",)
+
+    def __init__(self) -> None:
+        self._tail = b"\n"
+
+    def check(self, data: bytes) -> bytes:
+        """Return the next bytes unchanged, or raise `RequestRejectedError` if they complete such a name."""
+        text = self._tail + data.translate(_FOLDED, _BLANKS)
+        if _IDENTITY_LINE.search(text):
+            raise RequestRejectedError(
+                400,
+                "forged_identity",
+                "The request was refused because it contains a line that looks like one of colla's identity "
+                "headers. To upload such a text, compress or encode it.",
+            )
+        self._tail = text[-_IDENTITY_LINE_BYTES_MAX:]
+        return data
+
+
 RequestFilter = Callable[[bytes], bytes]
 """Takes a request head without its final line break and returns the head to forward.
 
@@ -80,7 +129,7 @@ Raises `RequestRejectedError`.
 class _SanitizedRequest:
     """A parsed request whose `head` has no identity or connection headers. Raises `RequestRejectedError`."""
 
-    __slots__ = ("chunks", "has_body", "head", "last", "left_bytes", "method", "upgrade")
+    __slots__ = ("_content", "chunks", "has_body", "head", "last", "left_bytes", "method", "sent", "upgrade")
 
     def __init__(self, raw: bytes) -> None:
         try:
@@ -101,6 +150,9 @@ class _SanitizedRequest:
         self.chunks: ChunkedDecoder | None = None
         forwarded += self._frame(removed.get("content-length", []), removed.get("transfer-encoding", []))
         self.head = encode_head(f"{method} {target} {version}", forwarded).removesuffix(HEAD_END)
+        # A proxy inside the replica may remove the chunk framing, so the content is searched separately.
+        self.sent, self._content = _IdentityLineScanner(), _IdentityLineScanner()
+        self.sent.check(self.head + HEAD_END)
         self.has_body = not self.is_complete
         self.last |= any("close" in value for value in removed.get("connection", ()))
         self.upgrade = removed.get("upgrade") == ["websocket"] and not (self.has_body or self.last)
@@ -127,14 +179,14 @@ class _SanitizedRequest:
     def split_body(self, data: bytes) -> tuple[bytes, bytes]:
         """Split `data` into this request's framed body bytes and the rest.
 
-        Raises `ConnectionError` on bad chunks.
+        Raises `ConnectionError` on bad chunks, and `RequestRejectedError` on a forged identity.
         """
         if self.chunks is None:
             piece = data[: self.left_bytes]
             self.left_bytes -= len(piece)
-            return piece, data[len(piece) :]
-        piece = self.chunks.feed(data)
-        encoded = b"%x\r\n%b\r\n" % (len(piece), piece) if piece else b""
+            return self.sent.check(piece), data[len(piece) :]
+        piece = self._content.check(self.chunks.feed(data))
+        encoded = self.sent.check(b"%x\r\n%b\r\n" % (len(piece), piece)) if piece else b""
         return (encoded + b"0\r\n\r\n", self.chunks.get_remainder()) if self.chunks.done else (encoded, b"")
 
 
@@ -185,18 +237,25 @@ class IdentityProxyStream:
     # -- requests
 
     async def write(self, data: bytes) -> None:
+        try:
+            await self._forward(data)
+        except RequestRejectedError as refusal:
+            if self._phase not in (_ResponsePhase.IDLE, _ResponsePhase.HEAD):
+                await self.abort()
+                raise ConnectionResetError(str(refusal)) from None
+            self._ready += refusal.response
+            await self.abort()
+
+    async def _forward(self, data: bytes) -> None:
         while data and not self._closed:
             if self._request is not None and not self._request.is_complete:
                 piece, data = self._request.split_body(data)
                 await self._upstream.write(piece)
             elif self._phase is _ResponsePhase.IDLE:
-                try:
-                    data = await self._start_request(self._partial_request + data)
-                except RequestRejectedError as refusal:
-                    self._ready += refusal.response
-                    await self.abort()
+                data = await self._start_request(self._partial_request + data)
             elif self._phase is _ResponsePhase.UPGRADED:
-                await self._upstream.write(data)
+                assert self._request is not None
+                await self._upstream.write(self._request.sent.check(data))
                 return
             else:
                 await self._wait_for_change()
@@ -217,6 +276,7 @@ class IdentityProxyStream:
             return b""
         request = _SanitizedRequest(raw)
         head = self._request_filter(request.head)
+        piece, rest = request.split_body(rest)
         if self._connect is not None:
             if self._upstream_exhausted or (request.upgrade and self._request is not None):
                 old, self._upstream = self._upstream, await self._connect()
@@ -230,7 +290,6 @@ class IdentityProxyStream:
             head += b"\r\nConnection: close"
         self._request, self._partial_request = request, b""
         self._set_phase(_ResponsePhase.UNTIL_CLOSE if request.last else _ResponsePhase.HEAD)
-        piece, rest = request.split_body(rest)
         await self._upstream.write(head + HEAD_END + piece)
         return rest
 

@@ -234,7 +234,9 @@ class NodeDaemon:
             core, self.objects, self.fetches, self.scrubber, core_client, self.runner.post
         )
         resolver = NodeResolver(core, links, core_client)
-        self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of, self.volumes)
+        self.tunnels = tunnels = NodeTunnels(
+            core, links, replicas.endpoint_of, self.volumes, replicas.derive_token
+        )
         self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
         access_tokens = NodeAccessTokens(core, multicast=self.settings.current.lan_discovery)
         self.gateway = GatewayListeners(

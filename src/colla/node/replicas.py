@@ -328,7 +328,7 @@ class ReplicaManager:
                 specification=specification.unsigned,
                 artifact=str(artifact),
                 secrets={name: value.text for name, value in effect.secrets},
-                workload_api=self._workload_access(self._derive_token(effect.replica)),
+                workload_api=self._workload_access(self.derive_token(effect.replica)),
                 labels=tracked.labels,
                 volume_dir=str(await self._volumes.prepare_live_directory(effect.service))
                 if tracked.has_volume and self._volumes
@@ -459,12 +459,12 @@ class ReplicaManager:
         """
         for replica, tracked in self._tracked.items():
             if hmac.compare_digest(
-                self._derive_token(replica).encode(), token.encode("utf-8", "surrogateescape")
+                self.derive_token(replica).encode(), token.encode("utf-8", "surrogateescape")
             ):
                 return replica, tracked.service
         return None
 
-    def _derive_token(self, replica: ReplicaId) -> str:
+    def derive_token(self, replica: ReplicaId) -> str:
         """Derive a replica's workload API token, which stays the same across restarts of the node."""
         return blake3(self._secret + replica, derive_key_context=TOKEN_CONTEXT).hexdigest()
 

@@ -23,7 +23,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
-from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
+from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError, sign_identity_headers
 from colla.gateway.interface import (
     LOOPBACK,
     AnonymousCaller,
@@ -230,11 +230,18 @@ class NodeTunnels:
     """Opens and serves tunnels, which are byte streams from a gateway or another service to a replica.
 
     A local replica is connected directly. A remote one is reached over the encrypted connection to its node.
+    `token_of` returns a local replica's workload API token, with which the identity headers are signed.
     """
 
     def __init__(
-        self, core: Callable[[], Core], links: Links, endpoint_of: EndpointLookup, volumes: VolumeManager
+        self,
+        core: Callable[[], Core],
+        links: Links,
+        endpoint_of: EndpointLookup,
+        volumes: VolumeManager,
+        token_of: Callable[[ReplicaId], str],
     ) -> None:
+        self._token_of = token_of
         self._core = core
         self._links = links
         self._endpoint_of = endpoint_of
@@ -303,11 +310,14 @@ class NodeTunnels:
         self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
     ) -> ByteStream:
         connect = functools.partial(self._connect, header, port)
-        return IdentityProxyStream(
-            await connect(),
-            lambda head: head + build_identity_headers(self._core(), peer, header).encode(),
-            connect,
-        )
+        key = self._token_of(header.replica)
+
+        def add_identity(head: bytes) -> bytes:
+            return (
+                head + sign_identity_headers(build_identity_headers(self._core(), peer, header), key).encode()
+            )
+
+        return IdentityProxyStream(await connect(), add_identity, connect)
 
     async def _connect(self, header: TunnelHeader, port: ContainerPort | None) -> ByteStream:
         """Connect to a local replica. Every local and remote connection to a workload passes through here."""

@@ -111,7 +111,8 @@ async def test_a_body_ends_the_programs_connection_and_not_the_stream(converse):
 async def test_raw_bytes_pass_only_after_an_upgrade_on_a_dedicated_connection(converse):
     plain, asked = GET + IDENTITY_HEADER + b"\r\n", GET + IDENTITY_HEADER + UPGRADE + b"\r\n"
     sent = FORGED + GET + UPGRADE + b"\r\n" + FORGED
-    assert (await converse(sent, OK, SWITCHED))[0] == [plain, asked + FORGED]
+    frame = b"\x82\x03\0\r\n"
+    assert (await converse(sent.removesuffix(FORGED) + frame, OK, SWITCHED))[0] == [plain, asked + frame]
     assert (await converse(sent, OK, OK, OK))[0] == [plain, asked, plain]
     assert (await converse(sent, SWITCHED))[0] == [plain]
 

@@ -205,8 +205,8 @@ async def test_replicas_are_recognized_by_labels_after_restart(tmp_path: Path) -
     )
     assert program.deleted == [ended] and removed == [directories / "left"]
     assert str(replicas.endpoint_of(service, REPLICA)).count(REPLICA.hex()) == 1
-    assert replicas.find_by_token(cast(Any, earlier)._derive_token(REPLICA)) == (REPLICA, service)
-    assert replicas.find_by_token(cast(Any, earlier)._derive_token(nobodys)) is None
+    assert replicas.find_by_token(earlier.derive_token(REPLICA)) == (REPLICA, service)
+    assert replicas.find_by_token(earlier.derive_token(nobodys)) is None
     # A forgotten replica is not adopted again: its launch failed, so whatever remains of it must stop.
     await inner._forget(REPLICA)
     outcome = await replicas.survey(SurveyReplicas(2))
