@@ -84,6 +84,7 @@ from colla.environments.runtime import (
     remove_tree,
 )
 from colla.http_head import probe
+from colla.http_server import RedactingAppRunner
 from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
 from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, spawn_restarting
@@ -1157,7 +1158,7 @@ async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, program.exit_requested.set)
-    runner = web.AppRunner(program.application(), access_log=None, shutdown_timeout=STREAMS_END_S)
+    runner = RedactingAppRunner(program.application(), access_log=None, shutdown_timeout=STREAMS_END_S)
     await runner.setup()
     await web.SockSite(runner, listen_on(directory.control)).start()
     handshake = EnvironmentHandshake(

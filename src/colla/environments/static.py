@@ -44,6 +44,7 @@ from colla.environments.runtime import (
     raise_open_file_limit,
 )
 from colla.environments.server import make_builtin_info
+from colla.http_server import RedactingServer
 from colla.model.service import LimitName
 
 CHUNK_BYTES: Final = 256 << 10
@@ -365,7 +366,9 @@ class StaticReplica:
         self._paths = paths
         self._site = site
         self._encodings: dict[str, frozenset[str]] = {}
-        self._server = web.Server(self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S)
+        self._server = RedactingServer(
+            self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S
+        )
         self._listener: asyncio.Server | None = None
         self._ended: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()
 

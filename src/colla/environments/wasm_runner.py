@@ -31,6 +31,7 @@ import msgspec
 from aiohttp import web
 from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, WasiConfig, WasmtimeError
 
+from colla.http_server import RedactingServer
 from colla.tasks import start_thread
 
 REQUEST_BYTES_MAX: Final = 8 << 20
@@ -218,7 +219,7 @@ class WasmHttpHandler:
         except TimeoutError:
             return _plain(504, f"504: no response within {self._request_s:g} s")
         except InvalidCgiOutputError as error:
-            print(f"{request.method} {request.path}: {error}", file=sys.stderr, flush=True)
+            print(f"a request failed: {error}", file=sys.stderr, flush=True)
             return _plain(500, "500: the program did not return a valid response")
         finally:
             self._waiting -= 1
@@ -271,7 +272,7 @@ async def _serve(config: WasmRunnerConfig, instances: WasmInstanceRunner, listen
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, ending.set)
     concurrency = max_concurrent_instances(config.memory_bytes, config.processes)
-    server = web.Server(
+    server = RedactingServer(
         WasmHttpHandler(instances, concurrency, config.request_s).handle_request, access_log=None
     )
     serving = await loop.create_unix_server(server, sock=listener)

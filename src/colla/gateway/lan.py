@@ -8,7 +8,7 @@ Invariants:
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
 - A token is accepted only from the LAN, or through a proxy on this machine that reports HTTPS. Replicas never
-  see its password.
+  see its password, and a browser's cookie holds a session instead of it (`token_sessions`).
 - Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
   but without `Origin` may only read.
 - When a token expires or is revoked, its active requests are aborted by the next `reconcile`.
@@ -31,6 +31,7 @@ from urllib.parse import parse_qs
 import msgspec
 from aiohttp import web
 
+from colla.gateway.http1 import Headers
 from colla.gateway.interface import (
     Resolver,
     TokenCaller,
@@ -58,6 +59,7 @@ from colla.gateway.server import (
     split_host,
     wants_websocket,
 )
+from colla.gateway.token_sessions import SESSION_PREFIX, create_session, read_session
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 
@@ -138,6 +140,9 @@ class AccessTokenLookup(Protocol):
 
     All methods read this node's copy of the group's state and never use the network.
     """
+
+    session_key: bytes
+    """32 secret bytes that encrypt this node's session cookies. They stay the same when the node restarts."""
 
     def find_holder(self, password: str) -> TokenHolder | None:
         """Return the name, permitted services and expiry time of the access token that has this password.
@@ -284,17 +289,23 @@ class LanGateway(Gateway):
             return web.Response(status=307, headers=_HEADERS | {"Location": f"http://{ip}:{port}/"})
         if target == TOKEN_PATH:
             return await self._handle_token_login(request, host)
-        for password, via_basic_auth in (
-            (_parse_basic_password(request), True),
-            (request.cookies.get(self._cookie, ""), False),
-        ):
+        cookie = request.cookies.get(self._cookie, "")
+        extra: Headers = []
+        if cookie.startswith(SESSION_PREFIX):
+            cookie = read_session(self._tokens.session_key, cookie)
+        elif (holder := self._authenticate(cookie)) is not None:
+            # Earlier versions stored the password itself in the cookie.
+            extra.append(self._build_session_header(request, cookie, holder))
+        for password, via_basic_auth in ((_parse_basic_password(request), True), (cookie, False)):
             if (holder := self._authenticate(password)) is None:
                 continue
             if front:
-                return self._render_front_page(holder, ip)
+                page = self._render_front_page(holder, ip)
+                page.headers.extend(extra)
+                return page
             service = self._service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
-                return await self._serve(request, target, host, service, password, via_basic_auth)
+                return await self._serve(request, target, host, service, password, via_basic_auth, extra)
         return self._require_token(request)
 
     def _authenticate(self, password: str) -> TokenHolder | None:
@@ -308,6 +319,7 @@ class LanGateway(Gateway):
         service: ServiceId,
         password: str,
         via_basic_auth: bool,
+        extra: Headers,
     ) -> web.StreamResponse:
         """Proxy an authenticated request to `service`, after checking that it is not cross-site."""
         name, transport = self._names[service], request.transport
@@ -341,7 +353,7 @@ class LanGateway(Gateway):
                 authorization=not via_basic_auth,
                 base_url=located.base_url,
             )
-            return await self._proxy(request, upstream_request, located, isolation_headers)
+            return await self._proxy(request, upstream_request, located, isolation_headers + extra)
         finally:
             del self._active_requests[transport]
 
@@ -358,16 +370,17 @@ class LanGateway(Gateway):
                 403, "That access token is not valid. It may be mistyped, expired or revoked."
             )
         reply = web.Response(status=303, headers=_HEADERS | {"Location": "/"})
-        left_s = int(holder.expires_s - time.time())
-        reply.set_cookie(
-            self._cookie,
-            password,
-            max_age=left_s,
-            httponly=True,
-            samesite="Lax",
-            secure=_is_local_https_proxy(request),
-        )
+        reply.headers.add(*self._build_session_header(request, password, holder))
         return reply
+
+    def _build_session_header(
+        self, request: web.BaseRequest, password: str, holder: TokenHolder
+    ) -> tuple[str, str]:
+        """Return the Set-Cookie header of a new session, which lasts as long as the token."""
+        session = create_session(self._tokens.session_key, password)
+        attributes = f"Max-Age={int(holder.expires_s - time.time())}; Path=/; HttpOnly; SameSite=Lax"
+        secure = "; Secure" if _is_local_https_proxy(request) else ""
+        return "Set-Cookie", f"{self._cookie}={session}; {attributes}{secure}"
 
     def _render_front_page(self, holder: TokenHolder, ip: str) -> web.Response:
         found = self.list_service_urls(holder, ip)

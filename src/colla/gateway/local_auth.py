@@ -31,7 +31,7 @@ from aiohttp import web
 
 SESSION_COOKIE = "colla-session"
 TOKEN_COOKIE_PREFIX = "colla-token-"
-"""The name prefix of cookies that hold an access token."""
+"""The name prefix of cookies that hold the session of an access token."""
 LOGIN_CODE_TTL_S = 300.0
 LOGIN_CODES_MAX = 64
 CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))

@@ -17,7 +17,8 @@ Invariants:
   might accept.
 - A truncated response is never ended cleanly, so the client cannot mistake it for a complete one. A slow
   client causes backpressure on the replica instead of filling memory.
-- The gateway's own pages escape all external input, run no scripts and load no resources.
+- The gateway's error pages never quote the request, escape all external input, run no scripts and load no
+  resources.
 """
 
 from __future__ import annotations
@@ -74,6 +75,7 @@ from colla.gateway.upstream import (
     make_replica_tag,
 )
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
+from colla.http_server import RedactingServer
 from colla.model.errors import CollaError
 from colla.model.ids import digest, short_id
 from colla.tasks import spawn_linked
@@ -311,17 +313,13 @@ UPLOAD_FAILED = GatewayErrorPage(
     "The request body did not arrive completely.",
     "Send the request again.",
 )
-
-
-def foreign_host_page(host: str) -> GatewayErrorPage:
-    """Return the 421 error for a Host that this gateway does not serve."""
-    return GatewayErrorPage(
-        421,
-        "host_foreign",
-        "Unknown host",
-        f"This gateway does not serve the host {host}.",
-        "Open http://SERVICE.localhost at the gateway's port, or see its front page at http://localhost.",
-    )
+HOST_FOREIGN = GatewayErrorPage(
+    421,
+    "host_foreign",
+    "Unknown host",
+    "This gateway does not serve the requested host.",
+    "Open http://SERVICE.localhost at the gateway's port, or see its front page at http://localhost.",
+)
 
 
 def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) -> GatewayErrorPage:
@@ -332,7 +330,7 @@ def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) ->
     name = route.host_name if isinstance(route, ServiceHost) else ""
     similar = difflib.get_close_matches(name, [service.host_name for service in services], n=3)
     hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check the spelling of the name."
-    text = f"There is no service called {name} here." if name else "There is no such service here."
+    text = "There is no service with that name here."
     return GatewayErrorPage(404, "service_unknown", "No such service", text, hint)
 
 
@@ -471,7 +469,7 @@ def parse_target_and_hosts(request: web.BaseRequest) -> tuple[str, list[str]]:
                 405,
                 "method_refused",
                 "Method not allowed",
-                f"This gateway does not accept {request.method} requests.",
+                "This gateway does not accept CONNECT or TRACE requests.",
             )
         )
     target, hosts = request.raw_path, request.headers.getall("Host", [])
@@ -704,7 +702,7 @@ async def _read_chunk(request: web.BaseRequest) -> bytes:
     except TimeoutError:
         raise UploadFailedError("the client stopped sending") from None
     except (ConnectionError, web.RequestPayloadError, HttpProcessingError) as error:
-        raise UploadFailedError(f"the client's connection failed: {error}") from error
+        raise UploadFailedError(f"the client's connection failed ({type(error).__name__})") from None
 
 
 def _make_uploader(request: web.BaseRequest, buffered: list[bytes], length: int | None) -> BodyUploader:
@@ -1108,7 +1106,7 @@ class Gateway:
             route = _classify_host_cached(config, tuple(hosts))
             if isinstance(route, MalformedHost | ForeignHost):
                 raise GatewayRejectionError(
-                    foreign_host_page(route.host) if isinstance(route, ForeignHost) else HOST_MALFORMED
+                    HOST_FOREIGN if isinstance(route, ForeignHost) else HOST_MALFORMED
                 )
             if (routed := await self._route_before_host(request, target, hosts[0])) is not None:
                 return routed
@@ -1306,7 +1304,7 @@ def _classify_host_cached(config: ListenerConfig, hosts: tuple[str, ...]) -> Hos
     return classify_host(list(hosts), public_only=config.public_only, suffixes=config.suffixes)
 
 
-class _ListenerServer(web.Server):
+class _ListenerServer(RedactingServer):
     """The HTTP server for one listener, with connection limits.
 
     A client must send its first request within `FIRST_REQUEST_TIMEOUT_S`. Members, the public, each

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
 
+from blake3 import blake3
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
@@ -33,6 +34,7 @@ log = logging.getLogger(__name__)
 REFRESH_S = 2.0
 PRIVATE_NETWORKS = tuple(map(ip_network, ("192.168.0.0/16", "10.0.0.0/8", "172.16.0.0/12")))
 """The RFC 1918 ranges, with the most common one for home networks first."""
+SESSION_CONTEXT = "colla access token sessions 1"
 MDNS_SERVICE_TYPE = "_http._tcp.local."
 
 
@@ -50,6 +52,7 @@ class NodeAccessTokens:
 
     def __init__(self, core: Callable[[], Core], *, multicast: bool) -> None:
         self.multicast = multicast
+        self.session_key = blake3(core().identity.secret.seed, derive_key_context=SESSION_CONTEXT).digest()
         self._core = core
         self._key = lru_cache(PROOF_CACHE_SIZE)(partial(derive_token_key, core().identity.group))
         self._showing = lru_cache(PROOF_CACHE_SIZE)(make_gateway_proof)

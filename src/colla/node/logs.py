@@ -74,6 +74,7 @@ def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO
     root.setLevel(logging.WARNING)
     logging.getLogger("colla").setLevel(level)
     logging.getLogger("zeroconf").setLevel(logging.ERROR)  # It warns about every down interface.
+    logging.getLogger("aiohttp.websocket").setLevel(logging.ERROR)  # Its warnings quote request headers.
     logging.getLogger("asyncio").addFilter(AcceptErrorRateLimiter())
     for handler in handlers:
         handler.setFormatter(formatter)

@@ -41,6 +41,7 @@ from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_
 from colla.gateway.egress_proxy import HEAD_BYTES_MAX, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
+from colla.http_server import RedactingAppRunner
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
 from colla.model.service import EGRESS_USE
@@ -151,7 +152,7 @@ class WorkloadApiServer:
             application.router.add_route(
                 call.method, path, self._wrap_handler(getattr(self, f"_{call.name}"))
             )
-        self._server = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+        self._server = RedactingAppRunner(application, access_log=None, shutdown_timeout=1.0)
         await self._server.setup()
         socket = Path(build_workload_access(self._replicas.directory).socket)
         make_private_directory(socket.parent)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from base64 import b64encode
 from collections.abc import AsyncIterator
@@ -48,6 +49,7 @@ async def lan() -> AsyncIterator[Any]:
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),
         list_accessible_services=lambda: opened,
+        session_key=bytes(32),
     )
     with socket.create_server((ON_LAN, 0)) as free:
         port = free.getsockname()[1]
@@ -128,3 +130,37 @@ async def test_ports_track_tokens_and_addresses(lan: Any) -> None:
             await send_request(shut)
     await lan.gateway.reconcile([ON_LAN])
     assert (await send_request(lan.front, Cookie=lan.cookie))[0] == 200
+
+
+async def log_in(lan: Any, password: str) -> str:
+    """Submit the login form, and return the value of the cookie that it sets, or ""."""
+    options: Any = {
+        "headers": {"Origin": lan.front},
+        "data": {"password": password},
+        "allow_redirects": False,
+    }
+    async with aiohttp.request("POST", lan.front + TOKEN_PATH, **options) as answer:
+        return "".join(cookie.value for cookie in answer.cookies.values())
+
+
+async def test_the_cookie_is_a_session_and_not_the_token(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    session = await log_in(lan, "sesame")
+    cookie = lan.cookie.replace("sesame", session)
+    assert session and "sesame" not in session
+    assert (await send_request(lan.wiki, Cookie=cookie))[0] == 200
+    assert (await send_request(lan.diary, Cookie=cookie))[0] == 401
+    assert (await send_request(lan.wiki, Cookie=cookie[:-8]))[0] == 401
+    as_password = "Basic " + b64encode(f"me:{session}".encode()).decode()
+    assert (await send_request(lan.wiki, Authorization=as_password))[0] == 401
+    assert await log_in(lan, session) == ""
+    monkeypatch.delitem(HOLDERS, "sesame")
+    assert (await send_request(lan.wiki, Cookie=cookie))[0] == 401
+
+
+async def test_a_cookie_that_holds_the_token_is_replaced(lan: Any) -> None:
+    for url in (lan.front, lan.wiki):
+        status, text = await send_request(url, Cookie=lan.cookie)
+        (cookie,) = re.findall(r"colla-token-\d+=[^;]+", text)
+        assert status == 200 and "sesame" not in text and "HttpOnly" in text
+        status, text = await send_request(url, Cookie=cookie)
+        assert status == 200 and "Set-Cookie" not in text

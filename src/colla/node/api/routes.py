@@ -34,6 +34,7 @@ from colla.api import types
 from colla.core.contract.events import CoreRequest
 from colla.core.node import ContributionApplied, Core
 from colla.gateway.port_forward import PortForwardManager
+from colla.http_server import RedactingAppRunner, describe_error, format_traceback
 from colla.model.contribution import Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
@@ -305,7 +306,7 @@ class LocalApiServer:
         for route in self._routes:
             application.router.add_route(route.method, f"{base}/{route.path}", self._make_handler(route))
         application.router.add_get(f"{base}/{OPENAPI_PATH}", self._serve_openapi)
-        self._app_runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+        self._app_runner = RedactingAppRunner(application, access_log=None, shutdown_timeout=1.0)
         await self._app_runner.setup()
         token = self._directory / types.TOKEN_FILE_NAME
         try:
@@ -393,11 +394,11 @@ async def respond_or_report_error(
     except web.HTTPException as error:
         return _json_response(types.ApiError("bad_request", error.reason), error.status, error.headers)
     except Exception as error:
-        log.exception("%s %s failed", request.method, request.path)
+        log.error("an API request failed\n%s", format_traceback(error))
         return _json_response(
             types.ApiError(
                 "internal",
-                f"Internal error in colla: {error!r}.",
+                f"Internal error in colla: {describe_error(error)}.",
                 "Run `colla node logs` to see the traceback.",
             ),
             500,

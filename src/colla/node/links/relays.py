@@ -32,6 +32,7 @@ from blake3 import blake3
 
 from colla.core.node import Core
 from colla.fair_pool import MEMBERS, UNIDENTIFIED, FairPool, PooledConnection
+from colla.http_server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
@@ -144,7 +145,7 @@ class RelayServer:
         app.router.add_get("/relay", self._serve)
         app.router.add_get("/ping", _handle_ping)
         app.router.add_get("/generate_204", _handle_connectivity_check)
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
+        runner = RedactingAppRunner(app, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
         await runner.setup()
         server = runner.server
         assert server is not None
