@@ -710,7 +710,7 @@ class Client:
                 has the volume.
         """
         path = f"services/{_quote_segment(name)}/snapshots"
-        return await self._call("POST", path, types.SnapshotCreatedResponse)
+        return await self._call("POST", path, types.SnapshotCreatedResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def restore_volume(self, name: str, snapshot: str) -> types.VolumeRestoreResponse:
         """Replace the content of a service's volume with the named snapshot or branch.

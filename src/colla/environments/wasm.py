@@ -33,7 +33,13 @@ from colla.environments.runtime import (
     make_private_directory,
 )
 from colla.environments.server import make_builtin_info
-from colla.environments.wasm_runner import COMPILE_S_MAX, CONFIG_VARIABLE, PROCESSES_MAX, WasmRunnerConfig
+from colla.environments.wasm_runner import (
+    COMPILE_S_MAX,
+    CONFIG_VARIABLE,
+    PROCESSES_MAX,
+    REQUEST_S_DEFAULT,
+    WasmRunnerConfig,
+)
 from colla.model.ids import digest
 from colla.model.service import LimitName, ResourceLimits
 
@@ -127,6 +133,7 @@ class WasmDriver:
             env=spec.variables | {"COLLA_SERVICE": specification.name, "COLLA_REPLICA": spec.replica},
             memory_bytes=specification.limits.memory_bytes,
             processes=processes,
+            request_s=specification.request_timeout_s or REQUEST_S_DEFAULT,
         )
         limits = ResourceLimits(
             specification.limits.cpus, specification.limits.memory_bytes + processes * PROCESS_MEMORY_BYTES, 0

@@ -38,7 +38,8 @@ REQUEST_BYTES_MAX: Final = 8 << 20
 RESPONSE_BYTES_MAX: Final = 16 << 20
 STDERR_BYTES_MAX: Final = 16 << 10
 """How much of one request's stderr is copied to the log."""
-REQUEST_S_MAX: Final = 30.0
+REQUEST_S_DEFAULT: Final = 300.0
+"""It is below the gateway's default, because an instance keeps running after its client has left."""
 EPOCH_S: Final = 0.05
 INSTANCE_BYTES_MIN: Final = 32 << 20
 """Concurrency is limited so that each instance has this much memory, unless the replica has less."""
@@ -84,7 +85,7 @@ class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int
     """The memory limit for all instances of this replica together."""
     processes: int
-    request_s: float = REQUEST_S_MAX
+    request_s: float = REQUEST_S_DEFAULT
     """The time limit for one request, in seconds."""
 
     def encode(self) -> str:

@@ -158,6 +158,8 @@ class ResolvedService(msgspec.Struct, frozen=True):
     """The ports of the service's containers."""
     port: int | None = None
     """The index in `ports` of the port requested as `PORT.SERVICE`, or None for the main port."""
+    request_timeout_s: float = 0.0
+    """How long a replica may take to start a response, in seconds, or 0 for the gateway's default."""
 
 
 class ListedService(msgspec.Struct, frozen=True):
@@ -238,6 +240,8 @@ class TunnelOpener(Protocol):
         port: int | None = None,
     ) -> ByteStream:
         """Return a connected stream to a replica. Canceling the call leaves nothing open.
+
+        The stream fails as soon as `node` is declared offline, so callers need no timeout to notice that.
 
         Args:
             port: An index into `ResolvedService.ports`, or None for the replica's main port.

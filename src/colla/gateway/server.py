@@ -59,6 +59,7 @@ from colla.gateway.interface import (
     listen_as_localhost,
 )
 from colla.gateway.local_auth import SESSION_COOKIE, TOKEN_COOKIE_PREFIX, LocalAuthenticator
+from colla.gateway.progress import progress_timeout
 from colla.gateway.upstream import (
     SAFE_METHODS,
     SHARED_SESSION,
@@ -374,6 +375,8 @@ def upstream_error_page(failure: UpstreamError, show_details: bool) -> GatewayEr
             )
         case "timed_out":
             text = "The service's replicas took too long to respond."
+            if show_details:
+                text += " If the program needs more time, deploy it with a larger --request-timeout."
             return GatewayErrorPage(
                 504, failure.kind, f"{name} is not responding", text, why, details, RETRY_AFTER_S
             )
@@ -781,7 +784,7 @@ def _abort_client(request: web.BaseRequest, response: web.StreamResponse) -> Non
 async def _write(request: web.BaseRequest, response: web.StreamResponse, chunk: bytes) -> None:
     _record_output(request, len(chunk))
     try:
-        async with asyncio.timeout(CLIENT_WRITE_TIMEOUT_S):
+        async with progress_timeout(request.transport, CLIENT_WRITE_TIMEOUT_S):
             await response.write(chunk)
     except TimeoutError:
         raise ConnectionResetError("the client stopped reading") from None

@@ -9,8 +9,8 @@ Invariants:
 - A replayable request has at most `IN_FLIGHT_MAX` concurrent attempts and `ATTEMPTS_MAX` in total. The first
   response that is complete, or that must be streamed, wins. All other attempts are aborted.
 - After `UpstreamTimeouts.total_s`, no further replica is tried unless one has accepted the request. A slow
-  replica then gets `UpstreamTimeouts.response_s` while its node is still online, and new replicas may
-  overtake it.
+  replica then gets the service's request timeout, and new replicas may overtake it. If it is lost meanwhile,
+  a replayable request gets `UpstreamTimeouts.failover_s` anew to find another, a bounded number of times.
 - Hedging applies only to static sites. Replicas that run programs hold state in memory, so they get sticky
   sessions (`_StickyRequest`). A client stays with its replica while that replica is listed and accepts
   connections, and no request is at two replicas at once. If there is no replica, the request waits
@@ -793,6 +793,8 @@ PAUSE_FIRST_S = 0.1
 """The first pause before failed replicas are retried. It doubles each time."""
 RECHECK_S = 0.3
 """How often a request that awaits a slow response checks that its replica is still listed."""
+OVERDUE_RECHECK_S = 1.0
+"""The same interval for a request that has waited for seconds, of which there may be thousands."""
 REPLACEMENT_POLL_S = 0.05
 """How often a request without a replica checks whether the node has learned of one."""
 POLLS_PER_S_MAX = 300
@@ -809,14 +811,15 @@ class UpstreamTimeouts(msgspec.Struct, frozen=True):
 
     Attributes:
         total_s: How long a static site may take to accept the request, including all retries.
-        response_s: How long a replica that accepted the request may go without progress.
+        response_s: How long a replica that accepted the request may go without progress, unless the
+            service sets its own limit.
         failover_s: How long any other service may take to accept it. Another node may have to start a
             replica.
     """
 
     total_s: float = 2.0
     """The time within which a replica of a static site must accept the request, including all retries."""
-    response_s: float = 30.0
+    response_s: float = 3600.0
     """The time within which a replica that accepted the request must respond, counted from its last
     progress.
     """
@@ -942,6 +945,9 @@ class _HedgedRequest:
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         self._deadline = self._started_at + client.timeouts.total_s
+        self._response_s = located.request_timeout_s or client.timeouts.response_s
+        self._extensions = 0
+        self._was_waiting = False
         self._hedge_s = client.balancer.get_hedge_delay_s(located.service)
         self._attempts: list[UpstreamAttempt] = []
         self._failed: set[UpstreamAttempt] = set()
@@ -964,7 +970,7 @@ class _HedgedRequest:
             now = self._loop.time()
             if now >= self._deadline:
                 self._after_deadline(in_flight, now)
-                if self._winner is not None:
+                if self._winner is not None or now < self._deadline:
                     continue
             elif not in_flight:
                 if self._launch():
@@ -1013,20 +1019,29 @@ class _HedgedRequest:
                 return
         located = client.resolver.locate(self._request.name) or self._located
         present = {location.replica for location in located.locations}
-        still_waiting = [
-            attempt
-            for attempt in in_flight
-            if attempt.phase is AttemptPhase.SENT
-            and attempt.location.replica in present
-            and now - attempt.progressed_at < client.timeouts.response_s
+        listed = [
+            one for one in in_flight if one.phase is AttemptPhase.SENT and one.location.replica in present
         ]
-        if not still_waiting:
+        was_waiting = self._was_waiting
+        self._was_waiting = any(now - one.progressed_at < self._response_s for one in listed)
+        if not self._was_waiting:
+            if was_waiting and not listed and self._request.replayable and self._extend_deadline():
+                return
             for attempt in in_flight:
                 self._penalize_if_silent(attempt)
             raise self._make_error("timed_out" if in_flight else "all_failed")
         if self._request.replayable:
             new = [one for one in located.locations if one.replica not in self._attempt_counts]
             self._candidates = deque(client.balancer.rank(new, now))
+
+    def _extend_deadline(self) -> bool:
+        """Allow time to find a successor for a lost replica. Return False if that happened too often."""
+        self._extensions += 1
+        if self._extensions >= STICKY_SENDS_MAX:
+            return False
+        self._deadline = max(self._deadline, self._loop.time() + self._client.timeouts.failover_s)
+        self._pause_s, self._queried_group = PAUSE_FIRST_S, False
+        return True
 
     def _next_wakeup(self, in_flight: list[UpstreamAttempt], now: float) -> float:
         """Return the event loop time at which to act even if no attempt makes progress."""
@@ -1219,6 +1234,9 @@ class _StickyRequest(_HedgedRequest):
                     self._winner = attempt
                     return attempt
                 self._handle_failure(attempt)
+                self._refresh_locations()
+                if attempt.sent or all(one.replica != location.replica for one in self._located.locations):
+                    self._extend_deadline()
                 if attempt.failure is None or isinstance(attempt.failure, TunnelError):
                     self._refused_at[location.replica] = self._loop.time()
             if (
@@ -1249,9 +1267,11 @@ class _StickyRequest(_HedgedRequest):
         Raises:
             UpstreamError: The replica accepted the request but did not respond in time.
         """
-        timeouts, located_at = self._client.timeouts, attempt.started_at
+        timeouts = self._client.timeouts
         while True:
-            await self._wait(self._loop.time() + RECHECK_S / 3)
+            now = self._loop.time()
+            pause_s = OVERDUE_RECHECK_S if now >= self._deadline else RECHECK_S / 3
+            await self._wait(now + pause_s)
             now = self._loop.time()
             if now >= self._deadline:
                 attempt.commit()
@@ -1262,17 +1282,14 @@ class _StickyRequest(_HedgedRequest):
             self._refresh_locations()
             replicas = [one.replica for one in self._located.locations]
             is_listed = attempt.location.replica in replicas
-            located_at = now if is_listed else located_at
             if attempt.phase is AttemptPhase.OPENING:
                 connect_timed_out = len(replicas) > 1 and now - attempt.started_at >= timeouts.total_s
                 if not is_listed or connect_timed_out or now >= self._deadline:
                     return False
             elif replicas and not is_listed and self._request.replayable:
-                self._deadline = max(self._deadline, now + timeouts.total_s)
                 return False
-            elif now - attempt.progressed_at >= timeouts.response_s or (
-                now - max(located_at, attempt.progressed_at) >= timeouts.failover_s
-            ):
+            elif now - attempt.progressed_at >= self._response_s:
+                # A replica that is merely unlisted may still finish. If its node fails, so does the tunnel.
                 raise self._make_error("timed_out")
 
     def _refresh_locations(self) -> None:

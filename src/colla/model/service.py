@@ -369,6 +369,10 @@ class Specification(msgspec.Struct, frozen=True):
 
     Gateways rewrite between it and the URL that the client requested.
     """
+    request_timeout_s: _Seconds = 0.0
+    """How long the program may take to start a response, in seconds. With 0, the limit is one hour, or five
+    minutes for a WebAssembly module.
+    """
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.

@@ -48,7 +48,9 @@ QUERY_TIMEOUT_S = 6.0
 LINE_BYTES_MAX = 300
 HEAD_BYTES_MAX = 4096
 HEAD_TIMEOUT_S = 10.0
+SEND_BYTES = 4 * 1024 * 1024
 SEND_TIMEOUT_S = 1800.0
+"""How long a download may take for each `SEND_BYTES`, so that a slow one that progresses can finish."""
 PENDING_CONNECTIONS_MAX = 64
 """Limit on connections that have not sent a request.
 
@@ -242,10 +244,10 @@ class InstallerServer:
             return
         writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
         try:
-            async with asyncio.timeout(SEND_TIMEOUT_S):
-                await writer.drain()
-                with bundle.file.open("rb") as file:
-                    await asyncio.get_running_loop().sendfile(writer.transport, file)
+            with bundle.file.open("rb") as file:
+                for offset in range(0, bundle.size_bytes, SEND_BYTES):
+                    async with asyncio.timeout(SEND_TIMEOUT_S):
+                        await asyncio.get_running_loop().sendfile(writer.transport, file, offset, SEND_BYTES)
         finally:
             slot.release()
 

@@ -60,6 +60,7 @@ from colla.model.service import ContainerPort, Service, is_disputed
 from colla.node.lan_gateway import LanGatewayManager, NodeAccessTokens
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
+from colla.node.tunnel_monitor import TunnelMonitor
 from colla.node.volumes import VolumeManager
 from colla.tasks import spawn_awaited
 
@@ -212,6 +213,7 @@ class NodeResolver:
             sticky=service.specification.environment != "static",
             allowed_origins=service.specification.allowed_origins,
             base_url=service.specification.base_url,
+            request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
             notice=self._describe_volume_error(service, refresh=not locations),
         )
@@ -242,6 +244,7 @@ class NodeTunnels:
         token_of: Callable[[ReplicaId], str],
     ) -> None:
         self._token_of = token_of
+        self._monitor = TunnelMonitor(lambda node: core().presence.is_present(node))
         self._core = core
         self._links = links
         self._endpoint_of = endpoint_of
@@ -274,9 +277,10 @@ class NodeTunnels:
 
     async def _open_remote(self, node: NodeId, header: TunnelHeader) -> ByteStream:
         try:
-            stream = await self._links.open_stream(node, TUNNEL_STREAM)
+            stream: ByteStream = await self._links.open_stream(node, TUNNEL_STREAM)
         except LinkError as error:
             raise TunnelError("unreachable", str(error)) from error
+        stream = self._monitor.watch(node, stream)
         await open_tunnel(stream, header)
         return stream
 

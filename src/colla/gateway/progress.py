@@ -1,0 +1,50 @@
+"""A timeout for writing to a client, which expires only if the client stops reading.
+
+A write to a slow client can block for minutes while the client keeps reading, because the kernel accepts more
+data only after a large part of its send buffer has drained. The size of that buffer shows the progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import sys
+import termios
+from collections.abc import AsyncIterator
+
+CHECKS_PER_TIMEOUT = 4
+
+
+def count_unsent_bytes(transport: asyncio.Transport | None) -> int:
+    """Return how many of the bytes written to a connection its peer has not received yet.
+
+    Outside Linux, the bytes in the kernel's send buffer are not counted.
+    """
+    if transport is None or transport.is_closing():
+        return 0
+    unsent = transport.get_write_buffer_size()
+    if sys.platform == "linux":
+        queued = fcntl.ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+        unsent += int.from_bytes(queued, sys.byteorder)
+    return unsent
+
+
+@contextlib.asynccontextmanager
+async def progress_timeout(transport: asyncio.Transport | None, timeout_s: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but start again whenever the peer of `transport` has received more data."""
+    loop, interval_s = asyncio.get_running_loop(), timeout_s / CHECKS_PER_TIMEOUT
+
+    def check(before: int | None) -> None:
+        nonlocal timer
+        unsent = count_unsent_bytes(transport)
+        if before is not None and unsent < before and not timeout.expired():
+            timeout.reschedule(loop.time() + timeout_s)
+        timer = loop.call_later(interval_s, check, unsent)
+
+    async with asyncio.timeout(timeout_s) as timeout:
+        timer = loop.call_later(interval_s, check, None)
+        try:
+            yield
+        finally:
+            timer.cancel()
