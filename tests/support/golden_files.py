@@ -39,6 +39,7 @@ from colla.model.service import VolumeOrigin
 from colla.node import replica_rpc
 from colla.node.links import discovery
 from colla.node.object_store import materializer, transfer
+from colla.node.origin_file import StoredOrigins
 from colla.node.volumes import store, wire
 from colla.node.volumes.snapshots import packs, retention, rpc
 
@@ -84,6 +85,7 @@ _TYPES: dict[str, Any] = {
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
     "json/app-catalog": AppCatalog,
+    "json/origins": StoredOrigins,
 }
 
 

@@ -5,6 +5,7 @@ therefore gets its own port, and a front page accepts the token and lists the se
 
 Invariants:
 - A service's port is open only on LAN addresses, and only while some token grants access to the service.
+- A port never passes to another service, because browsers cannot be told to clear a plain HTTP origin.
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
 - A token is accepted only from the LAN, or through a proxy on this machine that reports HTTPS. Replicas never
@@ -19,11 +20,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+import socket
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from html import escape
 from ipaddress import ip_address
+from itertools import islice
 from random import Random
 from typing import Protocol
 from urllib.parse import parse_qs
@@ -31,13 +34,15 @@ from urllib.parse import parse_qs
 import msgspec
 from aiohttp import web
 
+from colla.gateway.browser_state import OriginHistory
 from colla.gateway.http1 import Headers
 from colla.gateway.interface import (
+    PORT_TRIES_MAX,
+    SERVICE_PORTS,
     Resolver,
     TokenCaller,
     TunnelOpener,
     listen,
-    listen_preferring,
     preferred_port,
 )
 from colla.gateway.local_auth import TOKEN_COOKIE_PREFIX
@@ -180,8 +185,9 @@ class LanGateway(Gateway):
         rng: Random,
         config: ListenerConfig,
         tokens: AccessTokenLookup,
+        origins: OriginHistory | None = None,
     ) -> None:
-        super().__init__(resolver, tunnels, rng)
+        super().__init__(resolver, tunnels, rng, origins=origins)
         self.config = config
         self.ips: tuple[str, ...] = ()
         """The LAN addresses at which devices can reach the gateway."""
@@ -251,9 +257,26 @@ class LanGateway(Gateway):
         if service is None:
             listener = listen(ip, self.config.port, "the gateway", "--gateway")
         else:
-            (listener,) = listen_preferring(ip, preferred_port(service), "the gateway")
+            listener = self._listen_for_service(ip, service)
             self._service_by_address[listener.getsockname()] = service
+        port = listener.getsockname()[1]
         self._listening[ip, service] = await self._open(self.config, listener)
+        if service is not None:
+            await self._browsers.history.bind(f"lan {port}", service)
+
+    def _listen_for_service(self, ip: str, service: ServiceId) -> socket.socket:
+        """Listen on the first free port, from the service's preferred one, that no other service has had."""
+        start = SERVICE_PORTS.index(preferred_port(service))
+        ports = (*SERVICE_PORTS[start:], *SERVICE_PORTS[:start])
+        unused = (port for port in ports if self._browsers.history.is_available(f"lan {port}", service))
+        *first, last = islice(unused, PORT_TRIES_MAX)
+        for port in first:
+            try:
+                return listen(ip, port, "the gateway")
+            except CollaError as error:
+                if error.code != "port_in_use":
+                    raise
+        return listen(ip, last, "the gateway")
 
     def list_service_urls(self, holder: TokenHolder, ip: str) -> dict[str, str]:
         """Return the URL of each service, by name, that the holder of an access token may use from the LAN.

@@ -41,6 +41,12 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.fair_pool import MEMBERS, PUBLIC, FairPool, PooledConnection, fit_to_file_limit, identify_client
+from colla.gateway.browser_state import (
+    MARKER_COOKIE_PREFIX,
+    BrowserStateCleaner,
+    OriginHistory,
+    require_revalidation,
+)
 from colla.gateway.http1 import HOP_BY_HOP, Headers, split_header_list
 from colla.gateway.interface import (
     ANONYMOUS_CALLER,
@@ -445,6 +451,7 @@ succeeded.
 """
 STICKY_COOKIE_PREFIX = "colla-replica-"
 """The name prefix of the sticky session cookie, which pins a client to a replica. Replicas never see it."""
+_GATEWAY_COOKIES = (SESSION_COOKIE + "=", TOKEN_COOKIE_PREFIX, STICKY_COOKIE_PREFIX, MARKER_COOKIE_PREFIX)
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 
 _DROPPED_HEADERS = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))
@@ -602,13 +609,9 @@ def is_cross_site_request(
 
 
 def strip_gateway_cookies(cookies: str) -> str:
-    """Return a Cookie header's value without the gateway's login, access token and sticky session cookies."""
+    """Return a Cookie header's value without the cookies that the gateway sets for itself."""
     each = (one.strip() for one in cookies.split(";"))
-    return "; ".join(
-        one
-        for one in each
-        if not one.startswith((SESSION_COOKIE + "=", TOKEN_COOKIE_PREFIX, STICKY_COOKIE_PREFIX))
-    )
+    return "; ".join(one for one in each if not one.startswith(_GATEWAY_COOKIES))
 
 
 def _filter_headers(request: web.BaseRequest, host: str) -> Headers:
@@ -624,9 +627,7 @@ def _filter_headers(request: web.BaseRequest, host: str) -> Headers:
             continue
         if lowered.startswith(("x-colla-", "x-forwarded-")):
             continue
-        if lowered == "cookie" and (
-            SESSION_COOKIE in value or TOKEN_COOKIE_PREFIX in value or STICKY_COOKIE_PREFIX in value
-        ):
+        if lowered == "cookie" and any(prefix in value for prefix in _GATEWAY_COOKIES):
             value = strip_gateway_cookies(value)
             if not value:
                 continue
@@ -980,10 +981,12 @@ class Gateway:
         rng: Random,
         timeouts: UpstreamTimeouts | None = None,
         page: DashboardHandler | None = None,
+        origins: OriginHistory | None = None,
     ) -> None:
         self.counts = GatewayStats()
         self.authenticator = LocalAuthenticator()
         self._page = page
+        self._browsers = BrowserStateCleaner(origins or OriginHistory())
         self._resolver = resolver
         self._upstream = UpstreamClient(resolver, tunnels, ReplicaBalancer(rng), timeouts)
         self._listeners: list[asyncio.Server] = []
@@ -1128,6 +1131,10 @@ class Gateway:
                 denial = self._check_member(config, request, hosts[0], known.allowed_origins if known else ())
             member = not config.public_only and denial is None
             located, name = await self._resolve_service(config, route, denial)
+            host = split_host(hosts[0]) or ("", "")
+            extra = await self._browsers.check(request, host, located.service, public=config.public_only)
+            if isinstance(extra, web.Response):
+                return extra
             caller, proxied = (
                 MEMBER_CALLER if member else ANONYMOUS_CALLER,
                 (request.remote or "") in config.proxies,
@@ -1135,7 +1142,7 @@ class Gateway:
             upstream_request = await build_upstream_request(
                 request, target, hosts[0], name, caller=caller, proxied=proxied, base_url=located.base_url
             )
-            return await self._proxy(request, upstream_request, located, [])
+            return await self._proxy(request, upstream_request, located, extra)
         except GatewayRejectionError as refused:
             if refused.error_page is LOGIN_REQUIRED and (redirect := self._redirect_to_login(request, route)):
                 return redirect
@@ -1178,6 +1185,8 @@ class Gateway:
             if upstream_request.caller == MEMBER_CALLER:
                 extra = [*extra, ("X-Colla-Replica", short_id(attempt.location.replica))]
             _record_output(request, 0)
+            assert attempt.head is not None
+            require_revalidation(request, attempt.head)
             reply = await relay_response(request, attempt, extra, upstream_request.rewriter)
             if attempt.failure is None:
                 self.counts.delivered += 1

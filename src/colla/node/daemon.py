@@ -66,6 +66,7 @@ from colla.node.object_service import ObjectService
 from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.object_store.store import ChunkScrubber
 from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
+from colla.node.origin_file import load_origin_history
 from colla.node.record_store import RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
@@ -245,6 +246,7 @@ class NodeDaemon:
             self.node_events.publish,
             DashboardServer(ROUTES, self).handle_request,
             access_tokens,
+            load_origin_history(self.directory),
         )
         self.relaying = RelayManager(core, links, self.settings)
         self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit)

@@ -23,6 +23,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
+from colla.gateway.browser_state import OriginHistory
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError, sign_identity_headers
 from colla.gateway.interface import (
     LOOPBACK,
@@ -464,7 +465,7 @@ class GatewayListeners:
     """Manages the node's HTTP gateways: one on loopback for its owner, and optionally one for other hosts.
 
     `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
-    `access_tokens` authenticates clients of the other gateway.
+    `access_tokens` authenticates clients of the other gateway. `origins` is the history that both share.
     """
 
     def __init__(
@@ -474,11 +475,13 @@ class GatewayListeners:
         notify: Callable[[LocalEvent], None],
         dashboard: DashboardHandler | None = None,
         access_tokens: NodeAccessTokens | None = None,
+        origins: OriginHistory | None = None,
     ) -> None:
         self._notify = notify
         self._resolver = resolver
         self._tunnels = tunnels
-        self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard)
+        self._origins = origins or OriginHistory()
+        self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
         self._access_tokens = access_tokens
         self._contributed: Gateway | LanGatewayManager | None = None
         self._contribution = ""
@@ -545,13 +548,13 @@ class GatewayListeners:
         await self._close_contributed()
         if listener is not None and self._access_tokens is not None:
             lan_server = LanGateway(
-                self._resolver, self._tunnels, SystemRandom(), listener, self._access_tokens
+                self._resolver, self._tunnels, SystemRandom(), listener, self._access_tokens, self._origins
             )
             lan_gateway = LanGatewayManager(lan_server, self._access_tokens, self._notify)
             await lan_gateway.open()
             self._contributed = lan_gateway
         elif listener is not None:
-            self._contributed = Gateway(self._resolver, self._tunnels, SystemRandom())
+            self._contributed = Gateway(self._resolver, self._tunnels, SystemRandom(), origins=self._origins)
             await self._contributed.listen(listener)
         self._contribution = gateway
 

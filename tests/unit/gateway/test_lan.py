@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
@@ -164,3 +165,15 @@ async def test_a_cookie_that_holds_the_token_is_replaced(lan: Any) -> None:
         assert status == 200 and "sesame" not in text and "HttpOnly" in text
         status, text = await send_request(url, Cookie=cookie)
         assert status == 200 and "Set-Cookie" not in text
+
+
+async def test_a_port_never_passes_to_another_service(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("colla.gateway.lan.preferred_port", lambda _: urlsplit(lan.wiki).port)
+    del lan.opened[b"wiki"]
+    await lan.gateway.reconcile([ON_LAN])
+    lan.opened[b"impostor"] = "impostor"
+    await lan.gateway.reconcile([ON_LAN])
+    lan.opened[b"wiki"] = "wiki"
+    await lan.gateway.reconcile([ON_LAN])
+    urls = lan.gateway.list_service_urls(HOLDERS["all"], ON_LAN)
+    assert urls["wiki"] == lan.wiki != urls["impostor"]
