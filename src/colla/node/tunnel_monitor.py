@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from colla.gateway.interface import ByteStream
 from colla.model.ids import NodeId
-from colla.node.background import BackgroundTasks
+from colla.tasks import spawn
 
 CHECK_INTERVAL_S = 0.1
 
@@ -49,7 +49,6 @@ class TunnelMonitor:
         self._is_online = is_online
         self._streams: dict[NodeId, dict[ByteStream, None]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._aborts = BackgroundTasks()
 
     def watch(self, node: NodeId, stream: ByteStream) -> ByteStream:
         """Return a stream to use in place of `stream`, which fails once `node` is offline."""
@@ -67,5 +66,5 @@ class TunnelMonitor:
         for node, streams in list(self._streams.items()):
             if not streams or not self._is_online(node):
                 for stream in self._streams.pop(node):
-                    self._aborts.spawn(stream.abort())
+                    spawn(stream.abort())
         self._schedule_check()
