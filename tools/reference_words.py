@@ -133,8 +133,8 @@ PROJECT = {
         "of arguments."
     ),
     "replicas": (
-        "The number of replicas, 1 to 64. Default: 3 for a new static site, 1 for a new program, and "
-        "unchanged for an existing service."
+        "The number of replicas, 1 to 64. Default: 3 for a new static site, 1 for a new program. "
+        "`--replicas` and `colla scale` override it until they are unset."
     ),
     "secrets": (
         "The names of the secrets that the service needs in order to start. Set their values with `colla "
@@ -167,7 +167,7 @@ PROJECT = {
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
     "runs_on": (
         "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
-        "`node:NAME`, `mine` or `any`. Default: `any` for a new service, and unchanged for an existing one."
+        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--allow` or `colla service allow` set."
     ),
     "limits": "See `[limits]`.",
     "healthcheck": "See `[healthcheck]`.",
@@ -185,15 +185,12 @@ VOLUME = {
         "`consistent` or `available`. Default: `available` until three nodes can vote, and `consistent` from "
         "then on."
     ),
-    "replicas": "The number of volume replicas, 1 to 7. Default: 3, or the current number.",
+    "replicas": "The number of volume replicas, 1 to 7. Default: 3.",
     "exclude": (
         "Patterns of files that are not replicated, relative to each path (`logs`, `*.log`, `*/cache`). "
         "They are lost with the node and never delay a response."
     ),
-    "size": (
-        'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB, or the '
-        "current limit."
-    ),
+    "size": ('The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB.'),
 }
 
 PYTHON = {

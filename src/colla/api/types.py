@@ -16,8 +16,9 @@ from msgspec import Meta
 from colla.model import legacy_names
 from colla.model.contribution import Contribution
 from colla.model.public_json import public_names
-from colla.model.service import SECRETS_MAX
+from colla.model.service import SECRETS_MAX, SettingOrigins
 from colla.model.service import Specification as Specification
+from colla.model.settings import SettingChange
 
 TRASH_RETENTION_DAYS = 30
 """The number of days for which a removed service's volume stays in the trash."""
@@ -284,6 +285,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """Whether no node that may be the service's master is online. No replica is started or replaced then."""
     purge_at_s: float = 0.0
     """When the service will be purged from the trash (Unix time), or 0 if it is not in the trash."""
+    origins: SettingOrigins = SettingOrigins()
+    """Where its settings came from, which decides whether a later deploy keeps them."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):
@@ -475,7 +478,8 @@ class ReplicaStatsInfo(msgspec.Struct, frozen=True):
 class DeployRequest(msgspec.Struct, frozen=True):
     """A request to create a service, or to update the member's service of the same name.
 
-    The service is also activated, unless `activate` is false.
+    The service is also activated, unless `activate` is false. A setting that an earlier deploy gave by a flag
+    keeps its value, unless the specification has a value other than the default or `unset` names it.
     """
 
     specification: Specification
@@ -483,8 +487,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """The ID of the object that holds the service's files, from `ObjectPutResponse.object`."""
     object_bytes: int
     replicas: int | None = None
-    """The desired number of replicas. None means 3 for a static site and 1 for any other service, even in an
-    update. A service with a volume always runs one replica.
+    """The desired number of replicas. None keeps the current number. For a new service, it means 3 for a
+    static site and 1 otherwise. A service with a volume always runs one replica.
     """
     activate: bool = True
     runs_on: tuple[str, ...] = ()
@@ -501,8 +505,18 @@ class DeployRequest(msgspec.Struct, frozen=True):
     after_failure: bool = False
     """Whether the version being replaced failed to start.
 
-    If so, the rollback target stays the version before that one, with its snapshot.
+    If so, the rollback target stays the version before that one, with its snapshot. With the `origins` of an
+    earlier `ServiceInfo`, the request restores that version's settings exactly.
     """
+    origins: SettingOrigins = SettingOrigins("api")
+    """Where the request's settings came from. Those in its `flags` stay in later deploys."""
+    unset: tuple[str, ...] = ()
+    """The earlier flags to drop, such as `domain`, `public` or `env.MODE`."""
+    secrets: Annotated[dict[str, str], Meta(max_length=SECRETS_MAX)] = {}
+    """The secrets to set, as name -> value, before a new service starts. Unchanged values have no effect."""
+
+    def __repr__(self) -> str:
+        return f"DeployRequest({self.specification.name})"
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):
@@ -524,6 +538,8 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
         durable_nodes: The number of nodes that have stored the change durably.
         created: Whether the change created the service.
         warning: A problem that did not prevent the change, such as a failed snapshot. Empty if none occurred.
+        changes: For the deploy of an existing service, what it changed.
+        kept: For a deploy, the settings that kept their values from earlier flags.
     """
 
     service: str
@@ -531,6 +547,8 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
     durable_nodes: int
     created: bool = False
     warning: str = ""
+    changes: tuple[SettingChange, ...] = ()
+    kept: tuple[str, ...] = ()
 
 
 @public_names(legacy_names.APP_VARIABLE_FIELDS)
@@ -813,12 +831,14 @@ class RollbackResponse(msgspec.Struct, frozen=True):
         branch: The name under which the volume's replaced content was saved. Empty unless the volume was
             restored too.
         warning: Why no snapshot could be taken beforehand, or empty.
+        changes: The settings that the rollback changed.
     """
 
     service: str
     version: int
     branch: str = ""
     warning: str = ""
+    changes: tuple[SettingChange, ...] = ()
 
 
 class PortForwardRequest(msgspec.Struct, frozen=True):

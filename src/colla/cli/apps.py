@@ -16,11 +16,13 @@ from colla.cli.deploy import (
     MemoryOption,
     PublicOption,
     SecretsOption,
+    UnsetOption,
     deploy_compose,
 )
 from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
+from colla.model.settings import parse_unset
 
 if TYPE_CHECKING:
     from colla.client.app_catalog import AppCatalogStore, CatalogApp
@@ -130,6 +132,7 @@ async def install(
     consistency: ConsistencyOption = "",
     public: PublicOption = None,
     domain: DomainOption = None,
+    unset: UnsetOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
@@ -157,6 +160,7 @@ async def install(
         consistency=consistency,
         public=public,
         domains=tuple(domain or ()),
+        unset=parse_unset(unset or ()),
     )
     async with context.open_client() as client:
         if any(item.name == options.name for item in await client.list_services()):

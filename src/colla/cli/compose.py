@@ -23,6 +23,7 @@ from colla.client.compose.project import (
     stage_project,
 )
 from colla.client.deploy_plan import DeployPlan
+from colla.client.redeploy import recall_compose_inputs
 from colla.model.errors import CollaError
 
 OPTIONAL_PROMPTS_MAX = 8
@@ -82,7 +83,7 @@ async def _add_group_state(client: Client, name: str, inputs: ComposeInputs) -> 
             raise
         return inputs
     stored = {item.name: values.get(item.name) for item in await client.list_secrets(name) if item.is_set}
-    return replace(inputs, stored_secrets=stored, previous=(await client.get_service(name)).specification)
+    return recall_compose_inputs(inputs, await client.get_service(name), stored)
 
 
 def _select_variables_to_prompt(project: ComposeProject, inputs: ComposeInputs) -> list[AppVariable]:

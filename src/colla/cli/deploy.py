@@ -43,6 +43,7 @@ from colla.client.client import Client
 from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
+from colla.model.settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 
 if TYPE_CHECKING:
     from colla.client.compose.context import ComposeInputs
@@ -118,6 +119,14 @@ PublicOption = Annotated[
 DomainOption = Annotated[
     list[str] | None, typer.Option("--domain", help="A domain name for the service. Repeatable.")
 ]
+UnsetOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--unset",
+        metavar="OPTION",
+        help="Drop an option of an earlier deploy, such as `domain`, `memory` or `env.MODE`. Repeatable.",
+    ),
+]
 WatchOption = Annotated[
     float,
     typer.Option(
@@ -157,6 +166,7 @@ async def deploy(
         str | None,
         typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
     ] = None,
+    unset: UnsetOption = None,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
     watch: WatchOption = WATCH_S,
@@ -169,7 +179,8 @@ async def deploy(
     CGI. An archive from `podman save` or `docker save` is a container. A Compose file, or a directory that
     contains one, becomes one service with several containers.
 
-    Further settings are read from colla.toml in the directory. Options override that file.
+    Further settings are read from colla.toml in the directory. Options override that file, and stay in force
+    in later deploys until you drop them with --unset.
 
     Examples:
         colla deploy ./site
@@ -177,6 +188,7 @@ async def deploy(
         colla deploy . --command 'python3 app.py' --healthcheck /up
         colla deploy ./wiki --volume /data
         colla deploy ./draft --inactive
+        colla deploy ./shop --unset domain --unset env.MODE
     """
     from colla.client.deploy_plan import DeployOptions
 
@@ -196,6 +208,7 @@ async def deploy(
         consistency=consistency,
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
+        unset=parse_unset(unset or ()),
     )
     await _deploy_path(context, path, options, values, timeout if wait and not inactive else None, watch)
 
@@ -209,10 +222,14 @@ async def _deploy_path(
     watch_s: float,
 ) -> None:
     from colla.client.compose import find_compose
-    from colla.client.deploy_plan import plan_deploy
+    from colla.client.deploy_plan import read_service_name
+    from colla.client.redeploy import plan_redeploy, recall_directory_options
 
-    overrides_compose = options.command or options.environment not in (None, "container")
-    if (file := find_compose(path)) and (file == path or not overrides_compose):
+    file = find_compose(path)
+    before = None if file == path else await _find_deployed(context, read_service_name(path, options))
+    chosen = recall_directory_options(path, options, before) if before else options
+    overrides_compose = chosen.command or chosen.environment not in (None, "container")
+    if file and (file == path or not overrides_compose):
         from colla.client.compose.context import ComposeInputs
 
         inputs = ComposeInputs(
@@ -220,7 +237,7 @@ async def _deploy_path(
         )
         await deploy_compose(context, file, inputs, wait_s, watch_s)
         return
-    plan = plan_deploy(path, options)
+    plan = plan_redeploy(path, options, before)
     for text in plan.warnings:
         context.out.warn(text)
     async with context.open_client() as client:
@@ -264,9 +281,9 @@ async def _deploy_plan(
                 )
             stored = await client.put_object(ready.directory)
         progress.update(f"{plan.specification.name}: publishing the new version")
-        current_replicas = before.desired_replicas if before is not None else None
-        request = plan.build_request(stored.object, stored.size_bytes, current_replicas)
-        change = await _publish_service(client, request, secrets)
+        request = plan.build_request(stored.object, stored.size_bytes)
+        change = await client.deploy(msgspec.structs.replace(request, secrets=dict(secrets)))
+        _print_changes(context, change, plan.options, before)
         report = await client.get_service(change.name)
         if change.warning:
             out.warn(change.warning)
@@ -319,17 +336,36 @@ async def deploy_compose(
         await _deploy_plan(context, client, plan, wait_s, secrets, watch_s)
 
 
-async def _publish_service(
-    client: Client, request: DeployRequest, secrets: Mapping[str, str]
-) -> ServiceChangeResponse:
-    """Create or update the service. A new service is activated only after its secrets are set."""
-    if not secrets:
-        return await client.deploy(request)
-    change = await client.deploy(msgspec.structs.replace(request, activate=False))
-    await client.set_secrets(change.name, secrets)
-    if request.activate:
-        await client.activate(change.name)
-    return change
+def _print_changes(
+    context: CommandContext, change: ServiceChangeResponse, options: DeployOptions, before: ServiceInfo | None
+) -> None:
+    """Print what a deploy changed, and which options of earlier deploys it kept."""
+    if options.unset and not change.changes and before is not None and before.origins.source:
+        earlier = (
+            *before.origins.flags,
+            *(one for one in OWN_RECORD_SETTINGS if getattr(before.origins, one) == FLAG),
+        )
+        if not set(options.unset) & set(earlier):
+            context.out.warn("--unset had no effect, because no earlier deploy had that option.")
+    for one in change.changes:
+        context.out.note_verbatim(f"  {one.setting}: {one.description}")
+    if kept := sorted({*change.kept, *map(format_setting, options.recalled)}):
+        hint = "" if kept == ["volume"] else " They override the project's files until you --unset them."
+        context.out.note(f"Kept from earlier deploys: {', '.join(kept)}.{hint}")
+
+
+async def _find_deployed(context: CommandContext, name: str) -> ServiceInfo | None:
+    """Return the service `name`, or None if there is none or if no node can be asked.
+
+    Without a node, the mistakes in the project are reported first, and the deploy then fails to connect.
+    """
+    try:
+        async with context.open_client() as client:
+            return await _find_service(client, name)
+    except CollaError as error:
+        if error.code not in ("not_running", "no_group"):
+            raise
+        return None
 
 
 async def _find_service(client: Client, name: str) -> ServiceInfo | None:
@@ -348,10 +384,10 @@ def _print_deploy_result(
     report: ServiceInfo,
     took_s: float | None,
 ) -> None:
-    context.out.note(
-        f"{'Created' if change.created else 'Updated'} {change.name} ({format_size(stored.size_bytes)}). "
-        f"Its files are stored on {format_count(stored.copies, 'node')}."
-    )
+    done = f"{'Created' if change.created else 'Updated'} {change.name} ({format_size(stored.size_bytes)})."
+    if not change.created and not change.changes:
+        done = f"{change.name} is unchanged, so nothing was restarted."
+    context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
     if took_s is not None:
         running = format_replicas(len(report.locations))
         context.out.note(f"{running} ready after {took_s:.1f} s, on {format_node_names(report)}.")
@@ -510,7 +546,12 @@ async def _revert_failed_update(client: Client, before: ServiceInfo, error: Coll
         )
         return CollaError(error.code, "\n".join([first, *more]), error.hint)
     request = DeployRequest(
-        before.specification, before.object, before.object_bytes, before.desired_replicas, after_failure=True
+        before.specification,
+        before.object,
+        before.object_bytes,
+        before.desired_replicas,
+        after_failure=True,
+        origins=before.origins,
     )
     if before.specification.volume:
         more.append(

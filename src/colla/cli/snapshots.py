@@ -342,7 +342,8 @@ async def rollback(
 ) -> None:
     """Return a service to the version before its last update.
 
-    The volume is unchanged unless you pass --with-volume. A second rollback undoes the first.
+    Its files and settings are restored. Its secrets are not, and its volume only with --with-volume. A second
+    rollback undoes the first.
 
     Examples:
         colla rollback wiki
@@ -361,6 +362,8 @@ async def rollback(
         with context.out.show_progress(f"{name}: rolling back"):
             outcome = await client.rollback(name, restore_volume=with_volume)
             await wait_until_serving(context, client, before)
+    for change in outcome.changes:
+        context.out.note_verbatim(f"  {change.setting}: {change.description}")
     if outcome.warning:
         context.out.warn(outcome.warning)
     volume = " Its volume is unchanged." if before.specification.volume else ""

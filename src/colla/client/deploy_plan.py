@@ -52,11 +52,13 @@ from colla.model.service import (
     USED_PATTERN,
     HealthCheck,
     ResourceLimits,
+    SettingOrigins,
     Specification,
     check_kind,
     check_origins,
     check_secret_names,
 )
+from colla.model.settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
 
 ENTRIES_MAX = 200_000
 """Scanning stops after this many entries, which is more than an object can have."""
@@ -275,11 +277,6 @@ COMPILE_COMMANDS = {
 BUILD_OUTPUT_DIRECTORIES = ("dist", "public", "_site", "site", "build", "out", "html", "www")
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_CHARACTERS_MAX = 63
-SITE_REPLICAS = 3
-"""The default replicas of a static site.
-
-A program defaults to one, because its replicas would not share state.
-"""
 SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
 """The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
 DEFAULT_RECIPE = RunRecipe("", "")
@@ -347,11 +344,13 @@ class DeployOptions(msgspec.Struct, frozen=True):
         consistency: The volume's mode. `consistent` accepts writes only with a quorum, and `available`
             also without one.
         internet: Whether the service may connect to the Internet.
+        unset: The paths of the settings whose earlier flags no longer apply.
+        recalled: The paths of the settings whose values here come from the flags of earlier deploys.
     """
 
     name: str | None = None
     environment: str | None = None
-    command: str | None = None
+    command: str | tuple[str, ...] | None = None
     replicas: int | None = None
     activate: bool = True
     public: bool | None = None
@@ -363,9 +362,29 @@ class DeployOptions(msgspec.Struct, frozen=True):
     consistency: str = ""
     memory_bytes: int = 0
     internet: bool | None = None
+    unset: tuple[str, ...] = ()
+    recalled: tuple[str, ...] = ()
+
+    def list_flags(self) -> list[str]:
+        """Return the paths of the settings that these options specify."""
+        given = [
+            path
+            for name, path in OPTION_SETTINGS.items()
+            if getattr(self, name) != getattr(DEFAULT_OPTIONS, name)
+        ]
+        return [*given, *(ENV_PREFIX + name for name in self.env)]
 
 
 DEFAULT_OPTIONS = DeployOptions()
+OPTION_SETTINGS = {name: name for name in DeployOptions.__struct_fields__ if name in DEFAULT_SETTINGS} | {
+    "consistency": "volume.consistency",
+    "health_path": "healthcheck.path",
+    "memory_bytes": "limits.memory_bytes",
+    "replicas": "replicas",
+    "runs_on": "runs_on",
+    "volume_paths": VOLUME_PATHS,
+}
+"""The setting that each option specifies. An option that is named like its setting needs no entry."""
 
 
 class DeployPlan(msgspec.Struct, frozen=True):
@@ -403,6 +422,10 @@ class DeployPlan(msgspec.Struct, frozen=True):
     proposal: str = ""
     """A suggestion to add a volume, if the program seems to write data and has no volume."""
     uses_procfile: bool = False
+    options: DeployOptions = DEFAULT_OPTIONS
+    """The options from which the plan was made."""
+    defaults: tuple[str, ...] = ()
+    """The paths of the settings that were detected or estimated, because the user specified none."""
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
         """Return a copy of the plan that persists `directories`, the `VOLUME` paths of its container image.
@@ -419,9 +442,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
         volume = build_volume_spec(replace(self.volume_settings, paths=directories), CONTAINER, self.path)
         return replace(self, specification=replace(self.specification, volume=volume))
 
-    def build_request(
-        self, object_id: str, object_bytes: int, current_replicas: int | None = None
-    ) -> DeployRequest:
+    def build_request(self, object_id: str, object_bytes: int) -> DeployRequest:
         """Return the API request that deploys this plan, after its files have been uploaded to the group.
 
         A service with a volume always gets one running replica.
@@ -429,19 +450,29 @@ class DeployPlan(msgspec.Struct, frozen=True):
         Args:
             object_id: The content hash of the uploaded files, in hexadecimal.
             object_bytes: Their total size.
-            current_replicas: The existing service's desired number of replicas, which is kept unless the user
-                specified one. None for a new service.
         """
-        replicas = self.replicas if self.replicas_specified or not current_replicas else current_replicas
+        has_volume = self.specification.volume is not None
+        flags = [
+            "volume.replicas" if has_volume and one == "replicas" else one
+            for one in self.options.list_flags()
+        ]
         return DeployRequest(
             self.specification,
             object_id,
             object_bytes,
-            1 if self.specification.volume else replicas,
+            1 if has_volume else self.replicas if self.replicas_specified else None,
             self.activate,
             self.runs_on,
-            self.volume_settings.unspecified_fields,
+            () if self.volume_settings.consistency else ("consistency",),
+            origins=SettingOrigins(FILES, tuple(flags), self.defaults),
+            unset=self.options.unset,
         )
+
+
+def read_service_name(path: Path, options: DeployOptions) -> str:
+    """Return the name that `plan_deploy` would give the service. Raises `CollaError` like `plan_deploy`."""
+    has_settings = not options.name and os.path.lexists(path / SETTINGS_NAME)
+    return options.name or (_read_settings(path).name if has_settings else "") or _derive_name(path)
 
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
@@ -459,7 +490,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     settings = _apply_options(
         _read_settings(path) if SETTINGS_NAME in content.top_level else CollaTomlSettings(), options
     )
-    command = _split_command(options.command) if options.command is not None else _read_command(settings)
+    command = _read_command(settings.command if options.command is None else options.command)
     wanted = options.environment or settings.environment
     environment, command, description, recipe = _detect_directory(path, content, wanted, command)
     if environment == PROCESS:
@@ -479,7 +510,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         raise CollaError(
             "bad_healthcheck",
             "A service can have only one kind of health check.",
-            "Choose one of path, tcp and command.",
+            "Choose one of path, tcp and command. To drop an earlier flag, pass --unset healthcheck.",
         )
     volume_settings = apply_volume_options(
         settings.volume, options.volume_paths, options.consistency, options.replicas
@@ -517,6 +548,8 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         requested_replicas is not None,
         runs_on=options.runs_on or settings.runs_on,
         volume_settings=volume_settings,
+        options=options,
+        defaults=("environment",) * (not wanted) + ("command",) * (not (options.command or settings.command)),
     )
     return _complete_plan(plan, content, settings, recipe, options.memory_bytes)
 
@@ -563,6 +596,7 @@ def _complete_plan(
         plan,
         specification=specification,
         packages=packages,
+        defaults=(*plan.defaults, *(f"limits.{key}" for key in limits)),
         warnings=() if sources_stay_local else tuple(_find_warnings(content, specification.environment)),
         build=recipe.build,
         from_dockerfile=recipe is IMAGE_RECIPE,
@@ -680,8 +714,8 @@ def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[s
     return names
 
 
-def _read_command(settings: CollaTomlSettings) -> tuple[str, ...]:
-    return _split_command(settings.command) if isinstance(settings.command, str) else settings.command
+def _read_command(command: str | tuple[str, ...]) -> tuple[str, ...]:
+    return _split_command(command) if isinstance(command, str) else command
 
 
 def _split_command(line: str) -> tuple[str, ...]:
@@ -712,8 +746,9 @@ def _adapt_command(
     for name in (re.escape(config.parent.name) for config in path.glob("*/pyvenv.cfg")):
         line = re.sub(rf"(?<!\S)(\.|source) (\./)?{name}/bin/activate *(&&|;) *", "", line)
         line = re.sub(rf"(?<!\S)(\./)?{name}/bin/", "", line)
-    if SERVER_WITHOUT_ROUTER.fullmatch(line):
-        line, recipe = f"{line} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=render_router())
+    # The command of an earlier deploy already names the router.
+    if SERVER_WITHOUT_ROUTER.fullmatch(server := line.removesuffix(f" {ROUTER_NAME}")):
+        line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=render_router())
     return command if line == original else _split_command(line), recipe
 
 

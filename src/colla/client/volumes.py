@@ -52,15 +52,6 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The persistent directories as a tuple, even if `paths` is a single string."""
         return (self.paths,) if isinstance(self.paths, str) else self.paths
 
-    @property
-    def unspecified_fields(self) -> tuple[str, ...]:
-        """The names of those of `consistency`, `replicas` and `max_size_bytes` that the user did not set.
-
-        A deploy request lists them, so that the node can tell a default from a value that the user chose.
-        """
-        values = {"consistency": self.consistency, "replicas": self.replicas, "max_size_bytes": self.size}
-        return tuple(name for name, value in values.items() if not value)
-
 
 def format_volume_hint(directory: str) -> str:
     """Return a hint with the CLI flag and the colla.toml line that make `directory` persistent."""

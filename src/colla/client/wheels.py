@@ -44,6 +44,8 @@ DOWNLOAD_TIMEOUT_S: Final = 60.0
 TARGETS_MAX: Final = 24
 LATEST_PATCH: Final = 99
 """Stands for the latest patch release of a Python version, whose number is not known here."""
+REPRODUCIBLE_BUILD_ENV: Final = {"SOURCE_DATE_EPOCH": "315532800"}
+"""Fixes the timestamps in a built wheel at 1980, so that building it again does not change the service."""
 UV_PLATFORMS: Final = {
     "linux-x86_64": "x86_64-manylinux_2_28",
     "linux-aarch64": "aarch64-manylinux_2_28",
@@ -363,7 +365,13 @@ def _run(command: list[str], directory: Path, what: str, hint: str = RESOLVE_HIN
     cannot = f"{Path(command[0]).name} cannot {what}"
     try:
         done = subprocess.run(
-            command, cwd=directory, capture_output=True, text=True, timeout=RESOLVE_TIMEOUT_S, check=False
+            command,
+            cwd=directory,
+            env=REPRODUCIBLE_BUILD_ENV | os.environ,
+            capture_output=True,
+            text=True,
+            timeout=RESOLVE_TIMEOUT_S,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None

@@ -24,11 +24,9 @@ from colla.client.compose.project import (
     stage_project,
 )
 from colla.client.deploy_plan import DeployOptions, to_dns_label
-from colla.core.services.requests import SetActive, SetSecrets
+from colla.client.redeploy import recall_compose_inputs
 from colla.model.errors import CollaError
-from colla.model.ids import ServiceId
 from colla.model.manifest import is_excluded
-from colla.model.service import SecretText
 from colla.node.api.members import list_nodes
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.services import check_placement, deploy
@@ -178,11 +176,8 @@ class AppInstaller:
         if existing is None or existing.owner != core.membership.owner_of(core.identity.node):
             return compose_context
         values = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
-        return replace(
-            compose_context,
-            previous=existing.specification.unsigned,
-            stored_secrets={one.name: values.get(one.name) for one in existing.secrets},
-        )
+        stored = {one.name: values.get(one.name) for one in existing.secrets}
+        return recall_compose_inputs(compose_context, existing, stored)
 
     async def _deploy(self, name: str, project: ComposeProject) -> AppInstallResult:
         staging = contextlib.ExitStack()
@@ -196,16 +191,7 @@ class AppInstaller:
         finally:
             await asyncio.to_thread(staging.close)
         request = plan.build_request(stored.object.hex(), stored.content_bytes)
-        call = ApiCall(self._node, replace(request, activate=not project.secrets), {})
-        written = await deploy(call)
-        if project.secrets:
-            service = ServiceId(bytes.fromhex(written.service))
-            await call.submit(
-                SetSecrets(
-                    service, tuple((key, SecretText(value)) for key, value in sorted(project.secrets.items()))
-                )
-            )
-            await call.submit(SetActive(service, True))
+        written = await deploy(ApiCall(self._node, replace(request, secrets=project.secrets), {}))
         return AppInstallResult(
             written.name,
             {key: project.secrets[key] for key in project.generated},

@@ -14,7 +14,7 @@ import contextlib
 import re
 import shutil
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from html import escape
 from pathlib import Path
 from typing import Final
@@ -31,11 +31,12 @@ from colla.client.deploy_plan import (
     PRIVATE_NAMES,
     DeployOptions,
     DeployPlan,
-    plan_deploy,
+    read_service_name,
     stage_plan,
     to_dns_label,
 )
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
+from colla.client.redeploy import DeployedService, plan_redeploy
 from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
@@ -199,8 +200,9 @@ class UploadManager:
     async def _deploy(
         self, directory: Path, body: types.DashboardDeployRequest
     ) -> types.ServiceChangeResponse:
-        plan = await asyncio.to_thread(plan_upload, directory, body.name)
         core = self._node.core
+        deployed = {one.name: one for one in core.catalog.services() if one.has_short_name}
+        plan = await asyncio.to_thread(plan_upload, directory, body.name, deployed)
         existing = core.catalog.by_name(plan.specification.name)
         if existing is not None and not body.replace:
             text = f"A service named {plan.specification.name} already exists."
@@ -212,9 +214,8 @@ class UploadManager:
             done = await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))
         finally:
             await asyncio.to_thread(staging.close)
-        replicas = existing.replicas if existing is not None else None
         request = plan.with_image_volumes(ready.volumes).build_request(
-            done.stored.object.hex(), done.stored.content_bytes, replicas
+            done.stored.object.hex(), done.stored.content_bytes
         )
         return await deploy(ApiCall(self._node, request, {}))
 
@@ -224,7 +225,9 @@ def _find_compose_file(directory: Path) -> Path | None:
     return find_compose(entries[0] if len(entries) == 1 else directory)
 
 
-def plan_upload(directory: Path, name: str = "") -> DeployPlan:
+def plan_upload(
+    directory: Path, name: str = "", deployed: Mapping[str, DeployedService] | None = None
+) -> DeployPlan:
     """Detect what kind of service the uploaded files are and return a deploy plan.
 
     A single subdirectory, WebAssembly module or image archive is deployed directly. Files with neither a
@@ -234,6 +237,7 @@ def plan_upload(directory: Path, name: str = "") -> DeployPlan:
 
     Args:
         name: The service's name, or empty to derive it from the files.
+        deployed: The existing services by name, whose earlier flags still apply.
     Raises:
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
@@ -245,20 +249,24 @@ def plan_upload(directory: Path, name: str = "") -> DeployPlan:
         raise CollaError(
             "looks_private", text, "Remove it from the upload. To include it on purpose, use `colla deploy`."
         )
+
+    def plan_path(path: Path, options: DeployOptions) -> DeployPlan:
+        return plan_redeploy(path, options, (deployed or {}).get(read_service_name(path, options)))
+
     entries = sorted(directory.iterdir())
     root = entries[0] if len(entries) == 1 else directory
     options = DeployOptions(name=to_dns_label(name) or None)
     if root.is_file():
         if root.name.lower().endswith((MODULE_SUFFIX, *IMAGE_SUFFIXES)):
-            return plan_deploy(root, options)
+            return plan_path(root, options)
         options, root = DeployOptions(name=options.name or to_dns_label(root.stem)), directory
     if root is directory:
         options = DeployOptions(name=options.name or DEFAULT_SERVICE_NAME)
     try:
-        plan = plan_deploy(root, options)
+        plan = plan_path(root, options)
         done = root / plan.build.output if plan.build and plan.build.output else None
         if done is not None and (done / "index.html").is_file():
-            return plan_deploy(done, DeployOptions(name=plan.specification.name))
+            return plan_path(done, DeployOptions(name=plan.specification.name))
         if not plan.from_dockerfile:
             return plan
     except CollaError as error:
@@ -272,13 +280,13 @@ def plan_upload(directory: Path, name: str = "") -> DeployPlan:
         (root / each for each in BUILD_OUTPUT_DIRECTORIES if (root / each / "index.html").is_file()), None
     )
     if built is not None:
-        return plan_deploy(built, DeployOptions(name=options.name or to_dns_label(root.name)))
+        return plan_path(built, DeployOptions(name=options.name or to_dns_label(root.name)))
     pages = [path for path in sorted(root.glob("*.htm*")) if path.is_file()]
     if len(pages) == 1:
         pages[0].rename(root / "index.html")
     else:
         (root / "index.html").write_text(render_index_page(root, options.name or root.name), "utf-8")
-    return plan_deploy(root, options)
+    return plan_path(root, options)
 
 
 def render_index_page(directory: Path, title: str) -> str:

@@ -416,6 +416,25 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
+class SettingOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Where the settings of a service came from, which decides whether a later deploy keeps them."""
+
+    source: str = ""
+    """What supplied the specification: `files` for a project that colla read, `api` for a program that built
+    it, or "" if an older version of colla wrote it.
+    """
+    flags: tuple[str, ...] = ()
+    """The settings that stay until they are unset, as paths such as `domains` or `env.MODE`."""
+    defaults: tuple[str, ...] = ()
+    """The settings whose values colla detected or estimated, because the user specified none."""
+    replicas: str = ""
+    """The origin of the number of replicas: `flag`, `files`, or "" if it is unknown."""
+    runs_on: str = ""
+    """The origin of the allowed nodes, with the same values as `replicas`."""
+    secrets: tuple[str, ...] = ()
+    """The secrets that `colla secret set` set, so that a value in a file does not replace them."""
+
+
 class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Says which node's data a volume starts from, after the first deploy or after a user forced a failover.
 
@@ -467,6 +486,7 @@ class Service(msgspec.Struct, frozen=True):
     """When the service was moved to the trash (Unix time in milliseconds), or 0. A service in the trash is
     inactive but keeps all its data.
     """
+    origins: SettingOrigins = SettingOrigins()
 
     @property
     def volume_replicas(self) -> int:

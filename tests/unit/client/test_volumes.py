@@ -22,16 +22,16 @@ def test_options_add_paths_and_override_colla_toml(tmp_path: Path) -> None:
     said = DeployOptions(
         volume_paths=("./instance/", "/data/inner", ".state"), consistency="available", replicas=5
     )
-    request = planned(tmp_path, settings, said).build_request("00", 1, current_replicas=3)
+    request = planned(tmp_path, settings, said).build_request("00", 1)
     directories = ("/data", "/app/instance", "/app/.state")
     assert request.specification.volume == VolumeSpec(directories, "available", 5, ("logs",))
-    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
+    assert (request.replicas, request.volume_unspecified) == (1, ())
 
 
 def test_unspecified_settings_are_left_to_the_group(tmp_path: Path) -> None:
     plan = planned(tmp_path, "", DeployOptions(volume_paths=(".", "~/.node-red")))
     assert plan.specification.volume == VolumeSpec(("/app", "/home/.node-red"))
-    assert plan.volume_settings.unspecified_fields == ("consistency", "replicas", "max_size_bytes")
+    assert plan.build_request("00", 1).volume_unspecified == ("consistency",)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
     plan = plan_deploy(tmp_path, DeployOptions(consistency="available", replicas=2))
     request = plan.with_image_volumes(("/db",)).build_request("00", 1)
     assert request.specification.volume == VolumeSpec(("/db",), "available", 2)
-    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
+    assert (request.replicas, request.volume_unspecified) == (1, ())
     with pytest.raises(CollaError, match="--consistency applies only"):
         plan.with_image_volumes(())
 
@@ -67,7 +67,6 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
 def test_the_volume_size_may_have_a_unit(tmp_path: Path, size: str, expected: int) -> None:
     plan = planned(tmp_path, f"volume.size = {size}", DeployOptions())
     assert plan.specification.volume == VolumeSpec(max_size_bytes=expected)
-    assert "max_size_bytes" not in plan.volume_settings.unspecified_fields
 
 
 @pytest.mark.parametrize("size", ['"large"', '"0G"', "0", "-1"])

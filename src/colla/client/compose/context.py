@@ -19,7 +19,7 @@ import msgspec
 from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions
 from colla.client.sizes import parse_size
 from colla.model.errors import CollaError
-from colla.model.service import Specification
+from colla.model.service import SettingOrigins, Specification
 
 YamlMapping = dict[str, Any]
 FILE_BYTES_MAX: Final = 1 << 20
@@ -59,6 +59,16 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     """Whether the file comes from an app catalog, and is therefore always read as a Coolify template."""
     port: int = 0
     """The app's port according to the catalog, or 0."""
+    previous_origins: SettingOrigins = SettingOrigins()
+    """Where the settings of `previous` came from."""
+
+    def keeps_estimate(self, path: str) -> bool:
+        """Return whether the deployed value of a setting may be colla's own choice, and not the user's.
+
+        Such a value is reused, so that it does not change with the group or with the deploying machine.
+        """
+        origins = self.previous_origins
+        return path not in self.options.unset and (not origins.source or path in origins.defaults)
 
     def __repr__(self) -> str:
         return "ComposeInputs(…)"

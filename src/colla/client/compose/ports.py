@@ -196,7 +196,7 @@ class ComposePorts:
         if domains := known.options.domains or as_list(extension.get("domains")):
             return f"https://{domains[0]}".lower()
         # Keep the previous base URL, because the app may have stored it in its data.
-        before = known.previous.base_url if known.previous else None
+        before = known.previous.base_url if known.previous and known.keeps_estimate("base_url") else None
         return (
             self._find_configured_base_url()
             or before

@@ -68,6 +68,7 @@ from colla.model.service import (
     check_origins,
     secret_placeholder,
 )
+from colla.model.settings import ENV_PREFIX
 
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
@@ -251,8 +252,6 @@ class _ProjectReader:
                 self.compose_context.add_error(
                     f"{EXTENSION_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
                 )
-        if self.inputs.from_catalog and (before := self.inputs.previous):
-            extension |= {"public": str(before.public), "domains": list(before.domains)}
         return extension
 
     def _read_containers(self) -> tuple[ContainerSpec, ...]:
@@ -296,10 +295,14 @@ class _ProjectReader:
             key for one in (self.inputs.previous.containers if self.inputs.previous else ())
             for key, value in one.env.items() if value == secret_placeholder(f"GIVEN_{key}")
         ]  # fmt: skip
+        flags = self.inputs.previous_origins.flags
+        earlier += [one.removeprefix(ENV_PREFIX) for one in flags if one.startswith(ENV_PREFIX)]
         for key in dict.fromkeys([*self.inputs.options.env, *earlier]):
             if key in self.variables.referenced or key in self.variables.values:
                 continue
             value = self.variables.store_explicit(f"GIVEN_{key}", self.inputs.options.env.get(key))
+            if value is None and ENV_PREFIX + key in flags:
+                value = ""  # An empty value is not stored as a secret.
             having = [one for one in self.containers if key in one.env]
             for container in having or [
                 one for one in self.containers if one.name == self.containers_by_rank[0]
@@ -345,6 +348,9 @@ class _ProjectReader:
             warnings=tuple(compose_context.warnings),
             runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
             volume_settings=volume_settings,
+            options=requested,
+            defaults=("base_url",) * ("base_url" not in extension)
+            + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
         )
         return ComposeProject(
             plan,
@@ -415,10 +421,7 @@ class _ProjectReader:
                     f"{EXTENSION_KEY}.uses", f"{name!r} is neither a valid service name nor {EGRESS_USE}"
                 )
         if internet is None:
-            before = self.inputs.previous
-            internet = (
-                EGRESS_USE in uses if "uses" in self.extension else before is not None and before.needs_egress
-            )
+            internet = EGRESS_USE in uses
         return (*(one for one in uses if one != EGRESS_USE), *([EGRESS_USE] if internet else ()))
 
     def _compute_limits(self) -> ResourceLimits:
@@ -428,8 +431,9 @@ class _ProjectReader:
         memory = sum(one.memory_bytes for one in each) + guessed * (
             2 if inputs.max_node_memory_bytes >= 4 * guessed else 1
         )
-        if unbounded and inputs.previous and len(inputs.previous.containers) == len(each):
-            memory = max(inputs.previous.limits.memory_bytes, *(one.memory_bytes for one in each))
+        previous = inputs.previous if inputs.keeps_estimate("limits.memory_bytes") else None
+        if unbounded and previous and len(previous.containers) == len(each):
+            memory = max(previous.limits.memory_bytes, *(one.memory_bytes for one in each))
         elif memory // 2 <= inputs.max_node_memory_bytes < memory:
             # Limits are worst cases, and the containers rarely all reach them at once.
             memory = inputs.max_node_memory_bytes

@@ -1,7 +1,7 @@
 """Resolves the variables of a Compose file, and decides which values become secrets.
 
-The precedence is: values given for this deployment, the `.env` file, secrets stored by earlier deployments,
-generated values, and the file's defaults. The shell's environment is never read.
+The precedence is: values given by a flag or a command, the `.env` file, secrets stored by earlier
+deployments, generated values, and the file's defaults. The shell's environment is never read.
 
 Invariants:
 - A value that is not in the Compose file itself is stored as a secret. The specification, which every member
@@ -29,6 +29,7 @@ from colla.api.types import AppVariable
 from colla.client.compose.context import ComposeContext, ComposeValueError, YamlMapping, as_pairs
 from colla.client.dotenv import parse_dotenv
 from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_placeholder
+from colla.model.settings import ENV_PREFIX
 
 NESTED_MAX: Final = 16
 EXPANDED_CHARACTERS_MAX: Final = 8 << 20
@@ -291,7 +292,15 @@ class ComposeVariables:
         )
         # A certificate's key must be renewed together with the certificate.
         keep_stored = value is None or (private and not value.startswith("-----BEGIN"))
-        if name not in self._explicit and key in self._stored and keep_stored:
+        origins = self._compose_context.inputs.previous_origins
+        if name not in self._explicit and (ENV_PREFIX + name in origins.flags or key in origins.secrets):
+            if key not in self._stored:
+                return ""  # An empty value is not stored as a secret.
+            if value and self._stored[key] not in (None, value):
+                text = f"{name} keeps the value that you set. To use the file's, pass --unset env.{name}."
+                self._compose_context.warnings[text] = None
+            value = self._stored[key]
+        elif name not in self._explicit and key in self._stored and keep_stored:
             if value and self._stored[key] not in (None, value):
                 text = (
                     f"{key} keeps its original value, because a database may have been created with it. Use "
@@ -299,7 +308,11 @@ class ComposeVariables:
                 )
                 self._compose_context.warnings[text] = None
             value = self._stored[key]
-        elif not value or "\0" in value or (self._minimize_secrets and not private):
+        elif (
+            not value
+            or "\0" in value
+            or (self._minimize_secrets and not private and name not in self._explicit)
+        ):
             return value
         self.values[key] = value
         return secret_placeholder(key)

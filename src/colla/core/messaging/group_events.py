@@ -60,6 +60,7 @@ from colla.core.services.requests import (
     SetAllowedNodes,
     SetReplicas,
     TransferService,
+    UpdateService,
 )
 from colla.core.volumes.requests import ForceFailover
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -800,6 +801,10 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
     match request:
         case CreateService(specification=specification):
             return GroupEvent(CREATED, f"{who} created {specification.name}", member=me)
+        case UpdateService(service=service):
+            return GroupEvent(
+                "updated", f"{who} updated {_service_name(context, service)}", service, member=me
+            )
         case ModifyService(service=service, specification=specification):
             before = _service_name(context, service)
             if before == specification.name:

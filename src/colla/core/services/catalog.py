@@ -49,6 +49,7 @@ from colla.model.service import (
     AllowedNodes,
     EncryptedSecret,
     Service,
+    SettingOrigins,
     SignedSpecification,
     VolumeOrigin,
     WrappedKey,
@@ -56,6 +57,7 @@ from colla.model.service import (
     is_disputed,
     is_secret_name,
 )
+from colla.model.settings import FLAG, ServiceSettings, UpdateOutcome, revert_update
 
 KIND_SPEC = "spec"
 KIND_BEFORE = "before"
@@ -79,6 +81,7 @@ KEYS_MAX = 64
 """The most nodes for which one secret's content key is wrapped."""
 VERSION_MAX = 2**53
 TRASHED_MS_MAX = 2**47
+UNKNOWN_ORIGINS = SettingOrigins()
 
 
 class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
@@ -90,11 +93,17 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         claimed: When the service first took its name, or None if it did so with this record. If two services
             have the same name, the earlier one gets it.
         specification: The specification, without its allowed nodes, which have their own record.
+        origins: Where its settings came from.
+        replicas: In a `before` record, the number of replicas before the update.
+        outcome: In a `before` record, the result of the update, or None if only its program can be restored.
     """
 
     nonce: bytes
     claimed: Stamp | None
     specification: SignedSpecification
+    origins: SettingOrigins = SettingOrigins()
+    replicas: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] = 1
+    outcome: UpdateOutcome | None = None
 
 
 class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
@@ -110,9 +119,10 @@ class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplicaCountBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `replicas` record: the desired number of replicas."""
+    """The body of a `replicas` record: the desired number of replicas, and its `SettingOrigins` entry."""
 
     count: int
+    origin: str = ""
 
 
 _Member = Annotated[MemberId, KEY]
@@ -139,6 +149,8 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
 
     See `Service.frontiers`.
     """
+    origin: str = ""
+    """See `SettingOrigins.runs_on`."""
 
 
 class TransferBody(msgspec.Struct, frozen=True, array_like=True):
@@ -166,12 +178,14 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
         keys: The key that decrypts the value, encrypted separately for each node that may read it.
         ciphertext: The encrypted value, or nothing if the secret was removed.
         membership_heads: The ids of the latest changes to the group's membership that the author knew.
+        by_command: Whether a user set the secret directly, and not as part of a deploy.
     """
 
     revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
     keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=KEYS_MAX)] = ()
     ciphertext: bytes = b""
     membership_heads: Annotated[tuple[bytes, ...], Meta(max_length=MEMBERSHIP_HEADS_MAX)] = ()
+    by_command: bool = False
 
 
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
@@ -416,10 +430,27 @@ class ServiceCatalog:
 
         The result is None if none was saved. Raises `KeyError` if the service does not exist.
         """
+        body = self._find_previous(service)
+        return body.specification if body else None
+
+    def rollback_settings(self, service: ServiceId) -> ServiceSettings | None:
+        """Return the settings that undo the service's last update, or None if no update was saved."""
+        body = self._find_previous(service)
+        if body is None:
+            return None
+        current = ServiceSettings.from_service(self._entries[service].service)
+        if body.outcome is None:
+            # The access settings may have changed since this record was written.
+            restored = with_program(current.specification, body.specification)
+            return msgspec.structs.replace(current, specification=restored)
+        before = ServiceSettings(body.specification, body.replicas, body.origins)
+        return revert_update(current, before, body.outcome)
+
+    def _find_previous(self, service: ServiceId) -> SpecificationBody | None:
         existing = self._entries[service].service
         editors = (existing.specification.owner, existing.owner, *existing.delegates)
         records = self._valid(KIND_BEFORE, service, *editors)
-        return decode_spec(records[0].body).specification if records else None
+        return decode_spec(records[0].body) if records else None
 
     def fingerprint(self) -> bytes:
         return self._records.content_hash(TOPIC_CATALOG)
@@ -465,7 +496,13 @@ class ServiceCatalog:
     # Operations. Each returns the (key, body) pairs to write, or raises `CollaError`.
 
     def create(
-        self, rng: Random, specification: SignedSpecification, active: bool, replicas: int, author: MemberId
+        self,
+        rng: Random,
+        specification: SignedSpecification,
+        active: bool,
+        replicas: int,
+        author: MemberId,
+        origins: SettingOrigins = UNKNOWN_ORIGINS,
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
 
@@ -477,13 +514,16 @@ class ServiceCatalog:
         self._check_change(specification, author, None)
         _check_replicas(replicas)
         service, nonce = new_service_id(rng, specification.owner)
-        allowed_nodes = AllowedNodesBody(specification.runs_on)
+        allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
         return service, [
             (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
-            (RecordKey(KIND_SPEC, service), encode_body(SpecificationBody(nonce, None, specification))),
+            (
+                RecordKey(KIND_SPEC, service),
+                encode_body(SpecificationBody(nonce, None, specification, origins)),
+            ),
             (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
-            (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas))),
+            (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origins.replicas))),
         ]
 
     def modify(
@@ -493,12 +533,14 @@ class ServiceCatalog:
         author: MemberId,
         *,
         remember: bool = True,
+        origins: SettingOrigins | None = None,
     ) -> RecordItems:
         """Return the records that replace the service's specification, keeping its owner and raising its
         version.
 
         A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
         service to all nodes. If `remember` is true, the current specification is saved for rollback.
+        `origins` replaces the origins of its settings.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification` or `name_taken`.
@@ -513,12 +555,56 @@ class ServiceCatalog:
         )
         self._check_change(specification, author, service)
         claimed = entry.claimed if specification.name == before.name else None
-        body = encode_body(SpecificationBody(entry.nonce, claimed, specification))
+        body = encode_body(
+            SpecificationBody(entry.nonce, claimed, specification, origins or entry.service.origins)
+        )
         former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
         remembered = [former] if remember and is_update(before, specification) else []
         return [*allowed_items, *remembered, (RecordKey(KIND_SPEC, service), body)]
 
-    def set_allowed_nodes(self, service: ServiceId, runs_on: AllowedNodes, author: MemberId) -> RecordItems:
+    def update(
+        self, service: ServiceId, wanted: ServiceSettings, author: MemberId, *, remember: bool = True
+    ) -> RecordItems:
+        """Return the records that give the service the settings `wanted`, for a deploy or a rollback.
+
+        The version grows, which replaces the replicas, only if the specification changes. If `remember` is
+        true and any value changes, the current settings are saved for rollback.
+
+        Raises:
+            CollaError: Any error of `modify`, `set_allowed_nodes` or `scale`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        existing, before = entry.service, entry.service.specification
+        after, origins = replace(wanted.specification, version=before.version), wanted.origins
+        items: RecordItems = []
+        if after.runs_on != before.runs_on:
+            items += self.set_allowed_nodes(service, after.runs_on, author, origins.runs_on)
+        elif origins.runs_on != existing.origins.runs_on and author == existing.owner:
+            allowed = AllowedNodesBody(after.runs_on, self._frontiers_of(service), origins.runs_on)
+            items.append((RecordKey(KIND_RUNS_ON, service), encode_body(allowed)))
+        if (wanted.replicas, origins.replicas) != (existing.replicas, existing.origins.replicas):
+            items += self.scale(service, wanted.replicas, author, origins.replicas)
+        if remember and (after, wanted.replicas) != (before, existing.replicas):
+            outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
+            saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
+            items.append((RecordKey(KIND_BEFORE, service), encode_body(saved)))
+        after = replace(after, runs_on=before.runs_on)
+        if after != before:
+            return items + self.modify(service, after, author, remember=False, origins=origins)
+        stored = existing.origins
+        if (origins.source, origins.flags, origins.defaults) != (
+            stored.source,
+            stored.flags,
+            stored.defaults,
+        ):
+            same = replace(before, version=entry.version, runs_on=AllowedNodes())
+            body = SpecificationBody(entry.nonce, entry.claimed, same, origins)
+            items.append((RecordKey(KIND_SPEC, service), encode_body(body)))
+        return items
+
+    def set_allowed_nodes(
+        self, service: ServiceId, runs_on: AllowedNodes, author: MemberId, origin: str = FLAG
+    ) -> RecordItems:
         """Return the records that set which nodes may run the service. Only its owner may do this.
 
         An active service is also activated again, which forces a new election of its scheduler, because the
@@ -534,7 +620,7 @@ class ServiceCatalog:
         items = [
             (
                 RecordKey(KIND_RUNS_ON, service),
-                encode_body(AllowedNodesBody(runs_on, self._frontiers_of(service))),
+                encode_body(AllowedNodesBody(runs_on, self._frontiers_of(service), origin)),
             )
         ]
         return items + (self.activate(service, author) if entry.service.active else [])
@@ -563,7 +649,7 @@ class ServiceCatalog:
         wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms)
         return [(RecordKey(KIND_WANTED, service), encode_body(wanted))]
 
-    def scale(self, service: ServiceId, replicas: int, author: MemberId) -> RecordItems:
+    def scale(self, service: ServiceId, replicas: int, author: MemberId, origin: str = FLAG) -> RecordItems:
         """Return the records that set the service's desired number of replicas.
 
         Raises:
@@ -571,7 +657,7 @@ class ServiceCatalog:
         """
         self._require_changeable_entry(service, author)
         _check_replicas(replicas)
-        return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas)))]
+        return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origin)))]
 
     def transfer(self, service: ServiceId, owner: MemberId, author: MemberId) -> RecordItems:
         """Return the records that transfer the service to the member `owner`.
@@ -696,7 +782,7 @@ class ServiceCatalog:
         if not valid:
             return None
         body = decode_spec(valid[0].body)
-        revisions, secrets = self._merge_secrets(secret_keys, editors)
+        revisions, secrets, by_command = self._merge_secrets(secret_keys, editors)
         version = body.specification.version
         activations = authorized_records(self._membership, self._versions(KIND_WANTED, service), *editors)
         wanted = undominated(activations)
@@ -733,14 +819,23 @@ class ServiceCatalog:
             frontiers=allowed_nodes.frontiers
             + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
             origin=max((decode_origin(record.body) for record in origins), default=VolumeOrigin()),
+            origins=msgspec.structs.replace(
+                body.origins,
+                replicas=decode_replicas(replicas[0].body).origin if replicas else "",
+                runs_on=allowed_nodes.origin,
+                secrets=by_command,
+            ),
         )
         return _Entry(merged, body.claimed or valid[0].stamp, body.nonce, version, allowed_nodes)
 
     def _merge_secrets(
         self, keys: Sequence[RecordKey], editors: Sequence[MemberId]
-    ) -> tuple[int, tuple[EncryptedSecret, ...]]:
-        """Return the sum of the secrets' highest revisions, and the secrets that are set, sorted by name."""
+    ) -> tuple[int, tuple[EncryptedSecret, ...], tuple[str, ...]]:
+        """Return the sum of the secrets' highest revisions, the secrets that are set, sorted by name, and the
+        names of those that a command set.
+        """
         revisions = 0
+        by_command: list[str] = []
         found: list[EncryptedSecret] = []
         for key in keys:
             records = authorized_records(self._membership, self._versions_of(key), *editors)
@@ -751,6 +846,7 @@ class ServiceCatalog:
             body = decode_secret(winner.body)
             if body.ciphertext and len(found) < SECRETS_MAX:
                 name, set_ms = parse_secret_key(key)[1], winner.stamp.wall_ms
+                by_command += [name] if body.by_command else []
                 found.append(
                     EncryptedSecret(
                         name,
@@ -762,7 +858,7 @@ class ServiceCatalog:
                         body.membership_heads,
                     )
                 )
-        return revisions, tuple(found)
+        return revisions, tuple(found), tuple(by_command)
 
     def _resolve_names(self, names: dict[str, None], before: dict[ServiceId, Service | None]) -> None:
         """Decide which service gets each short name, and add the old value of each affected service to
@@ -854,7 +950,7 @@ class ServiceCatalog:
 
 
 def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:
-    """Return `specification` with the files and runtime settings of `other`, as for a rollback.
+    """Return `specification` with the files and runtime settings of `other`.
 
     The name, owner, version, volume, allowed nodes and access settings stay those of `specification`.
     """
@@ -873,7 +969,7 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
 
 
 def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
-    """Return whether two specifications differ in anything that a rollback would restore."""
+    """Return whether two specifications differ in their files or runtime settings."""
     return with_program(before, after) != before
 
 

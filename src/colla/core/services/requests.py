@@ -27,9 +27,11 @@ from colla.model.service import (
     AllowedNodes,
     SecretText,
     Service,
+    SettingOrigins,
     SignedSpecification,
     VolumeOrigin,
 )
+from colla.model.settings import ServiceSettings
 
 FIRST_EPOCH_MAX = 2**30
 """A volume's first epoch is a random number up to this, so that two concurrent deploys do not choose the same
@@ -48,6 +50,7 @@ class CreateService(WriteRequest, frozen=True):
     specification: SignedSpecification
     replicas: int
     active: bool
+    origins: SettingOrigins = SettingOrigins()
 
 
 class ModifyService(WriteRequest, frozen=True):
@@ -58,6 +61,18 @@ class ModifyService(WriteRequest, frozen=True):
 
     service: ServiceId
     specification: SignedSpecification
+    origins: SettingOrigins | None = None
+    """The new origins of its settings, or None to keep them."""
+
+
+class UpdateService(WriteRequest, frozen=True):
+    """A request to replace all settings of a service in one write, for a deploy or a rollback.
+
+    The version grows only if the specification changes. Response: `ServiceWritten`.
+    """
+
+    service: ServiceId
+    settings: ServiceSettings
     after_failure: bool = False
     """Whether the version being replaced failed to start, so that it must not become the rollback target."""
 
@@ -85,6 +100,8 @@ class SetSecrets(WriteRequest, frozen=True):
 
     service: ServiceId
     values: tuple[tuple[str, SecretText], ...]
+    by_command: bool = False
+    """Whether the user set them directly, and not as part of a deploy."""
 
 
 class RemoveSecrets(WriteRequest, frozen=True):
@@ -130,6 +147,7 @@ class ServiceWritten(msgspec.Struct, frozen=True):
 
 ServiceChangeRequest = (
     ModifyService
+    | UpdateService
     | SetActive
     | SetReplicas
     | SetSecrets
@@ -171,7 +189,9 @@ class ServiceRequests:
         origin = None
         if specification.volume is not None:
             specification, origin = self._apply_volume_defaults(specification, None)
-        service, items = self._catalog.create(rng, specification, request.active, request.replicas, me)
+        service, items = self._catalog.create(
+            rng, specification, request.active, request.replicas, me, request.origins
+        )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
     @handles(*get_args(ServiceChangeRequest))
@@ -186,11 +206,18 @@ class ServiceRequests:
     def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:
         me, service = self._context.require_member(), request.service
         match request:
-            case ModifyService(specification=specification, after_failure=failed):
+            case ModifyService(specification=specification, origins=origins):
                 specification, origin = self._apply_volume_defaults(
                     specification, self._catalog.require_changeable(service, me)
                 )
-                items = self._catalog.modify(service, specification, me, remember=not failed)
+                items = self._catalog.modify(service, specification, me, origins=origins)
+                return _origin_items(service, origin) + items
+            case UpdateService(settings=settings, after_failure=failed):
+                specification, origin = self._apply_volume_defaults(
+                    settings.specification, self._catalog.require_changeable(service, me)
+                )
+                settings = msgspec.structs.replace(settings, specification=specification)
+                items = self._catalog.update(service, settings, me, remember=not failed)
                 return _origin_items(service, origin) + items
             case ForceFailover(node=node):
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)
@@ -201,7 +228,7 @@ class ServiceRequests:
             case SetReplicas(replicas=replicas):
                 return self._catalog.scale(service, replicas, me)
             case SetSecrets(values=values):
-                return self._secrets.set(service, values, me)
+                return self._secrets.set(service, values, me, request.by_command)
             case RemoveSecrets(names=names):
                 return self._secrets.remove(service, names, me)
             case RemoveService():

@@ -289,7 +289,9 @@ class SecretWriter:
         self._catalog = catalog
         self._membership = context.membership
 
-    def set(self, service: ServiceId, values: Values, author: MemberId) -> RecordItems:
+    def set(
+        self, service: ServiceId, values: Values, author: MemberId, by_command: bool = False
+    ) -> RecordItems:
         """Encrypt secrets of a service, and return the (key, body) records that the caller must write.
 
         `values` holds (name, value) pairs, and `author` is the member who sets them. At first, only this node
@@ -307,7 +309,7 @@ class SecretWriter:
         for name, value in values:
             keys, sealed = encrypt_value(self._identity.group, service, name, value, nodes, self._rng)
             body = SecretBody(
-                self._catalog.next_secret_revision(service, name), keys, sealed, membership_heads
+                self._catalog.next_secret_revision(service, name), keys, sealed, membership_heads, by_command
             )
             items.append((secret_key(service, name), encode_body(body)))
         return items

@@ -14,7 +14,7 @@ import msgspec
 
 from colla.api import types
 from colla.client.diagnosis import diagnose_failure, no_capacity_error
-from colla.core.services.catalog import is_update, may_change
+from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import FailureForecast, PlacementExplanation
@@ -29,6 +29,7 @@ from colla.core.services.requests import (
     SetAllowedNodes,
     SetReplicas,
     SetSecrets,
+    UpdateService,
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import can_identify_peers
@@ -47,7 +48,23 @@ from colla.model.service import (
     VolumeSpec,
     check_secret_names,
 )
+from colla.model.settings import (
+    API,
+    SECRET_PREFIX,
+    ServiceSettings,
+    SettingChange,
+    format_setting,
+)
 from colla.model.volume import VolumeStatus
+from colla.node.api.deploy_settings import (
+    ANY,
+    MEMBER_PREFIX,
+    MINE,
+    NODE_PREFIX,
+    describe_changes,
+    format_runs_on,
+    merge_request,
+)
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
 from colla.node.api.volumes import forecast_volume_failover, snapshot_before_change
 from colla.node.runner import now
@@ -55,8 +72,6 @@ from colla.node.volumes.snapshots.service import purge_at_s
 
 STATIC_ENVIRONMENT: Final = "static"
 """The environment kind that only serves files and therefore cannot use secrets."""
-ANY, MINE, MEMBER_PREFIX, NODE_PREFIX = "any", "mine", "member:", "node:"
-"""The keywords and prefixes of a `runs_on` list."""
 PLACEMENT_CHECK_NODES_MAX: Final = 32
 """The placement check is skipped in groups with more executors than this."""
 EXECUTOR_WAIT_S, EXECUTOR_POLL_S = 3.0, 0.05
@@ -122,18 +137,10 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         can_modify=me is not None and may_change(core.membership, me, service.owner, *service.delegates),
         orphaned=core.membership.former_member(service.owner) is not None,
         purge_at_s=purge_at_s(service),
-        runs_on=_format_runs_on(node, service),
+        runs_on=format_runs_on(node, service),
         dispatcher_missing=not core.context.dispatchers_for(service.id),
+        origins=service.origins,
     )
-
-
-def _format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
-    core, runs_on = node.core, service.specification.runs_on
-    if runs_on.allows_any:
-        return (ANY,)
-    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))
-    names = [MEMBER_PREFIX + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
-    return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))
 
 
 def _parse_runs_on(call: ApiCall[Any], selectors: tuple[str, ...]) -> AllowedNodes:
@@ -403,6 +410,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "bad_secret_name",
     "too_many_secrets",
     "bad_runs_on",
+    "bad_option",
     "in_trash",
     *_SERVICE_WRITE_ERRORS,
 )
@@ -411,14 +419,14 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
 
     The service's files must already be uploaded. The request also sets the number of replicas, and may start
     the service. Before a service with a volume is updated, a snapshot of the volume is attempted, unless the
-    request undoes a failed update. If the snapshot fails, the response carries a warning.
+    request undoes a failed update. If the snapshot fails, the response carries a warning. A request that
+    changes nothing restarts nothing.
 
     Raises:
         CollaError: For example `bad_replicas`, or `in_trash` if the service was removed and must be restored
             or deleted permanently first.
     """
     body = call.body
-    default_replicas = 3 if body.specification.environment == STATIC_ENVIRONMENT else 1
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
         raise CollaError(
             "bad_replicas",
@@ -438,32 +446,62 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     specification = msgspec.structs.replace(
         specification, volume=_merge_volume_spec(call, specification, existing)
     )
-    replicas = 1 if specification.volume else body.replicas or default_replicas
-    if existing is None:
-        written = await call.submit(CreateService(specification, replicas, body.activate))
-        return _build_change_response(call, written, created=True)
+    if body.secrets:
+        _refuse_static_site(specification)
+        check_secret_names(body.secrets)
+    current = ServiceSettings.from_service(existing) if existing else None
+    settings, kept = merge_request(body, specification, current)
+    if existing is not None:
+        return await _update_service(call, existing, settings, tuple(map(format_setting, kept)))
+    activate = body.activate and not body.secrets
+    written = await call.submit(
+        CreateService(settings.specification, settings.replicas, activate, settings.origins)
+    )
+    if body.secrets:
+        written = await call.submit(SetSecrets(written.service, _to_secret_texts(body.secrets)))
+    if body.activate and not activate:
+        written = await call.submit(SetActive(written.service, True))
+    return _build_change_response(call, written, created=True)
+
+
+async def _update_service(
+    call: ApiCall[types.DeployRequest], existing: Service, settings: ServiceSettings, kept: tuple[str, ...]
+) -> types.ServiceChangeResponse:
+    """Write those settings and secrets of a deploy that differ from the service's, and report them."""
+    core, body, name = call.core, call.body, existing.name
     if existing.trashed_ms:
-        name = existing.name
         hint = (
             f"Restore it first with `colla trash restore {name}`, or delete it permanently with `colla rm "
             f"{name} --purge`."
         )
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
-    warning = ""
-    if (
-        existing.specification.volume
-        and not body.after_failure
-        and is_update(existing.specification, specification)
-    ):
-        _, warning = await snapshot_before_change(call, existing, "update")
-    written = await call.submit(ModifyService(existing.id, specification, body.after_failure))
-    if body.runs_on == (ANY,) and not existing.specification.runs_on.allows_any:
-        written = await call.submit(SetAllowedNodes(existing.id, AllowedNodes()))
-    if existing.replicas != replicas:
-        written = await call.submit(SetReplicas(existing.id, replicas))
+    core.catalog.require_changeable(existing.id, core.context.require_member())
+    written, warnings = ServiceWritten(existing.id, 1), []
+    if settings != ServiceSettings.from_service(existing):
+        is_new_version = settings.specification != existing.specification
+        if existing.specification.volume and is_new_version and not body.after_failure:
+            warnings.append((await snapshot_before_change(call, existing, "update"))[1])
+        written = await call.submit(UpdateService(existing.id, settings, body.after_failure))
+    changes = describe_changes(call, existing)
+    stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
+    unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
+    if values := {key: one for key, one in body.secrets.items() if stored.get(key) != one or key in unset}:
+        written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))
+        changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
+    if removed := tuple(one for one in unset if one not in values):
+        written = await call.submit(RemoveSecrets(existing.id, removed))
+        changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
-    return msgspec.structs.replace(_build_change_response(call, written), warning=warning)
+        changes.append(SettingChange("active", "no -> yes"))
+    if kept and body.origins.source == API:
+        warnings.append(f"These settings keep their earlier values until you unset them: {', '.join(kept)}.")
+    return msgspec.structs.replace(
+        _build_change_response(call, written),
+        warning=" ".join(filter(None, warnings)),
+        changes=tuple(changes),
+        kept=kept,
+    )
 
 
 def _merge_volume_spec(
@@ -527,7 +565,11 @@ async def _scale(call: ApiCall[types.ScaleRequest]) -> types.ServiceChangeRespon
             raise CollaError("bad_replicas", text, "Choose a number in this range.")
         volume = msgspec.structs.replace(volume, replicas=call.body.replicas)
         specification = msgspec.structs.replace(service.specification, volume=volume)
-        return _build_change_response(call, await call.submit(ModifyService(service.id, specification)))
+        flags = tuple(sorted({*service.origins.flags, "volume.replicas"}))
+        request = ModifyService(
+            service.id, specification, msgspec.structs.replace(service.origins, flags=flags)
+        )
+        return _build_change_response(call, await call.submit(request))
     return _build_change_response(
         call, await call.submit(SetReplicas(call.resolve_service().id, call.body.replicas))
     )
@@ -660,14 +702,22 @@ async def _get_secret_values(call: ApiCall[None]) -> types.SecretValuesResponse:
 async def _set_secrets(call: ApiCall[types.SetSecretsRequest]) -> types.ServiceChangeResponse:
     """Set secrets of a service. Its replicas restart with the new values."""
     service = call.resolve_service()
-    if service.specification.environment == STATIC_ENVIRONMENT:
+    _refuse_static_site(service.specification)
+    request = SetSecrets(service.id, _to_secret_texts(call.body.secrets), by_command=True)
+    return _build_change_response(call, await call.submit(request))
+
+
+def _refuse_static_site(specification: SignedSpecification) -> None:
+    if specification.environment == STATIC_ENVIRONMENT:
         raise CollaError(
             "not_supported",
-            f"{service.name} is a static site, so it cannot use secrets.",
+            f"{specification.name} is a static site, so it cannot use secrets.",
             "Secrets apply only to services that run a program.",
         )
-    values = tuple((name, SecretText(value)) for name, value in sorted(call.body.secrets.items()))
-    return _build_change_response(call, await call.submit(SetSecrets(service.id, values)))
+
+
+def _to_secret_texts(values: dict[str, str]) -> tuple[tuple[str, SecretText], ...]:
+    return tuple((name, SecretText(value)) for name, value in sorted(values.items()))
 
 
 @routes.delete("services/{name}/secrets/{secret}", *_SECRET_WRITE_ERRORS)

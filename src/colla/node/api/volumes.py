@@ -19,11 +19,11 @@ from colla.api import types
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import (
     CreateService,
-    ModifyService,
     RemoveService,
     ServiceWritten,
     SetActive,
     SetSecrets,
+    UpdateService,
 )
 from colla.core.services.secrets import decrypt_value, unwrap_content_key
 from colla.core.volumes import quorum
@@ -35,6 +35,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus
+from colla.node.api.deploy_settings import describe_changes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
@@ -508,6 +509,12 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
             f"{name} has no previous version to roll back to.",
             "Deploy the version that you want.",
         )
+    if removed := sorted(set(before.secrets) - {one.name for one in service.secrets}):
+        text = f"Version {before.version} of {name} needs secrets that are not set: {', '.join(removed)}."
+        hint = (
+            f"A rollback does not restore secrets. Run `colla secret set {name} {' '.join(removed)}` first."
+        )
+        raise CollaError("no_version", text, hint)
     snapshot = _find_rollback_snapshot(call, service) if call.body.restore_volume else None
     if call.body.restore_volume:
         if snapshot is None:
@@ -522,9 +529,11 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     )
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
-    await call.submit(ModifyService(service.id, with_program(call.resolve_service().specification, before)))
+    if settings := core.catalog.rollback_settings(call.resolve_service().id):
+        await call.submit(UpdateService(service.id, settings))
+    changes = tuple(describe_changes(call, service))
     if snapshot is None:
-        return types.RollbackResponse(name, before.version, warning=warning)
+        return types.RollbackResponse(name, before.version, warning=warning, changes=changes)
     try:
         undo_branch = await _replace_contents(
             call, service, VolumeSource(core.identity.node, snapshot.name, snapshot)
@@ -534,7 +543,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
         raise CollaError(
             error.code, f"The version was rolled back, but the volume was not restored. {error}", hint
         ) from None
-    return types.RollbackResponse(name, before.version, undo_branch, warning)
+    return types.RollbackResponse(name, before.version, undo_branch, warning, changes)
 
 
 # -- export, clone, removal and failover ---------------------------------------------------------------------

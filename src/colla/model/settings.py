@@ -1,0 +1,310 @@
+"""The rule by which a deploy changes the settings of an existing service.
+
+A setting that was given by a flag stays until it is unset. Any other setting has the value that the latest
+deploy read from the project's files, or else its default. As with the managed fields of Kubernetes, the
+service stores which settings came from flags (`SettingOrigins`), and their values exist only in its
+specification.
+
+A setting is named by its path in the specification, such as `public`, `limits.memory_bytes` or `env.MODE`, so
+a new field of the specification needs no code here. There are three further kinds of name: `internet` for the
+egress entry of `uses`, `replicas`, and `secret.NAME`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from colla.model.errors import CollaError
+from colla.model.service import (
+    EGRESS_USE,
+    AllowedNodes,
+    Service,
+    SettingOrigins,
+    SignedSpecification,
+    Specification,
+    VolumeSpec,
+)
+
+FLAG: Final = "flag"
+FILES: Final = "files"
+API: Final = "api"
+ENV_PREFIX: Final = "env."
+SECRET_PREFIX: Final = "secret."
+VOLUME_PATHS: Final = "volume.paths"
+OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
+"""The settings that are stored, with their origins, in records of their own."""
+SITE_REPLICAS: Final = 3
+"""The default replicas of a static site. A program has one, because its replicas would not share state."""
+FLAG_NAMES: Final = {
+    "domains": "domain",
+    "healthcheck.path": "healthcheck",
+    "limits.memory_bytes": "memory",
+    "runs_on": "allow",
+    "volume.consistency": "consistency",
+    VOLUME_PATHS: "volume",
+}
+"""The flags whose names cannot be derived from the name of their setting."""
+UNRECORDED_FLAGS: Final = (
+    "command", "domains", "healthcheck.path", "internet", "limits.memory_bytes", "public",
+    "volume.max_size_bytes", "volume.replicas",
+)  # fmt: skip
+"""The settings, besides variables, that may have come from a flag or a command if no origins are recorded."""
+
+SpecificationT = TypeVar("SpecificationT", bound=Specification)
+ValueT = TypeVar("ValueT")
+
+
+class ServiceSettings(msgspec.Struct, frozen=True):
+    """Everything that a deploy decides about a service, apart from its secrets and whether it is active."""
+
+    specification: SignedSpecification
+    replicas: int
+    origins: SettingOrigins
+
+    @classmethod
+    def from_service(cls, service: Service) -> ServiceSettings:
+        """Return the current settings of `service`."""
+        return cls(service.specification, service.replicas, service.origins)
+
+
+class UpdateOutcome(msgspec.Struct, frozen=True, array_like=True):
+    """What an update left in the settings that other commands also change, so a rollback can spare those."""
+
+    replicas: int
+    runs_on: AllowedNodes
+    volume: VolumeSpec | None
+
+
+class SettingChange(msgspec.Struct, frozen=True):
+    """One setting that a deploy or a rollback changed.
+
+    Attributes:
+        setting: The name of its flag, or else its path in the specification.
+        description: The old and new values as text. For files, variables, secrets and the settings of
+            containers, it is only `added`, `changed` or `removed`.
+    """
+
+    setting: str
+    description: str
+
+
+def list_settings(specification: Specification) -> dict[str, Any]:
+    """Return the settings of a specification as path -> value, without its name and its allowed nodes."""
+    found: dict[str, Any] = {}
+    for name in Specification.__struct_fields__:
+        value = getattr(specification, name)
+        if name in ("name", "runs_on") or (name == "volume" and value is None):
+            continue
+        if isinstance(value, msgspec.Struct | dict):
+            inner = value if isinstance(value, dict) else asdict(value)
+            found |= {f"{name}.{key}": item for key, item in inner.items()}
+        else:
+            found[name] = value
+    found["uses"] = tuple(one for one in specification.uses if one != EGRESS_USE)
+    return found | {"internet": specification.needs_egress}
+
+
+DEFAULT_SETTINGS: Final = list_settings(Specification("", "", volume=VolumeSpec()))
+
+
+def with_setting(specification: SpecificationT, path: str, value: Any) -> SpecificationT:
+    """Return `specification` with one setting replaced. A volume's setting is ignored without a volume."""
+    if path == "internet":
+        if value == specification.needs_egress:
+            return specification
+        others = tuple(one for one in specification.uses if one != EGRESS_USE)
+        return replace(specification, uses=(*others, EGRESS_USE) if value else others)
+    name, nested, key = path.partition(".")
+    if nested:
+        outer = getattr(specification, name)
+        if outer is None:
+            return specification
+        value = outer | {key: value} if isinstance(outer, dict) else replace(outer, **{key: value})
+    return replace(specification, **{name: value})
+
+
+def format_setting(path: str) -> str:
+    """Return the name by which users know a setting, which is that of its flag if it has one."""
+    if path in FLAG_NAMES or "." in path:
+        return FLAG_NAMES.get(path, path)
+    return path.removesuffix("_s").removesuffix("_bytes").replace("_", "-")
+
+
+def parse_unset(names: Collection[str]) -> tuple[str, ...]:
+    """Return the paths of the settings to unset, given as flag names or as paths.
+
+    Raises:
+        CollaError: `bad_option` for an unknown name, or for the volume, which would lose its data.
+    """
+    known = [*DEFAULT_SETTINGS, *OWN_RECORD_SETTINGS]
+    paths = {one: one for one in known} | {format_setting(one): one for one in known}
+    found = []
+    for name in (one.removeprefix("--") for one in names):
+        if paths.get(name) == VOLUME_PATHS:
+            hint = "To start without it, save the data with `colla volume export`, then run `colla rm`."
+            raise CollaError("bad_option", "A volume cannot be unset, because its data would be lost.", hint)
+        if name not in paths and not name.startswith((ENV_PREFIX, SECRET_PREFIX)):
+            hint = "Name a flag, as in `--unset domain`, or a variable, as in `--unset env.MODE`."
+            raise CollaError("bad_option", f"There is no setting {name!r} to unset.", hint)
+        found += [paths.get(name, name), *(["volume.replicas"] if name == "replicas" else [])]
+    return tuple(found)
+
+
+def list_kept(
+    current: Specification,
+    origins: SettingOrigins,
+    requested: Specification,
+    requested_origins: SettingOrigins,
+    unset: Collection[str],
+) -> list[str]:
+    """Return the paths of the specification's settings that keep their current values in a deploy.
+
+    Those are the earlier flags that the deploy neither gives again nor unsets. If the origins of the current
+    settings are unknown, every setting that may have been a flag stays unless the deploy specifies it.
+    """
+    have, asked = list_settings(current), list_settings(requested)
+
+    def is_specified(path: str) -> bool:
+        default = DEFAULT_SETTINGS.get(path)
+        return asked.get(path, default) != default and path not in requested_origins.defaults
+
+    kept = [one for one in origins.flags if requested_origins.source != API or not is_specified(one)]
+    if origins.source not in (FILES, requested_origins.source):
+        kept += [
+            path
+            for path, value in have.items()
+            if (path in UNRECORDED_FLAGS or path.startswith(ENV_PREFIX))
+            and value not in (DEFAULT_SETTINGS.get(path), asked.get(path))
+            and not is_specified(path)
+        ]
+    dropped = [*unset, *requested_origins.flags]
+    if (current.environment, bool(current.containers)) != (requested.environment, bool(requested.containers)):
+        dropped += ["environment", "command"]
+    if requested.healthcheck.tcp or requested.healthcheck.command:
+        dropped.append("healthcheck.path")
+    return [
+        path
+        for path in dict.fromkeys(kept)
+        # The variables of a pod are stored as secrets, so only their origin is found here.
+        if path not in dropped and (path in have or (requested.containers and path.startswith(ENV_PREFIX)))
+    ]
+
+
+def keep_settings(current: Specification, requested: SpecificationT, kept: Collection[str]) -> SpecificationT:
+    """Return `requested` with the values that `current` has for the settings `kept`."""
+    have = list_settings(current)
+    for path in kept:
+        if path in have and path != VOLUME_PATHS:  # A deploy adds to the volume's paths.
+            requested = with_setting(requested, path, have[path])
+    return requested
+
+
+def merge_setting(
+    current: tuple[ValueT, str], requested: tuple[ValueT | None, str], default: ValueT, *, unset: bool
+) -> tuple[ValueT, str]:
+    """Apply the rule to the number of replicas or to the allowed nodes, which have records of their own.
+
+    Args:
+        current: The value and its origin: `flag`, `files`, or "" if it is unknown.
+        requested: The value, or None if the deploy has none, and its origin: `flag`, `files` or `api`.
+    Returns:
+        The new value and its origin.
+    """
+    value, origin = requested
+    if value is not None and origin != FILES:
+        return value, FLAG
+    if current[1] == FLAG and not unset:
+        return current
+    if value is not None:
+        return value, FILES
+    return (default, FILES) if unset or current[1] == origin == FILES else current
+
+
+def revert_update(
+    current: ServiceSettings, before: ServiceSettings, outcome: UpdateOutcome
+) -> ServiceSettings:
+    """Return the settings that undo the update from `before`, which resulted in `outcome`.
+
+    The name and the volume's directories stay. So does a later change by another command to the replicas, the
+    allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas.
+    """
+    now, origins = current.specification, before.origins
+    replicas, runs_on, volume = before.replicas, before.specification.runs_on, now.volume
+    if current.replicas != outcome.replicas:
+        replicas, origins = current.replicas, replace(origins, replicas=current.origins.replicas)
+    if now.runs_on != outcome.runs_on:
+        runs_on, origins = now.runs_on, replace(origins, runs_on=current.origins.runs_on)
+    reverted = {}
+    if volume and outcome.volume and (earlier := before.specification.volume):
+        reverted = {
+            name: value
+            for name, value in asdict(earlier).items()
+            if name != "paths" and getattr(volume, name) == getattr(outcome.volume, name)
+        }
+        volume = replace(volume, **reverted)
+
+    def is_reverted(path: str) -> bool:
+        return not path.startswith("volume.") or path.removeprefix("volume.") in reverted
+
+    flags = [one for one in origins.flags if is_reverted(one)]
+    flags += [one for one in current.origins.flags if not is_reverted(one)]
+    return ServiceSettings(
+        replace(before.specification, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
+        1 if volume else replicas,
+        replace(origins, flags=tuple(sorted(flags))),
+    )
+
+
+def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[SettingChange]:
+    """Return the differences between two versions of a service, except in the allowed nodes.
+
+    The result never contains the value of a variable or a secret.
+    """
+
+    def list_compared(settings: ServiceSettings) -> dict[str, Any]:
+        specification = settings.specification
+        found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
+        del found["containers"]
+        for container in specification.containers:
+            prefix = f"containers.{container.name}"
+            found |= {f"{prefix}.{name}": value for name, value in asdict(container).items() if name != "env"}
+            found |= {f"{prefix}.env.{name}": value for name, value in container.env.items()}
+        return found
+
+    old, new = list_compared(before), list_compared(after)
+    changes: dict[str, str] = {}
+    for path in old | new:
+        if old.get(path) == new.get(path):
+            continue
+        verb = "added" if path not in old else "removed" if path not in new else "changed"
+        container = next((one for one in _list_container_paths(before, after) if path.startswith(one)), "")
+        if container:
+            changes[container.removesuffix(".")] = verb
+        elif path in ("files", "ports") or path.startswith((ENV_PREFIX, "containers.")):
+            changes[path] = verb
+        else:
+            values = (_format_value(path, one.get(path)) for one in (old, new))
+            changes[format_setting(path)] = " -> ".join(values)
+    return [SettingChange(*one) for one in changes.items()]
+
+
+def _list_container_paths(before: ServiceSettings, after: ServiceSettings) -> list[str]:
+    """Return the path prefixes of the containers that only one of the two versions has."""
+    old, new = ({one.name for one in side.specification.containers} for side in (before, after))
+    return [f"containers.{name}." for name in sorted(old ^ new)]
+
+
+def _format_value(path: str, value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, tuple):
+        return " ".join(map(str, value)) or "none"
+    if value and path.endswith("_bytes"):
+        return f"{value / 2**30:g}G" if value >= 2**30 else f"{value / 2**20:g}M"
+    if isinstance(value, float):
+        return f"{value:g} s" if path.endswith("_s") else f"{value:g}"
+    return "none" if value in (None, "") else str(value)

@@ -1,0 +1,120 @@
+"""Applies the rule of `model.settings` to a deploy request, so that it holds for every client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from colla.api import types
+from colla.model.ids import MemberId, NodeId
+from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
+from colla.model.settings import (
+    API,
+    FILES,
+    FLAG,
+    OWN_RECORD_SETTINGS,
+    SITE_REPLICAS,
+    VOLUME_PATHS,
+    ServiceSettings,
+    SettingChange,
+    format_setting,
+    keep_settings,
+    list_changes,
+    list_kept,
+    merge_setting,
+    parse_unset,
+    with_setting,
+)
+from colla.node.api.routes import ApiCall, NodeComponents
+
+CONSISTENCY = "volume.consistency"
+ANY, MINE, MEMBER_PREFIX, NODE_PREFIX = "any", "mine", "member:", "node:"
+"""The keywords and prefixes of a `runs_on` list."""
+
+
+def merge_request(
+    body: types.DeployRequest, requested: SignedSpecification, current: ServiceSettings | None
+) -> tuple[ServiceSettings, list[str]]:
+    """Return the settings that a service has after a deploy, and the paths of those kept from earlier flags.
+
+    Args:
+        requested: The request's specification, with its names resolved and its volume merged.
+        current: The service's settings, or None for a new service.
+    Raises:
+        CollaError: `bad_option` if the request unsets something that cannot be unset.
+    """
+    asked, unset = body.origins, parse_unset(body.unset)
+    default_replicas = SITE_REPLICAS if requested.environment == "static" else 1
+    if current is None:
+        current = ServiceSettings(
+            replace(requested, runs_on=AllowedNodes()),
+            default_replicas,
+            SettingOrigins(asked.source, replicas=FILES, runs_on=FILES),
+        )
+    have, origins = current.specification, current.origins
+    requested = replace(requested, owner=have.owner, version=have.version)
+    if body.after_failure and asked != SettingOrigins(API):
+        return ServiceSettings(requested, 1 if requested.volume else body.replicas or 1, asked), []
+    kept = list_kept(have, origins, requested, asked, unset)
+    given_paths = body.specification.volume.paths if body.specification.volume else ()
+    if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:
+        kept.append(VOLUME_PATHS)
+    if requested.volume and requested.volume.consistency_source == "owner":
+        is_unspecified = CONSISTENCY not in kept and "consistency" in body.volume_unspecified
+        if is_unspecified and (CONSISTENCY in unset or origins.source == asked.source == FILES):
+            requested = with_setting(requested, "volume.consistency_source", "default")
+        elif is_unspecified and asked.source == FILES:
+            kept.append(CONSISTENCY)
+    replicas, replicas_origin = merge_setting(
+        (current.replicas, origins.replicas),
+        (body.replicas, FLAG if "replicas" in asked.flags else asked.source),
+        default_replicas,
+        unset="replicas" in unset,
+    )
+    runs_on, runs_on_origin = merge_setting(
+        (have.runs_on, origins.runs_on),
+        (
+            requested.runs_on if body.runs_on or not requested.runs_on.allows_any else None,
+            FLAG if "runs_on" in asked.flags else asked.source,
+        ),
+        AllowedNodes(),
+        unset="runs_on" in unset,
+    )
+    flags = {*kept, *asked.flags, *(origins.flags if asked.source != FILES else ())}
+    merged = ServiceSettings(
+        replace(keep_settings(have, requested, kept), runs_on=runs_on),
+        1 if requested.volume else replicas,
+        SettingOrigins(
+            asked.source,
+            tuple(sorted(flags - {*OWN_RECORD_SETTINGS, *(one for one in unset if one not in asked.flags)})),
+            tuple(one for one in asked.defaults if one not in kept),
+            origins.replicas if requested.volume else replicas_origin,
+            runs_on_origin,
+            origins.secrets,
+        ),
+    )
+    if asked.source == FILES:
+        own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
+        kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
+    return merged, kept
+
+
+def describe_changes(call: ApiCall[Any], before: Service) -> list[SettingChange]:
+    """Return how the settings of a service have changed since it was `before`."""
+    after = call.core.catalog.service(before.id) or before
+    changes = list_changes(ServiceSettings.from_service(before), ServiceSettings.from_service(after))
+    if before.specification.runs_on != after.specification.runs_on:
+        allowed = (" ".join(format_runs_on(call.node, one)) for one in (before, after))
+        changes.append(SettingChange(format_setting("runs_on"), " -> ".join(allowed)))
+    return changes
+
+
+def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
+    """Return the members and nodes that may run a service, as the selectors of a `runs_on` list."""
+    core, runs_on = node.core, service.specification.runs_on
+    if runs_on.allows_any:
+        return (ANY,)
+    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))
+    names = [MEMBER_PREFIX + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
+    return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))

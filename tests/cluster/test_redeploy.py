@@ -1,0 +1,74 @@
+"""Options stay until they are unset, for the command line and the Python client on a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from real_nodes import RealNode, deploy, make_group
+
+from colla.api import types
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[RealNode]:
+    (one,) = await make_group(tmp_path, "hashing", 1, ("static", "process"))
+    yield one
+    one.cut_power()
+
+
+async def run_cli(node: RealNode, *words: str | Path) -> str:
+    command = [sys.executable, "-m", "colla", *map(str, words), "--home", str(node.home)]
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    )
+    output = (await process.communicate())[0].decode()
+    print("$ colla", *words, f"\n{output}")
+    assert process.returncode == 0, output
+    return output
+
+
+async def get_service(node: RealNode, name: str) -> types.ServiceInfo:
+    return await node.ask(lambda client: client.get_service(name))
+
+
+async def test_options_survive_a_redeploy_and_return_with_a_rollback(node: RealNode, tmp_path: Path) -> None:
+    (site := tmp_path / "books").mkdir()
+    (site / "index.html").write_text("one")
+    await run_cli(node, "deploy", site, "--public", "--domain", "books.example.org", "--replicas", "1")
+    first = await get_service(node, "books")
+    (site / "index.html").touch()
+    output = await run_cli(node, "deploy", site)
+    assert await get_service(node, "books") == first
+    assert "unchanged" in output and "domain, public, replicas" in output
+
+    output = await run_cli(node, "deploy", site, "--unset", "domain", "--replicas", "2", "--no-wait")
+    assert "domain: books.example.org -> none" in output and "replicas: 1 -> 2" in output
+    await run_cli(node, "rollback", "books")
+    restored = await get_service(node, "books")
+    assert (restored.specification, restored.desired_replicas) == (first.specification, 1)
+
+    response = await deploy(node, site, "books", None)
+    after = await get_service(node, "books")
+    assert response.kept == ("domain", "public")
+    assert (after.specification.domains, after.desired_replicas) == (("books.example.org",), 1)
+
+
+async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, tmp_path: Path) -> None:
+    (app := tmp_path / "app").mkdir()
+    (app / "index.html").write_text("Without the command, this directory would be a static site.")
+    (secrets := tmp_path / "secrets").write_text("TOKEN=first-value\n")
+    options = ("--command", "python3 -m http.server $PORT", "--env", "MODE=live", "--volume", "/data")
+    await run_cli(node, "deploy", app, *options, "--secrets", secrets, "--inactive")
+    first = await get_service(node, "app")
+    assert "unchanged" in await run_cli(node, "deploy", app, "--secrets", secrets, "--inactive")
+    assert await get_service(node, "app") == first
+
+    secrets.write_text("TOKEN=second-value\n")
+    output = await run_cli(node, "deploy", app, "--secrets", secrets, "--replicas", "2", "--inactive")
+    assert "secret.TOKEN: set" in output and "-value" not in output and "volume.replicas: 3 -> 2" in output

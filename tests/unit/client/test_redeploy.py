@@ -1,0 +1,257 @@
+"""The rule for settings in later deploys, from the plan through the node's merge to the catalog's records."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import records_lab
+from msgspec.structs import replace
+
+from colla.api.types import DeployRequest
+from colla.client.compose.context import ComposeInputs
+from colla.client.compose.project import read_compose
+from colla.client.deploy_plan import OPTION_SETTINGS, DeployOptions
+from colla.client.redeploy import plan_redeploy, recall_compose_inputs
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.effects import DurableState
+from colla.core.contract.outbox import Outbox
+from colla.core.contract.roles import Role
+from colla.core.contract.views import MemberInfo, NodeIdentity, RecordAuthor
+from colla.core.records.record_set import RecordSet
+from colla.core.services.catalog import RecordItems, ServiceCatalog, register_catalog
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId
+from colla.model.record import TOPIC_CATALOG
+from colla.model.service import AllowedNodes, Service, SettingOrigins, substitute_secrets
+from colla.model.settings import ServiceSettings, list_changes, parse_unset
+from colla.node.api.deploy_settings import merge_request
+from colla.node.api.services import _build_specification
+
+ADA = MemberId(b"a" * 32)
+ONLY_ADA = AllowedNodes((ADA.hex(),))
+FLAGS: dict[str, dict[str, Any]] = {
+    "allow": {"runs_on": ("mine",)},
+    "command": {"command": "python3 app.py $PORT"},
+    "domain": {"domains": ("a.example.org",)},
+    "env.MODE": {"env": {"MODE": "live"}},
+    "environment": {"environment": "static"},
+    "healthcheck": {"health_path": "/up"},
+    "internet": {"internet": True},
+    "memory": {"memory_bytes": 512 << 20},
+    "public": {"public": True},
+    "replicas": {"replicas": 5},
+}
+
+
+class SingleMember:
+    def member(self, member: MemberId) -> MemberInfo:
+        return MemberInfo(ADA, "ada", "member", 0)
+
+    def author_of(self, record: object) -> RecordAuthor:
+        return RecordAuthor(ADA, Role("member"))
+
+
+class DeployedProject:
+    """A directory, and the catalog to which it is deployed."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        directory.mkdir()
+        (directory / "Procfile").write_text("web: python3 main.py")
+        identity = NodeIdentity(records_lab.GROUP, records_lab.secret(0))
+        self.records = RecordSet(identity, RecordConfig(), Random(0), Outbox(1), DurableState({}, {}))
+        register_catalog(self.records)
+        self.records.allow_writes()
+        self.catalog = ServiceCatalog(self.records, SingleMember())
+        self.secrets: dict[str, str | None] = {}
+
+    @property
+    def service(self) -> Service:
+        return self.catalog.by_name("shop")
+
+    @property
+    def values(self) -> tuple[Any, ...]:
+        return self.service.specification.unsigned, self.service.replicas
+
+    def write(self, items: RecordItems) -> None:
+        if items:
+            self.records.write(TOPIC_CATALOG, items, records_lab.instant())
+            self.catalog.on_membership_changed(records_lab.instant())
+
+    def submit(self, request: DeployRequest) -> None:
+        requested = replace(_build_specification(request), owner=ADA)
+        requested = replace(requested, runs_on=ONLY_ADA) if request.runs_on else requested
+        current = ServiceSettings.from_service(self.service) if self.service else None
+        new, _ = merge_request(request, requested, current)
+        self.write(
+            self.catalog.update(self.service.id, new, ADA)
+            if current
+            else self.catalog.create(Random(0), new.specification, True, new.replicas, ADA, new.origins)[1]
+        )
+
+    def deploy(self, toml: str = "", unset: tuple[str, ...] = (), **flags: Any) -> None:
+        (self.directory / "colla.toml").write_text(toml)
+        plan = plan_redeploy(self.directory, DeployOptions(**flags, unset=parse_unset(unset)), self.service)
+        self.submit(plan.build_request("00" * 32, 1))
+
+    def deploy_compose(self, text: str, unset: tuple[str, ...] = (), **flags: Any) -> dict[str, str]:
+        """Deploy a Compose file, and return the variables of its first container."""
+        (path := self.directory / "compose.yaml").write_text(text)
+        inputs = ComposeInputs(DeployOptions(**flags, unset=parse_unset(unset)))
+        if self.service:
+            inputs = recall_compose_inputs(inputs, self.service, self.secrets)
+        project = read_compose(path, inputs)
+        self.submit(project.plan.build_request("00" * 32, 1))
+        self.secrets = inputs.stored_secrets | project.secrets
+        env = self.service.specification.containers[0].env
+        return {name: substitute_secrets(value, self.secrets) for name, value in env.items()}
+
+    def erase_origins(self) -> None:
+        """Rewrite the records as an older version writes them."""
+        self.write(
+            self.catalog.modify(self.service.id, self.service.specification, ADA, origins=SettingOrigins())
+        )
+        self.write(self.catalog.scale(self.service.id, self.service.replicas, ADA, ""))
+        self.write(
+            self.catalog.set_allowed_nodes(self.service.id, self.service.specification.runs_on, ADA, "")
+        )
+
+    def roll_back(self) -> None:
+        self.write(self.catalog.update(self.service.id, self.catalog.rollback_settings(self.service.id), ADA))
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> DeployedProject:
+    return DeployedProject(tmp_path / "shop")
+
+
+def test_every_option_names_a_setting() -> None:
+    """An option that fails here would be forgotten by the next deploy. Add it to `OPTION_SETTINGS`."""
+    others = set(DeployOptions.__struct_fields__) - set(OPTION_SETTINGS)
+    assert others == {"name", "activate", "env", "unset", "recalled"}
+
+
+@pytest.mark.parametrize("has_origins", [True, False])
+@pytest.mark.parametrize("flag", FLAGS)
+def test_flag_stays_until_unset_and_returns_with_a_rollback(
+    shop: DeployedProject, flag: str, has_origins: bool
+) -> None:
+    shop.deploy()
+    plain = shop.values
+    shop.deploy(**FLAGS[flag])
+    if not has_origins:
+        shop.erase_origins()
+    flagged, version = shop.values, shop.service.specification.version
+    assert flagged != plain
+    for _ in range(2):
+        shop.deploy()
+        assert (shop.values, shop.service.specification.version) == (flagged, version)
+    shop.deploy(unset=(flag, "replicas"))
+    assert shop.values == plain
+    shop.roll_back()
+    shop.deploy()
+    assert shop.values == flagged
+
+
+@pytest.mark.parametrize("has_origins", [True, False])
+@pytest.mark.parametrize(
+    "toml",
+    [
+        "public = true",
+        'domains = ["a.example.org"]',
+        "env.MODE = 1",
+        "replicas = 4",
+        'runs_on = ["mine"]',
+        'uses = ["network:internet"]',
+        'command = "python3 other.py"',
+        "limits.memory_bytes = 1000000000",
+    ],
+)
+def test_setting_goes_when_it_is_removed_from_the_file(
+    shop: DeployedProject, toml: str, has_origins: bool
+) -> None:
+    shop.deploy()
+    plain = shop.values
+    shop.deploy(toml)
+    if not has_origins:
+        shop.erase_origins()
+        shop.deploy(toml)
+    assert shop.values != plain
+    shop.deploy()
+    assert shop.values == plain
+
+
+def test_flag_that_repeats_the_file_outlives_it_without_a_restart(shop: DeployedProject) -> None:
+    shop.deploy("public = true")
+    shop.deploy("public = true", public=True)
+    shop.deploy()
+    assert (shop.service.specification.public, shop.service.specification.version) == (True, 1)
+
+
+def test_other_commands_outlast_the_file_and_a_rollback(shop: DeployedProject) -> None:
+    shop.deploy("replicas = 2")
+    shop.deploy("replicas = 3\npublic = true")
+    shop.write(shop.catalog.scale(shop.service.id, 7, ADA))
+    shop.write(shop.catalog.set_allowed_nodes(shop.service.id, ONLY_ADA, ADA))
+    shop.roll_back()
+    assert not shop.service.specification.public
+    shop.deploy("replicas = 2")
+    assert (shop.service.replicas, shop.service.specification.runs_on) == (7, ONLY_ADA)
+
+
+def test_volume_settings_follow_the_rule(shop: DeployedProject) -> None:
+    shop.deploy('volume.size = "50G"', replicas=5, consistency="available")
+    shop.deploy("[volume]")
+    volume = shop.service.specification.volume
+    assert (volume.replicas, volume.consistency, volume.max_size_bytes) == (5, "available", 10 << 30)
+    shop.roll_back()
+    assert shop.service.specification.volume.max_size_bytes == 50 << 30
+
+
+@pytest.mark.parametrize("name", ["volume", "volume.paths", "domian"])
+def test_volume_and_unknown_names_cannot_be_unset(name: str) -> None:
+    with pytest.raises(CollaError) as raised:
+        parse_unset([name])
+    assert raised.value.code == "bad_option"
+
+
+COMPOSE = "services: {web: {image: web, ports: ['80'], environment: {LEVEL: $LEVEL}}}\n"
+
+
+def test_compose_flags_stay_and_its_file_settings_go(shop: DeployedProject) -> None:
+    extension = "x-colla: {memory: 3G, uses: ['network:internet'], base_url: 'http://old.example'}"
+    shop.deploy_compose(COMPOSE + extension, public=True, health_path="/up")
+    shop.deploy_compose(COMPOSE)
+    found = shop.service.specification
+    assert (found.public, found.healthcheck.path, found.needs_egress) == (True, "/up", False)
+    assert (found.limits.memory_bytes, found.base_url) == (512 << 20, "http://shop.localhost:8642")
+
+
+@pytest.mark.parametrize("value", ["flag", ""])
+def test_compose_variable_from_a_flag_outlasts_dotenv(shop: DeployedProject, value: str) -> None:
+    (shop.directory / ".env").write_text("LEVEL=file")
+    shop.deploy_compose(COMPOSE)
+    given = {"LEVEL": value, "EXTRA": value}
+    assert shop.deploy_compose(COMPOSE, env=given) == given
+    assert shop.deploy_compose(COMPOSE) == given
+    assert shop.deploy_compose(COMPOSE, unset=("env.LEVEL", "env.EXTRA")) == {"LEVEL": "file"}
+
+
+def test_changes_name_variables_without_their_values(shop: DeployedProject) -> None:
+    shop.deploy(env={"A": "hunter1", "B": "hunter2"})
+    before = ServiceSettings.from_service(shop.service)
+    shop.deploy(env={"A": "hunter3"}, unset=("env.B",), memory_bytes=1 << 30)
+    changes = list_changes(before, ServiceSettings.from_service(shop.service))
+    described = {one.setting: one.description for one in changes}
+    assert described == {"env.A": "changed", "env.B": "removed", "memory": "128M -> 1G"}
+
+
+def test_kept_php_command_still_gets_its_router(shop: DeployedProject) -> None:
+    first = plan_redeploy(shop.directory, DeployOptions(command="php -S 0.0.0.0:$PORT"), None)
+    shop.submit(first.build_request("00" * 32, 1))
+    again = plan_redeploy(shop.directory, DeployOptions(), shop.service)
+    assert first.extra_files
+    assert (again.extra_files, again.specification) == (first.extra_files, first.specification)
