@@ -62,7 +62,11 @@ CONTRIBUTION = {
         "with the member's id when it starts."
     ),
     "upload_bytes_per_s": (
-        "The total bandwidth limit for replicating volumes to other nodes; 0 means no limit."
+        "The total bandwidth limit for replicating volumes and forwarding; 0 means no limit."
+    ),
+    "forwarding": (
+        "Whether the node forwards encrypted traffic between nodes that reach it but not each other. "
+        "Unset means no."
     ),
     "share_percent": (
         "The share of cores, memory, disk and replicas that one other member may use, together with the "

@@ -68,3 +68,15 @@ def test_nodes_without_a_group_agent_repair_after_losing_all_others(group_agents
         "the others are offline",
     )
     group.run_until(lambda: group.count_serving(web) == 1, 10.0, "it runs again")
+
+
+def test_all_nodes_learn_which_link_depends_on_a_forwarder() -> None:
+    group = start_sim_group(3)
+    forwarder, one, other = group.hosts
+    group.run(3.0)
+    event = one.reachability.make_addresses_event()
+    one.post(replace(event, forwarded=((other.node, forwarder.node),)))
+    link = (*sorted((one.node, other.node)), forwarder.node)
+    group.run_until(lambda: all(host.core.presence.forwarded_links() == (link,) for host in group.hosts), 5.0)
+    group.crash(other)
+    group.run_until(lambda: not forwarder.core.presence.forwarded_links(), 10.0)

@@ -117,6 +117,13 @@ class Network:
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
 
+    def drop_between(self, one: str, other: str, *, dropped: bool = True) -> None:
+        """Silently lose all packets between two nodes or sites on the bridges, or stop doing so."""
+        for source, target in ((one, other), (other, one)):
+            entry = (self.addresses[target], "dev", "wan0" if source in self.sites else "home0")
+            words = ("replace", *entry, "lladdr", "02:00:00:00:00:01") if dropped else ("del", *entry)
+            _run([*self.prefixes[source], "ip", "neigh", *words])
+
     def delay_partition_traffic(self, round_trip_s: float) -> None:
         """Connect the two sides of any partition through a link with this round-trip time."""
         command = [*self._enter(self._outer), sys.executable, "-IS", "-c", DELAY_LINE, str(round_trip_s / 2)]

@@ -94,6 +94,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         resources: The machine's total hardware resources.
         connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
             instead. None in all other cases.
+        forwarded_bytes: How much the node has forwarded between other nodes since it started.
     """
 
     node: str
@@ -120,6 +121,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     join_retrying: bool = False
     resources: NodeResources = NodeResources()
     connect_back: ConnectBackInfo | None = None
+    forwarded_bytes: int = 0
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
@@ -931,9 +933,11 @@ class NodeSummary(msgspec.Struct, frozen=True):
         draining: Whether it is moving its replicas to other nodes.
         paused: Whether its owner has suspended its contribution.
         cpus: The CPUs that the node contributes. `memory_bytes` and `disk_bytes` are contributed amounts too.
-        path: How the local node is connected to it: `direct`, `relayed`, or empty without a connection.
+        path: How the local node is connected to it: `direct`, `relayed`, `forwarded`, or empty without a
+            connection.
         rtt_ms: The round-trip time from the local node, or 0 without a connection.
         version: The version of colla that it runs.
+        forwarder: The name of the node on which a `forwarded` path depends.
     """
 
     node: str
@@ -953,6 +957,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     path: str = ""
     rtt_ms: float = 0.0
     version: str = ""
+    forwarder: str = ""
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):

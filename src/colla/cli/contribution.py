@@ -85,6 +85,7 @@ class ContributionOptions:
         exec: Whether `colla exec` is allowed on this node.
         gateway: The address at which the node serves the group's services to other devices.
         relay: The URL at which the node forwards traffic between nodes that cannot connect directly.
+        forwarding: Whether the node does the same over its own connections, which needs no open port.
     """
 
     preset: Annotated[
@@ -111,7 +112,7 @@ class ContributionOptions:
         str | None,
         _declare_option(
             "--upload",
-            "The upload limit per second for volume replication, such as 500kB, or `none`.",
+            "The upload limit per second for volume replication and forwarding, such as 500kB, or `none`.",
             "SIZE",
         ),
     ] = None
@@ -219,6 +220,13 @@ class ContributionOptions:
             "URL",
         ),
     ] = None
+    forwarding: Annotated[
+        bool | None,
+        _declare_option(
+            "--forwarding/--no-forwarding",
+            "Forward encrypted traffic between nodes that reach this node but not each other.",
+        ),
+    ] = None
 
     @property
     def is_specified(self) -> bool:
@@ -248,8 +256,8 @@ def build_default_contribution(host: HostResources) -> Contribution:
     """Return the resources that a node on the computer `host` offers to its group by default.
 
     These are half of the cores, a quarter of the memory, and a tenth of the free disk up to 10 GB. The node
-    takes on every role, such as running replicas and storing files, but enables only the runtimes that can
-    isolate other members' code on this computer.
+    takes on every role, such as running replicas, storing files and forwarding, but enables only the runtimes
+    that can isolate other members' code on this computer.
     """
     defaults = full_contribution(
         cpus=max(0.5, host.cpus / 2),
@@ -257,6 +265,7 @@ def build_default_contribution(host: HostResources) -> Contribution:
         disk_bytes=min(DEFAULT_DISK_BYTES_MAX, host.disk_free_bytes // 10),
         environments=list_safe_environments(host),
     )
+    defaults = msgspec.structs.replace(defaults, forwarding=True)
     return (
         defaults
         if host.has_sandbox or sys.platform != "linux"
@@ -312,6 +321,7 @@ def apply_contribution_options(
             ("min_isolation", _parse_isolation(options.min_isolation)),
             ("egress", options.egress),
             ("exec", options.exec),
+            ("forwarding", options.forwarding),
         )
         if value is not None
     }
@@ -508,9 +518,16 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),
         ("relay", contribution.relay or "no"),
+        ("forwarding", _describe_forwarding(contribution)),
         ("address", contribution.address or "detected automatically"),
         ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
     ]
+
+
+def _describe_forwarding(contribution: Contribution) -> str:
+    if contribution.forwarding is not True:
+        return "no (turn it on with --forwarding)"
+    return "not while paused" if contribution.paused else "yes"
 
 
 async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: Contribution) -> None:
@@ -560,6 +577,7 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
         f"{format_size(defaults.memory_bytes)} of "
         f"memory and {format_size(defaults.disk_bytes)} of disk. Services cannot see your files."
     )
+    out.note("           It also forwards encrypted traffic between nodes that cannot reach each other.")
     out.note("  choose   Set each limit yourself.")
     out.note("  nothing  Only use the group's services.")
     while True:
@@ -583,9 +601,12 @@ def _ask_for_limits(out: CommandOutput, defaults: Contribution, host: HostResour
             environments=out.ask_text("environments", ",".join(defaults.environments)),
         )
         try:
-            return apply_contribution_options(answers, defaults, host)
+            chosen = apply_contribution_options(answers, defaults, host)
         except typer.BadParameter as error:
             out.note(error.message)
+        else:
+            answer = out.ask_text("forward traffic for other nodes (yes or no)", "yes")
+            return msgspec.structs.replace(chosen, forwarding=answer.lower() in ("y", "yes"))
 
 
 def _parse_cores(text: str) -> float | None:

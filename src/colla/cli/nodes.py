@@ -14,7 +14,7 @@ from colla.cli.command import CommandContext, NewNameArgument, ReasonOption, Yes
 from colla.cli.completion import complete_nodes
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
-from colla.model.contribution import ALL_AGENTS
+from colla.model.contribution import ALL_AGENTS, AgentKind
 from colla.model.errors import CollaError
 
 FAILURE_QUERIES_MAX, FAILURE_QUERY_TIMEOUT_S, RECENT_FAILURE_S = 32, 1.0, 3600.0
@@ -81,7 +81,7 @@ async def inspect_node(
 def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
     name = f"{node.name} (this node)" if node.me else node.name
     agents = "all" if len(node.agents) == len(ALL_AGENTS) else format_list(node.agents)
-    connection = node.path
+    connection = f"{node.path} by {node.forwarder}" if node.forwarder else node.path
     if node.rtt_ms:
         connection = f"{connection} {node.rtt_ms:.0f} ms".strip()
     return (
@@ -220,5 +220,25 @@ def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
                 for item in report.services
             ],
         )
+    for text in _describe_forwarding(report):
+        context.out.note(text)
     for text in report.warnings:
         context.out.warn(text)
+
+
+def _describe_forwarding(report: GroupStatusResponse) -> list[str]:
+    """Return sentences about the forwarders that this node depends on, and what it forwards itself."""
+    lines = [
+        f"This node reaches {item.name} through {item.forwarder}." for item in report.nodes if item.forwarder
+    ]
+    node = report.node
+    if node.forwarded_bytes:
+        size = format_size(node.forwarded_bytes)
+        lines.append(f"This node has forwarded {size} between other nodes since it started.")
+    # A contribution from before forwarding existed is unset, and its owner has never been asked.
+    if node.contribution.forwarding is msgspec.UNSET and node.contribution.has_agent(AgentKind.GROUP):
+        lines.append(
+            "This node does not forward traffic between nodes that cannot reach each other. Decide with "
+            "`colla node contribute --forwarding` or `--no-forwarding`."
+        )
+    return lines

@@ -385,11 +385,12 @@ def _print_node_ready(
     if contribution == NO_CONTRIBUTION:
         out.note("It contributes nothing. You can change this with `colla node contribute`.")
     else:
+        forwards = ", and forwards traffic for other nodes" if contribution.is_forwarding else ""
         out.note(
             f"It contributes {format_cores(contribution.cpus)}, {settings['memory']} of memory and "
             f"{settings['disk']} of "
-            f"disk (environments: {settings['environments']}). You can change this with `colla node "
-            "contribute`."
+            f"disk (environments: {settings['environments']}){forwards}. You can change this with `colla "
+            "node contribute`."
         )
     out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
     out.note("Next, run `colla invite` or `colla deploy`.")

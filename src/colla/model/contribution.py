@@ -67,6 +67,8 @@ class Contribution(msgspec.Struct, frozen=True):
 
     Networking: `relay` is the URL of the relay that this node runs. `address` is the node's public address,
     such as `example.org` or `203.0.113.7:4242`, for a node behind a router with a forwarded port.
+    `forwarding` lets the node pass encrypted packets between two of its neighbors that cannot reach each
+    other. Unset means no.
 
     State: `paused` refuses new replicas and stops running ones at once. `draining` refuses new replicas and
     lets running ones move first.
@@ -100,7 +102,8 @@ class Contribution(msgspec.Struct, frozen=True):
     """Whether to add the `process` environment as soon as bubblewrap works on this node."""
     share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     upload_bytes_per_s: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
-    """The total upload limit for volume replication, in bytes per second. 0 means no limit."""
+    """The total upload limit for volume replication and forwarding, in bytes per second. 0 means no limit."""
+    forwarding: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def share(self) -> Contribution | None:
@@ -150,6 +153,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def allows_exec(self) -> bool:
         """Whether members who may change a service may run commands in its replicas on this node."""
         return self.exec is True
+
+    @property
+    def is_forwarding(self) -> bool:
+        """Whether the node forwards packets for other nodes now. A paused node never does."""
+        return self.forwarding is True and not self.paused
 
     def has_agent(self, agent: AgentKind) -> bool:
         """Return whether the node offers to perform the role `agent` for the group, such as storing files or

@@ -57,6 +57,7 @@ from colla.node.lan_gateway import NodeAccessTokens
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
 from colla.node.links.discovery import LanDiscovery
+from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy, PacketForwarding
 from colla.node.links.iroh_links import IrohLinks
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
@@ -155,6 +156,10 @@ class NodeDaemon:
     async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
         settings, post = self.settings, self.runner.post
         self.links = await IrohLinks.bind(self.identity.secret, settings.current.port, b"colla/1", self)
+        upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
+        self.forwarding = PacketForwarding(self.links, CoreForwardingPolicy(lambda: self.core), upload)
+        # The stack closes the links first, because the last messages on a forwarded link need forwarding.
+        stack.push_async_callback(self.forwarding.close)
         stack.push_async_callback(self.links.close)
         self.links.set_public_address(settings.current.contribution.address)
         self.port_mapper = PortMapper(
@@ -165,7 +170,7 @@ class NodeDaemon:
             self.port_mapper.start()
         if settings.current.port != self.links.port:
             settings.update(port=self.links.port)
-        self.volumes = self._make_volume_manager()
+        self.volumes = self._make_volume_manager(upload)
         stack.push_async_callback(self.volumes.close)
         run_directory = self.directory / shutdown.RUN_DIRECTORY
         self.replicas = ReplicaManager(
@@ -200,7 +205,7 @@ class NodeDaemon:
         )
         stack.push_async_callback(self.performer.close)
 
-    def _make_volume_manager(self) -> VolumeManager:
+    def _make_volume_manager(self, upload: UploadLimiter) -> VolumeManager:
         def notify(notice: LocalEvent) -> None:
             if known := self.core.catalog.service(notice.service):
                 notice = msgspec.structs.replace(notice, text=f"{known.specification.name}: {notice.text}")
@@ -220,7 +225,7 @@ class NodeDaemon:
             lambda: (
                 self.core.contribution.disk_bytes - sum(self.core.holdings.contributed_objects().values())
             ),
-            UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s),
+            upload,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
@@ -349,6 +354,7 @@ class NodeDaemon:
             await self.replicas.wait_all_attached(ENVIRONMENTS_WAIT_S)
             for work in (
                 self._watch_addresses,
+                self.forwarding.run,
                 trim_periodically,
                 self.scrubber.run,
                 self._share_keys_periodically,
@@ -534,7 +540,9 @@ class NodeDaemon:
     async def _watch_addresses(self) -> None:
         while True:
             self._addresses_dirty.clear()
-            current_addresses = AddressesChanged(self.links.my_addresses(), self.links.is_reachable())
+            current_addresses = AddressesChanged(
+                self.links.my_addresses(), self.links.is_reachable(), self.forwarding.list_forwarded_links()
+            )
             if current_addresses != self._addresses:
                 self._addresses = current_addresses
                 self.runner.post(current_addresses)
@@ -637,6 +645,7 @@ class NodeDaemon:
     def on_dial_slow(self, peer: NodeId) -> None:
         """Notify the core (the node's state machine) that dialing `peer` is slow, possibly because of NAT."""
         self.runner.post(DialSlow(peer))
+        self.forwarding.on_dial_slow(peer)
 
     def on_addresses_changed(self) -> None:
         """Wake the task that compares this node's network addresses with those last reported to the group.
@@ -650,7 +659,7 @@ class NodeDaemon:
         """Start a background task that serves a byte stream that another node has opened.
 
         `kind` selects the handler: object downloads, tunnels to replicas, volume replication, snapshots,
-        installer queries or RPCs about replicas. A stream of an unknown kind is aborted.
+        installer queries, RPCs about replicas or forwarded packets. A stream of an unknown kind is aborted.
         """
 
         def abort(_: BaseException) -> None:
@@ -668,6 +677,8 @@ class NodeDaemon:
             self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:
             self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
+        elif kind in FORWARDING_STREAMS:
+            self.forwarding.accept_stream(peer, kind, stream)
         else:
             self._tasks.spawn(stream.abort())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -13,6 +14,7 @@ from colla.cli.contribution import (
     ContributionOptions,
     HostResources,
     apply_contribution_options,
+    ask_contribution,
     build_default_contribution,
     describe_contribution,
     inspect_host,
@@ -78,6 +80,7 @@ def test_new_agents_get_default_resources() -> None:
         (ContributionOptions(gateway="none"), "gateway", ""),
         (ContributionOptions(relay="http://203.0.113.7:3340"), "relay", "http://203.0.113.7:3340"),
         (ContributionOptions(relay="none"), "relay", ""),
+        (ContributionOptions(forwarding=False), "forwarding", False),
         (
             ContributionOptions(label=["site=attic", "rack=", "room=2"]),
             "labels",
@@ -97,6 +100,27 @@ def test_only_the_specified_setting_changes(options: ContributionOptions, field:
     changed = apply_contribution_options(options, base, BIG)
     assert getattr(changed, field) == value
     assert msgspec.structs.replace(changed, **{field: getattr(base, field)}) == base
+
+
+@pytest.mark.parametrize(
+    ("answers", "forwards"),
+    [([""], True), (["nothing"], False), (["choose", *[""] * 5], True), (["choose", *[""] * 4, "no"], False)],
+)
+def test_question_names_forwarding_and_proposes_it(answers: list[str], forwards: bool) -> None:
+    notes: list[str] = []
+    remaining = iter(answers)
+    out: Any = SimpleNamespace(note=notes.append, ask_text=lambda _, default: next(remaining) or default)
+    assert ask_contribution(out, BIG).is_forwarding == forwards
+    assert any("forwards encrypted traffic" in note for note in notes)
+
+
+def test_earlier_contribution_forwards_only_when_its_owner_turns_it_on() -> None:
+    earlier = msgspec.structs.replace(build_default_contribution(BIG), forwarding=msgspec.UNSET)
+    for options in (ContributionOptions(cpus=1.0), ContributionOptions(agents="all")):
+        assert not apply_contribution_options(options, earlier, BIG).is_forwarding
+    assert "--forwarding" in dict(describe_contribution(earlier))["forwarding"]
+    turned_on = apply_contribution_options(ContributionOptions(forwarding=True), earlier, BIG)
+    assert turned_on.is_forwarding and not msgspec.structs.replace(turned_on, paused=True).is_forwarding
 
 
 def test_zero_and_false_count_as_specified() -> None:

@@ -311,6 +311,8 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     """
     unreachable_after_s: float = 4.0
     """A node announces a missing link after probing an online peer in vain for this many seconds."""
+    forwarded_max: int = 16
+    """The most forwarded links that a node lists in its announcement."""
     unreachable_max: int = 24
     """The most unreachable peers that a node keeps probing and lists in its announcement."""
     clock_interval_s: float = 600.0

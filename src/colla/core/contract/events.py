@@ -96,10 +96,16 @@ class PeerFound(CoreEvent, frozen=True):
 
 
 class AddressesChanged(CoreEvent, frozen=True):
-    """This node's addresses changed. `reachable` is true if peers can connect without NAT traversal."""
+    """The ways to reach this node changed.
+
+    Attributes:
+        reachable: Whether peers can connect without NAT traversal.
+        forwarded: The links that depend on another node, as (peer, forwarder).
+    """
 
     addresses: tuple[str, ...]
     reachable: bool = False
+    forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
 
 
 class DialSlow(CoreEvent, frozen=True):

@@ -124,6 +124,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         began_ms: The Unix time of the start, which distinguishes two runs with the same `start`.
         stable: Whether it is online nearly all the time.
         unreachable: The online nodes with which it has tried and failed to exchange messages.
+        forwarded: Its links that depend on another node, as (peer, forwarder).
     """
 
     node: NodeId
@@ -138,6 +139,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     began_ms: int = 0
     stable: bool = True
     unreachable: tuple[NodeId, ...] = ()
+    forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
 
 
 class PresencePhase(enum.StrEnum):
@@ -200,6 +202,13 @@ class PresenceView(Protocol):
 
     def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return the nodes for which `has_link` with `node` is False."""
+
+    def forwarded_links(self) -> tuple[tuple[NodeId, NodeId, NodeId], ...]:
+        """Return the links between online nodes that depend on a third one, as (one, other, forwarder).
+
+        The result is sorted, and `one` is the lower id. A link appears twice if its ends use different
+        forwarders. `has_link` is True for such a link while it works.
+        """
 
     def is_neighbor(self, node: NodeId) -> bool:
         """Return whether `node` and this node watch each other for failures, in either direction.

@@ -130,6 +130,7 @@ class Presence:
         """The start number and revision of this node's latest announcement."""
         self._addresses: tuple[str, ...] = ()
         self._reachable = False
+        self._forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
         self._table = PresenceTable(config, membership.role_of)
         self._heartbeats = HeartbeatTracker(config, outbox)
         self.echo_tracker = EchoTracker(config, rng)
@@ -176,6 +177,16 @@ class Presence:
 
     def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
         return self._table.unlinked().get(node, ())
+
+    def forwarded_links(self) -> tuple[tuple[NodeId, NodeId, NodeId], ...]:
+        entries = filter(None, map(self.entry, self.present()))
+        links = {
+            (min(entry.node, peer), max(entry.node, peer), forwarder): None
+            for entry in entries
+            for peer, forwarder in entry.announcement.forwarded[: self._config.forwarded_max]
+            if self.is_present(peer)
+        }
+        return tuple(sorted(links))
 
     def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
         """Return the seconds since the last message from `node`, or None if this node does not monitor it.
@@ -386,12 +397,18 @@ class Presence:
 
     @handles(AddressesChanged)
     def on_addresses_changed(
-        self, addresses: Sequence[str], reachable: bool, now: Instant
+        self,
+        addresses: Sequence[str],
+        reachable: bool,
+        forwarded: Sequence[tuple[NodeId, NodeId]],
+        now: Instant,
     ) -> list[PresenceChanged]:
         """Store this node's new network addresses and gossip them to the group.
 
-        `reachable` is published with them, and says whether peers can connect without NAT traversal.
+        `reachable` is published with them, and says whether peers can connect without NAT traversal. So is
+        `forwarded`, which lists the links that depend on another node, as (peer, forwarder).
         """
+        self._forwarded = tuple(forwarded[: self._config.forwarded_max])
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
         self._announce(now)
@@ -470,12 +487,13 @@ class Presence:
             self._started_ms,
             self._own.stable,
             unreachable=self._reachability.unreachable,
+            forwarded=self._forwarded,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)
-        if announcement.unreachable and len(signed.payload) > ANNOUNCEMENT_BYTES_MAX:
-            # Peers would reject the whole announcement. The other ends still report the missing links.
-            announcement = replace(announcement, unreachable=())
+        if len(signed.payload) > ANNOUNCEMENT_BYTES_MAX:
+            # Peers would reject the whole announcement. The other ends still report these links.
+            announcement = replace(announcement, unreachable=(), forwarded=())
             signed = sign_announcement(self._identity, announcement)
         self._table.apply_announcement(announcement, signed, now.boot_s)
         self._gossip.publish(self._identity.node, None, signed, now)

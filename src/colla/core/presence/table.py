@@ -174,7 +174,7 @@ class PresenceTable:
         for node, row in self._rows.items():
             before = row.entry.announcement
             announcement = self._restrict_to_role(before, row.offered)
-            if announcement.contribution.agents != before.contribution.agents:
+            if announcement.contribution != before.contribution:
                 row.entry = replace(row.entry, announcement=announcement)
                 changed.append(node)
         if changed:
@@ -184,7 +184,7 @@ class PresenceTable:
     def _restrict_to_role(self, announcement: NodeAnnouncement, offered: Contribution) -> NodeAnnouncement:
         role = self._role_of(announcement.node)
         allowed = offered if role is None else role.restrict_contribution(offered)
-        if allowed.agents == announcement.contribution.agents:
+        if allowed == announcement.contribution:
             return announcement
         return replace(announcement, contribution=allowed)
 

@@ -57,16 +57,16 @@ function NodeRow({ node, services }) {
   </tr>`
 }
 
-/** Draw the connection to a node as a line. A relayed connection has a third dot in the middle. */
+/** Draw the connection to a node as a line. A relayed or forwarded connection has a third dot in the middle. */
 function Connection({ node }) {
   if (node.me) return texts.thisNode
   if (!isUp(node) || !node.path) return html`<span class="muted">${labels.notConnected}</span>`
-  const isRelayed = node.path === 'relayed'
+  const isRelayed = node.path !== 'direct'
   return html`<span class="connection">
-    <svg viewBox="0 0 44 12" aria-hidden="true" class=${node.path}>
+    <svg viewBox="0 0 44 12" aria-hidden="true" class=${isRelayed ? 'relayed' : 'direct'}>
       <path d="M5 6H39" /><circle cx="4" cy="6" r="3" /><circle cx="40" cy="6" r="3" />
       ${isRelayed && html`<circle cx="22" cy="6" r="3" />`}
     </svg>
-    ${isRelayed ? labels.relayed : labels.direct}, ${labels.roundTrip(node.rtt_ms)}
+    ${labels[node.path]}, ${labels.roundTrip(node.rtt_ms)}
   </span>`
 }

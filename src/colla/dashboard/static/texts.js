@@ -256,6 +256,7 @@ export const texts = {
     roles: { administrator: 'administrator', guest: 'guest' },
     direct: 'direct',
     relayed: 'relayed',
+    forwarded: 'forwarded',
     notConnected: 'not connected',
     roundTrip: ms => ms < 1 ? 'under 1 ms' : `${Math.round(ms)} ms`,
     contribution: ({ cpus, memory_bytes, disk_bytes }) =>

@@ -10,6 +10,7 @@ import msgspec
 import psutil
 
 from colla.api import types
+from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
 from colla.environments.protocol import THREATS
 from colla.model.text import escape_controls
@@ -26,6 +27,11 @@ from colla.version import build_version
 
 BUILD_VERSION = build_version()
 """Computed at start-up, so that an upgrade on disk does not change what the running node reports."""
+MISSING_LINKS_SHOWN_MAX = 3
+FORWARDING_HINT = (
+    "A node that reaches both can forward the traffic: run `colla node contribute --forwarding` on that "
+    "node. All three nodes need a version of colla that has this option."
+)
 
 routes = RouteTable()
 
@@ -64,6 +70,7 @@ async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
         uptime_s=time.time() - node.started_s,
         resources=_measure_resources(node),
         connect_back=build_connect_back_info(node),
+        forwarded_bytes=node.forwarding.forwarded_bytes,
     )
 
 
@@ -243,7 +250,12 @@ def _check_connections(node: NodeComponents) -> list[types.DoctorCheck]:
             "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
         )
         checks.append(types.DoctorCheck("warning", "group", text, hint))
-    relayed = [info.name for info in online if (path := links.path(info.id)) is not None and not path.direct]
+    paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
+    relayed = [name for name, path in paths.items() if not path.direct and not path.forwarded]
+    forwarded = sorted(name for name, path in paths.items() if path.forwarded)
+    if forwarded:
+        text = f"Connected through a forwarding node instead of directly: {', '.join(forwarded)}."
+        checks.append(types.DoctorCheck("ok", "links", text))
     if relayed:
         text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
         checks.append(types.DoctorCheck("ok", "links", text))
@@ -251,10 +263,18 @@ def _check_connections(node: NodeComponents) -> list[types.DoctorCheck]:
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
-        checks.append(types.DoctorCheck("warning", "links", text, _relay_hint(node)))
-    if not relayed and not unreachable:
+        checks.append(types.DoctorCheck("warning", "links", text, f"{FORWARDING_HINT} {_relay_hint(node)}"))
+    if not relayed and not forwarded and not unreachable:
         checks.append(types.DoctorCheck("ok", "links", "All open connections are direct."))
     return checks
+
+
+def warn_about_missing_links(core: Core) -> list[str]:
+    """Return a warning for `colla status` if online nodes reach each other neither directly nor forwarded."""
+    links = core.presence.missing_links()
+    pairs = [" and ".join(sorted(map(core.node_name, link))) for link in links[:MISSING_LINKS_SHOWN_MAX]]
+    more = f" (and {len(links) - len(pairs)} more pairs)" if len(links) > len(pairs) else ""
+    return [f"There is no link between {', or '.join(pairs)}{more}. {FORWARDING_HINT}"] if links else []
 
 
 def _check_reachability(node: NodeComponents) -> list[types.DoctorCheck]:
@@ -280,4 +300,4 @@ def _check_reachability(node: NodeComponents) -> list[types.DoctorCheck]:
 def _relay_hint(node: NodeComponents) -> str:
     if list_member_relays(node):
         return "They cannot reach the group's relays either, or have only just started to use them."
-    return f"A node with a public address can relay the traffic. Run {RELAY_COMMAND} on that node."
+    return f"A node with a public address can relay the traffic instead. Run {RELAY_COMMAND} on that node."

@@ -34,7 +34,7 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.node.api.audit import secret_rotation_warnings
-from colla.node.api.local_node import get_local_node
+from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
@@ -108,6 +108,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
         if service.conflicts:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
+    warnings.extend(warn_about_missing_links(call.core))
     return types.GroupStatusResponse(
         await get_local_node(call), await list_nodes(call), services, tuple(warnings)
     )
@@ -158,7 +159,14 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         memory_bytes=contribution.memory_bytes,
         disk_bytes=contribution.disk_bytes,
         labels=dict(contribution.labels),
-        path="" if path is None else ("direct" if path.direct else "relayed"),
+        path=""
+        if path is None
+        else "direct"
+        if path.direct
+        else "forwarded"
+        if path.forwarded
+        else "relayed",
+        forwarder=core.node_name(path.forwarder) if path is not None and path.forwarder else "",
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,
         version=entry.announcement.version if entry is not None else "",
     )

@@ -46,6 +46,7 @@ from colla.node.durable_files import replace_file
 from colla.node.group_directory import GroupJoiner
 from colla.node.installer_server import InstallerServer
 from colla.node.links import Links
+from colla.node.links.forwarding import PacketForwarding
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
@@ -117,6 +118,7 @@ class NodeComponents(Protocol):
     forwards: PortForwardManager
     gateway: GatewayListeners
     relaying: RelayManager
+    forwarding: PacketForwarding
     installer_server: InstallerServer
     port_mapper: PortMapper
     replicas: ReplicaManager

@@ -40,9 +40,11 @@ class PathInfo(msgspec.Struct, frozen=True):
     """How the packets of a connection to another node are routed.
 
     Attributes:
-        direct: False if they go through a relay server.
-        address: The peer's `ip:port`, or `relay:URL`.
+        direct: False if they go through a relay server or a forwarder.
+        address: The peer's `ip:port`, `relay:URL`, or "" if they are forwarded.
         rtt_ms: The smoothed round-trip time in milliseconds.
+        forwarded: Whether they go through a neighbor of both nodes (see `forwarding.py`).
+        forwarder: That neighbor, or None while another one is being sought.
     """
 
     direct: bool
@@ -51,6 +53,8 @@ class PathInfo(msgspec.Struct, frozen=True):
     """`ip:port`, or `relay:URL`."""
     rtt_ms: int
     """Smoothed round-trip time in milliseconds."""
+    forwarded: bool = False
+    forwarder: NodeId | None = None
 
 
 class LinkCounters(msgspec.Struct):
@@ -133,7 +137,7 @@ class LinkEvents(Protocol):
         ...
 
     def on_addresses_changed(self) -> None:
-        """Handle a change in this node's own addresses, or in whether the Internet can reach it."""
+        """Handle a change in this node's addresses, its forwarders, or whether the Internet can reach it."""
         ...
 
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:

@@ -27,12 +27,13 @@ import iroh
 import msgspec
 
 from colla.fair_pool import FairPool
-from colla.model.ids import NodeId, short_id
+from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SecretKey
 from colla.node.background import BackgroundTasks
 from colla.node.links import (
     DIAL_TIMEOUT_S,
     FRAME_BYTES_MAX,
+    RELAY_PREFIX,
     LinkCounters,
     LinkError,
     LinkEvents,
@@ -301,6 +302,7 @@ class PeerLinkState:
         "dial_failed",
         "dial_task",
         "failed_at",
+        "forwarder",
         "ip",
         "last_sent_at",
         "link",
@@ -341,6 +343,8 @@ class PeerLinkState:
         self.observed_address = ""
         """This node's `ip:port` as the peer observed it when it was last dialed."""
         self.accept_timer: asyncio.TimerHandle | None = None
+        self.forwarder: NodeId | None = None
+        """The neighbor through which packets for the loopback relay reach the peer, if one is known."""
 
     def add_reported_addresses(self, addresses: Iterable[str], now: float) -> None:
         """Remember network addresses at which the peer is said to be reachable, for future dials.
@@ -396,7 +400,11 @@ class PeerLinkState:
 
 
 async def connect_any(
-    endpoint: iroh.Endpoint, peer: NodeId, addresses: Iterable[str], alpn: bytes, relays: Collection[str] = ()
+    endpoint: iroh.Endpoint,
+    peer: NodeId,
+    addresses: Iterable[str],
+    alpn: bytes,
+    uses_relay: Callable[[str], bool],
 ) -> iroh.Connection:
     """Dial `peer` at all `addresses` concurrently and return the first connection that succeeds.
 
@@ -405,16 +413,16 @@ async def connect_any(
     iroh tries a dead address for 30 s.
 
     Args:
-        relays: The relays that this node uses. Other relays are tried only if they are on the public
-            Internet.
+        uses_relay: Tells whether this node uses a relay. Other relays are tried only if they are on the
+            public Internet.
 
     Raises:
         LinkError: Every attempt failed.
     """
     targets = classify_addresses(addresses)
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
-    used = [relay for relay in targets.relays if relay in relays]
-    others = [relay for relay in targets.relays if relay not in relays][:OTHER_RELAYS_MAX]
+    used = [relay for relay in targets.relays if uses_relay(relay)]
+    others = [relay for relay in targets.relays if not uses_relay(relay)][:OTHER_RELAYS_MAX]
     if targets.numeric or used:
         attempts.append(_connect(endpoint, peer, targets.numeric, used[0] if used else None, alpn))
     attempts += [_connect(endpoint, peer, (), relay, alpn) for relay in used[1:]]
@@ -432,7 +440,7 @@ async def connect_known(
     addresses: Callable[[], Iterable[str]],
     address_added: asyncio.Event,
     alpn: bytes,
-    relays: Collection[str] = (),
+    uses_relay: Callable[[str], bool],
 ) -> iroh.Connection:
     """Connect to `peer` at all of its known addresses at once, and start over when a new one is learned.
 
@@ -442,14 +450,14 @@ async def connect_known(
     Args:
         addresses: Returns the peer's current addresses.
         address_added: Set by the caller when there is a new address.
-        relays: The URLs of the relay servers that this node uses. Others are tried only if they are public.
+        uses_relay: Tells whether this node uses a relay. Others are tried only if they are public.
 
     Raises:
         LinkError: Every address failed.
     """
     while True:
         address_added.clear()
-        attempt = spawn_awaited(connect_any(endpoint, peer, addresses(), alpn, relays))
+        attempt = spawn_awaited(connect_any(endpoint, peer, addresses(), alpn, uses_relay))
         more = spawn_awaited(address_added.wait())
         try:
             await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
@@ -635,6 +643,8 @@ class IrohLinks:
         self._closing_links = BackgroundTasks()
         """Tasks that are closing links gracefully. `close` waits for them."""
         self._loop = asyncio.get_running_loop()
+        self._loopback_relay = ""
+        """The URL of the relay in this process that leads to forwarders, once it has been needed."""
 
     @classmethod
     async def bind(
@@ -792,6 +802,8 @@ class IrohLinks:
         """
         peer_state = self._peers.get(peer)
         paths = peer_state.link.paths() if peer_state is not None and peer_state.link is not None else ()
+        if peer_state is not None and paths and self._is_forwarded(paths[0]):
+            return PathInfo(False, "", paths[0].rtt_ms, forwarded=True, forwarder=peer_state.forwarder)
         return paths[0] if paths else None
 
     def counters(self) -> LinkCounters:
@@ -869,6 +881,69 @@ class IrohLinks:
         """Update the advertised addresses with the router's current port mapping for this node."""
         self._reachability.set_port_mapping(mapping)
 
+    # -- forwarding (see `forwarding.py`) ---------------------------------------------------------------
+
+    @property
+    def live_counters(self) -> LinkCounters:
+        """The traffic counters themselves, for counting drops."""
+        return self._counters
+
+    async def connect_loopback_relay(self, url: str, connected: asyncio.Event) -> None:
+        """Make iroh connect to the relay at `url`, and wait for `connected`. The caller sets a timeout.
+
+        Adding it to iroh's relays would make it the home relay, in place of one that other nodes can reach.
+        iroh also connects to any relay that a dial names, until a minute after the last packet, so this
+        dials a key that nobody has.
+        """
+        if self._endpoint is None:
+            return
+        self._loopback_relay = url
+        nobody = NodeId(SecretKey(secrets.token_bytes(KEY_BYTES)).public)
+        attempt = spawn_awaited(_connect(self._endpoint, nobody, (), url, self._alpn))
+        try:
+            await connected.wait()
+        finally:
+            attempt.cancel()
+            attempt.add_done_callback(_abandon)
+
+    def set_forwarder(self, peer: NodeId, forwarder: NodeId | None) -> None:
+        """Record the neighbor that leads to `peer`. While there is one, dials also try the loopback relay."""
+        peer_state = self._track_peer(peer)
+        if peer_state is None:
+            return
+        if peer_state.forwarder is None and forwarder is not None:
+            peer_state.address_added.set()
+            self._background.spawn(self._reachability.update_candidates())
+        if forwarder != peer_state.forwarder and peer_state.link is not None:
+            self._events.on_addresses_changed()
+        peer_state.forwarder = forwarder
+
+    def count_received_packets(self) -> dict[NodeId, int]:
+        """Return the number of QUIC datagrams that each link to a node of the group has received."""
+        return {
+            peer: state.link.count_received_packets()
+            for peer, state in self._peers.items()
+            if state.link is not None and state.accepted
+        }
+
+    def replace_link(self, peer: NodeId, reason: str) -> None:
+        """Close the link to `peer` at once and dial again, keeping the queued frames."""
+        peer_state = self._peers.get(peer)
+        if peer_state is not None and peer_state.link is not None:
+            peer_state.link.fail(ABANDONED, reason)
+            if peer_state.dial_task is None:
+                self._start_dial(peer_state)
+
+    def _is_forwarded(self, path: PathInfo) -> bool:
+        return path.address == RELAY_PREFIX + self._loopback_relay
+
+    def _list_dial_addresses(self, peer_state: PeerLinkState) -> tuple[str, ...]:
+        forwarded = (RELAY_PREFIX + self._loopback_relay,) if peer_state.forwarder is not None else ()
+        return (*peer_state.addresses, *forwarded)
+
+    def _is_usable_relay(self, url: str) -> bool:
+        return url == self._loopback_relay or url in self._reachability.relays()
+
     # -- dialing ----------------------------------------------------------------------------------------
 
     def _dial_for_pending(self, peer_state: PeerLinkState) -> None:
@@ -933,10 +1008,10 @@ class IrohLinks:
         connection = await connect_known(
             endpoint,
             peer_state.node_id,
-            lambda: peer_state.addresses,
+            lambda: self._list_dial_addresses(peer_state),
             peer_state.address_added,
             self._alpn,
-            self._reachability.relays(),
+            self._is_usable_relay,
         )
         del endpoint
         used = False
@@ -1042,8 +1117,10 @@ class IrohLinks:
         link.start()
         if not peer_state.accepted:
             self._restrict_untrusted(peer_state, link)
-        addresses = tuple(path.address for path in link.paths())
+        addresses = tuple(path.address for path in link.paths() if not self._is_forwarded(path))
         peer_state.remember_addresses(addresses)
+        if peer_state.forwarder is not None:
+            self._events.on_addresses_changed()
         self._counters.links_opened += 1
         self._events.on_link_opened(peer_state.node_id, addresses)
         while peer_state.datagrams and peer_state.link is link:

@@ -324,6 +324,12 @@ class IrohStream:
             await self._run(self._sending.write_all(piece))
             self._counters.stream_bytes_out += len(piece)
 
+    async def set_priority(self, priority: int) -> None:
+        """Rank this stream among those of its link, where the default is 0. Raises `LinkError`."""
+        if self._sending is None:
+            raise LinkError(self.close_reason)
+        await self._run(self._sending.set_priority(priority))
+
     async def finish(self) -> None:
         """Close the sending direction and wait until the peer has received everything. Raises `LinkError`."""
         if self._finished:
@@ -544,6 +550,10 @@ class IrohLink:
     def idle(self) -> bool:
         """Whether no stream is open and no frame is queued."""
         return not self._streams and not len(self._queue)
+
+    def count_received_packets(self) -> int:
+        """Return how many QUIC datagrams have arrived, including acknowledgments and keep-alives."""
+        return self._connection.stats().udp_rx_datagrams
 
     def paths(self) -> tuple[PathInfo, ...]:
         """Return the connection's network routes, the one in use first.

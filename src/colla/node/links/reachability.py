@@ -21,6 +21,7 @@ from colla.node.links.addresses import (
     is_public_ip,
     local_ips,
     normalize_relay_url,
+    resolve,
     with_default_port,
 )
 from colla.node.links.port_mapping import PortMapping
@@ -64,6 +65,8 @@ class Reachability:
         self._bind_host = bind_host
         self._port = port
         self._external: dict[str, None] = {}
+        self._candidates: tuple[str, ...] = ()
+        """The configured and mapped addresses that iroh was last told to use for hole punching."""
         self._relays: dict[str, None] = {}
         self._online_task: asyncio.Task[None] | None = None
         self._online = False
@@ -190,6 +193,20 @@ class Reachability:
                     self._online_task.cancel()
             await self._endpoint.remove_relay(wanted)
             self._on_changed()
+
+    async def update_candidates(self) -> None:
+        """Tell iroh the configured and mapped addresses, so that a forwarded link can move to them."""
+        mapping = self._mapping
+        targets = classify_addresses((self._configured_address, mapping.address, mapping.address6))
+        resolved = [address for name in targets.names for address in await resolve(*name)]
+        before, self._candidates = self._candidates, (*targets.numeric, *resolved)[:EXTERNAL_MAX]
+        for address in dict.fromkeys((*before, *self._candidates)):
+            if self._endpoint is None:
+                return
+            if address in self._candidates:
+                await self._endpoint.add_external_addr(address)
+            elif address not in self._external:
+                await self._endpoint.remove_external_addr(address)
 
     def is_new_external_address(self, address: str) -> bool:
         """Return whether `address`, the `ip:port` at which a peer sees this node, is worth advertising.

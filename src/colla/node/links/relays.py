@@ -127,11 +127,19 @@ class _RelayClient:
 class RelayServer:
     """An iroh-compatible relay server that forwards encrypted packets between nodes, on one TCP port.
 
-    `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`.
+    `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`. If there is an
+    `on_remote_packet`, it gets the destination, the payload and whether that is a batch, for each message to
+    a node that is not a client. `has_client` is set while a client is connected.
     """
 
-    def __init__(self, is_allowed: Callable[[NodeId], bool]) -> None:
+    def __init__(
+        self,
+        is_allowed: Callable[[NodeId], bool],
+        on_remote_packet: Callable[[NodeId, bytes, bool], None] | None = None,
+    ) -> None:
         self._is_allowed = is_allowed
+        self._on_remote_packet = on_remote_packet
+        self.has_client = asyncio.Event()
         self._clients: dict[NodeId, _RelayClient] = {}
         self._pool = FairPool(CLIENTS_MAX + HANDSHAKES_MAX)
         self._listener: asyncio.Server | None = None
@@ -175,6 +183,15 @@ class RelayServer:
     def counters(self) -> RelayCounters:
         """Return a copy of the traffic counters, with the current number of clients."""
         return msgspec.structs.replace(self._counters, clients=len(self._clients))
+
+    def deliver(self, to: NodeId, source: NodeId, packets: bytes, *, is_batch: bool) -> bool:
+        """Queue packets from `source` for the client `to`. Return False if they were dropped instead."""
+        receiver = self._clients.get(to)
+        kind = RELAYED_BATCH if is_batch else RELAYED_DATAGRAM
+        if receiver is None or not receiver.put(bytes((kind,)) + source + packets):
+            self._counters.dropped += 1
+            return False
+        return True
 
     async def disconnect_disallowed(self) -> None:
         """Disconnect the clients that are no longer allowed, for example after their removal from the
@@ -236,6 +253,7 @@ class RelayServer:
     async def _serve_client(self, client: _RelayClient) -> None:
         older = self._clients.get(client.node_id)
         self._clients[client.node_id] = client
+        self.has_client.set()
         if older is not None:
             if older.is_v2:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
@@ -286,10 +304,10 @@ class RelayServer:
         return kind == PONG and len(data) == 1 + PING_BYTES
 
     def _forward(self, client: _RelayClient, kind: int, to: NodeId, packets: bytes) -> None:
-        receiver = self._clients.get(to)
-        relayed = RELAYED_DATAGRAM if kind == CLIENT_DATAGRAM else RELAYED_BATCH
-        if receiver is None or not receiver.put(bytes((relayed,)) + client.node_id + packets):
-            self._counters.dropped += 1
+        if self._on_remote_packet is not None and to not in self._clients:
+            self._on_remote_packet(to, packets, kind == CLIENT_BATCH)
+            return
+        if not self.deliver(to, client.node_id, packets, is_batch=kind == CLIENT_BATCH):
             return
         if len(client.correspondents) < CORRESPONDENTS_MAX:
             client.correspondents[to] = None
@@ -306,6 +324,8 @@ class RelayServer:
         if self._clients.get(client.node_id) is not client:
             return
         del self._clients[client.node_id]
+        if not self._clients:
+            self.has_client.clear()
         logger.debug("%s disconnected", short_id(client.node_id))
         for other in self._clients.values():
             corresponded = other.node_id in client.correspondents or client.node_id in other.correspondents

@@ -429,6 +429,22 @@ def test_unauthenticated_peer_learns_nothing_and_is_ignored() -> None:
     assert elsewhere.node not in [dial.node for _, dial in ears.get_host(DialPeer)]
 
 
+@pytest.mark.parametrize("agents", [DEFAULT_CONTRIBUTION.agents, DEFAULT_CONTRIBUTION.agents[:1]])
+def test_guest_neither_forwards_nor_relays_whichever_agents_it_offers(agents) -> None:
+    group, _ = make_connected_group()
+    ada, bob = group.hosts
+    offer = {"agents": agents, "forwarding": True, "relay": "http://192.0.2.1:3340"}
+    bob.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, **offer))
+
+    def announced():
+        return ada.core.presence.entry(bob.node).announcement.contribution
+
+    group.run_until(lambda: announced().is_forwarding, 5.0)
+    group.call(ada, SetMemberRole(group.get_owner(bob).id, Role.GUEST))
+    assert not announced().is_forwarding and not announced().relay
+    group.run_until(lambda: not bob.core.contribution.is_forwarding, 5.0)
+
+
 def test_relay_offered_by_guest_is_ignored() -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
