@@ -240,6 +240,7 @@ NODE_EVENTS = {
     "audit_entry_corrupt": "An entry of this node's audit log is corrupt on disk.",
     "address_cache_corrupt": "The cached address of a node is corrupt on disk.",
     "node_joined": "A node joined the group.",
+    "restore_continued": "A restore finished after its command was interrupted. It says how to undo it.",
     "agents_restarted": "This node's agents restarted from disk after an internal error or a failed write.",
     "object_repair_started": "An object has too few copies, and more are being made.",
     "database_corrupt": (

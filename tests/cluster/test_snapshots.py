@@ -11,12 +11,14 @@ import contextlib
 import json
 import re
 import shutil
+import signal
 import sqlite3
 import sys
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
+from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
@@ -345,3 +347,89 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         assert (await cluster.laptop.ask(lambda client: client.get_service("wiki-old"))).active
         await browser.close()
     assert not errors
+
+
+async def start_command(cluster: SnapshotCluster, line: str) -> asyncio.subprocess.Process:
+    words = [*line.split(), "--home", str(cluster.laptop.home)]
+    pipes = {"stdin": PIPE, "stdout": PIPE, "stderr": STDOUT}
+    return await asyncio.create_subprocess_exec(cluster.laptop.python, "-m", "colla", *words, **pipes)
+
+
+async def interrupt(command: asyncio.subprocess.Process, number: signal.Signals) -> str:
+    command.send_signal(number)
+    output = " ".join((await command.stdout.read()).decode().split())
+    print(number.name, output)
+    assert await command.wait() == (-number if number == signal.SIGKILL else 130), output
+    return output
+
+
+@pytest.mark.nightly
+async def test_interrupted_restore_leaves_the_volume_unchanged(
+    cluster: SnapshotCluster, tmp_path: Path
+) -> None:
+    await cluster.deploy("--volume /data")
+    await cluster.write("one")
+    (large := tmp_path / "large").write_bytes(Random(1).randbytes(1 << 20) * 200)
+    (secrets := tmp_path / "secrets").write_text('{"KEY": "from the archive"}')
+    with tarfile.open(archive := tmp_path / "other.tar", "w") as tar:
+        tar.add(secrets, "colla-secrets.json")
+        tar.add(large, "data/large")
+
+    def is_staging() -> bool:
+        return any((cluster.attic.directory / VOLUMES_DIRECTORY).glob("*/staged.db"))
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL):
+        command = await start_command(cluster, f"volume restore wiki --from {archive} --yes")
+        await eventually(is_staging, "the primary receives the archive")
+        output = await interrupt(command, number)
+        await eventually(lambda: not is_staging(), "the primary is done with the archive")
+        assert await cluster.read() == ["one"]
+        assert "KEY" not in await cluster.colla("secret ls wiki")
+        assert number == signal.SIGKILL or "The restore of wiki was canceled." in output
+
+    command = await start_command(cluster, f"volume restore wiki --from {archive} --yes")
+    await eventually(is_staging)
+    await eventually(
+        lambda: cluster.laptop.ask(lambda client: client.list_secrets("wiki")), "it has committed"
+    )
+    assert "too late to cancel the restore of wiki" in await interrupt(command, signal.SIGINT)
+    undo = await eventually(
+        lambda: re.search(r"run `colla (snapshot restore \S+)`", cluster.laptop.log_tail())
+    )
+    assert await cluster.read() == []
+    await cluster.colla(f"{undo[1]} --yes")
+    assert await cluster.read() == ["one"]
+
+
+@pytest.mark.nightly
+async def test_interrupted_upload_and_departure_are_canceled(
+    cluster: SnapshotCluster, tmp_path: Path
+) -> None:
+    (file := tmp_path / "notes").write_text("first")
+    await cluster.colla(f"object put {file}")
+    file.write_bytes(Random(1).randbytes(60 << 20))
+    for number in (signal.SIGINT, signal.SIGKILL):
+        command = await start_command(cluster, f"object put {file}")
+        await eventually(lambda: cluster.laptop.ask(lambda client: client.list_transfers()))
+        output = await interrupt(command, number)
+
+        async def has_ended() -> bool:
+            return not await cluster.laptop.ask(lambda client: client.list_transfers())
+
+        await eventually(has_ended)
+        (stored,) = await cluster.laptop.ask(lambda client: client.list_objects("notes"))
+        assert stored.size_bytes == len("first")
+        assert number == signal.SIGKILL or "The upload of notes was canceled." in output
+
+    # The wiki has no other node to move to, so the departure keeps waiting for it.
+    await cluster.deploy()
+    cluster.laptop = cluster.attic
+
+    async def drains(expected: bool) -> bool:
+        return (await cluster.attic.ask(lambda client: client.get_node())).contribution.draining == expected
+
+    command = await start_command(cluster, "group leave --yes")
+    await eventually(lambda: drains(True))
+    assert "This node stays in the group" in await interrupt(command, signal.SIGTERM)
+    await eventually(lambda: drains(False))
+    assert await cluster.read() == []

@@ -26,6 +26,8 @@ API_VERSION = "v1"
 SOCKET_NAME = "api.sock"
 TOKEN_FILE_NAME = "api.token"
 TOKEN_HEADER = "X-Colla-Token"
+OPERATION_HEADER = "X-Colla-Operation"
+"""A random ID that a client gives to a request, so that it can cancel the request."""
 
 
 class ApiError(msgspec.Struct, frozen=True):
@@ -44,6 +46,16 @@ class ApiError(msgspec.Struct, frozen=True):
 
 class EmptyResponse(msgspec.Struct, frozen=True):
     """The response to a successful request that returns no data."""
+
+
+class OperationCancelResponse(msgspec.Struct, frozen=True):
+    """The outcome of canceling a request.
+
+    Attributes:
+        canceled: True if the request will change nothing, and False if it has already begun its change.
+    """
+
+    canceled: bool
 
 
 # -- the local node

@@ -11,6 +11,7 @@ imported in the function that needs them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import inspect
 import os
@@ -122,6 +123,7 @@ class CommandContext:
         self.home = home
         self.group = group
         self.out = output
+        self.clients: list[Client] = []
 
     def find_group_directory(self) -> Path:
         """Return the state directory of the group that `--group` names, or of this computer's only group.
@@ -143,7 +145,8 @@ class CommandContext:
 
     def open_client(self) -> Client:
         """Return a client for the local node of the selected group. Use it with `async with`."""
-        return Client(self.find_group_directory())
+        self.clients.append(Client(self.find_group_directory()))
+        return self.clients[-1]
 
     def confirm(self, question: str, yes: bool, unchanged: str = "Nothing was changed.") -> None:
         """Ask the user the yes-or-no `question`, and abort the command unless the answer is yes.
@@ -313,19 +316,26 @@ def _expand_option_group(option_group: type[Any]) -> list[inspect.Parameter]:
 def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]]) -> int:
     """Run `handler` in a new event loop, print any error, and return the process exit code."""
 
-    async def run_until_sigterm() -> None:
-        # Treat SIGTERM like Ctrl-C, so that cleanup code runs.
+    async def run_until_signal() -> None:
+        # Treat SIGTERM and a closed terminal like Ctrl-C, so that cleanup code runs.
         running = asyncio.current_task()
         if running is not None and threading.current_thread() is threading.main_thread():
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` ignores SIGHUP.
+                    asyncio.get_running_loop().add_signal_handler(number, running.cancel)
         await handler()
 
     try:
-        asyncio.run(run_until_sigterm())
+        asyncio.run(run_until_signal())
     except CollaError as error:
         context.out.print_error(error)
         return EXIT_CODES.get(error.code, FAILED)
     except (KeyboardInterrupt, asyncio.CancelledError):
+        from colla.cli.interruption import report_interruption
+
+        # The user may press Ctrl-C again, and after SIGHUP there is no terminal to write to.
+        with contextlib.suppress(KeyboardInterrupt, OSError):
+            asyncio.run(report_interruption(context.clients, context.out))
         return INTERRUPTED
     except BrokenPipeError:
         # The reader closed the pipe, as `head` does. Redirect stdout so that the flush at exit cannot fail.

@@ -11,7 +11,9 @@ from __future__ import annotations
 import math
 import os
 import re
+import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -307,18 +309,33 @@ class CommandOutput:
         """Prompt for a line of text. Return `default` for an empty reply.
 
         Raises:
-            KeyboardInterrupt: If stdin ends.
+            KeyboardInterrupt: If stdin ends or a signal interrupts the command.
         """
         suffix = f" [{default}]" if default else ""
         *above, last = self._stderr.wrap(f"{question}{suffix}:")
         for line in above:
             self._stderr.write_line((line, ""))
-        self._stderr.write_line((f"{last} ", ""), end="")
-        sys.stderr.flush()
-        reply = sys.stdin.readline()
+        with _raise_on_signals():
+            self._stderr.write_line((f"{last} ", ""), end="")
+            sys.stderr.flush()
+            reply = sys.stdin.readline()
         if not reply:
             raise KeyboardInterrupt
         return reply.strip() or default
+
+
+@contextmanager
+def _raise_on_signals() -> Iterator[None]:
+    """Let signals raise `KeyboardInterrupt`. The event loop would handle them only after a blocking read."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    is_main = threading.current_thread() is threading.main_thread()
+    handled = [number for number in numbers if is_main and callable(signal.getsignal(number))]
+    before = {number: signal.signal(number, signal.default_int_handler) for number in handled}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
 
 
 class ProgressBar:

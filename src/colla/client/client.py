@@ -13,7 +13,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -36,6 +38,24 @@ ACK_EVERY_EVENTS = 64
 """A subscription acknowledges after this many events, which limits redelivery after a crash."""
 SOCKET_PATH_BYTES_MAX = 100
 """The longest Unix socket path that is used directly. macOS allows 104 bytes and Linux 108."""
+CHANGES_MAX = 64
+
+
+@dataclass
+class ChangeRequest:
+    """A request other than GET that a client has sent and that the node has not rejected.
+
+    Attributes:
+        operation: The ID for `Client.cancel_operation`.
+        answered: Whether the node has reported its success.
+    """
+
+    operation: str
+    method: str
+    path: str
+    body: Any
+    query: dict[str, str]
+    answered: bool = False
 
 
 class Client:
@@ -52,6 +72,8 @@ class Client:
             directory: The group's directory on this machine, as `colla.api.paths.find_group` returns it.
         """
         self.directory = directory
+        self.changes: deque[ChangeRequest] = deque(maxlen=CHANGES_MAX)
+        """The latest requests that may have changed something, for a report after an interruption."""
         self._stack = contextlib.ExitStack()
         self._socket = self._token = ""
         self._connections: dict[asyncio.StreamWriter, None] = {}
@@ -88,13 +110,22 @@ class Client:
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> T:
         """Send one request and decode its response as `kind`. Raises the API's error as `CollaError`."""
+        change = ChangeRequest(os.urandom(16).hex(), method, path, body, query or {})
+        if method != "GET":
+            self.changes.append(change)
         try:
             async with asyncio.timeout(timeout_s):
-                raw = b"".join([chunk async for chunk in self._stream_response(method, path, body, query)])
+                chunks = self._stream_response(method, path, body, query, change.operation)
+                raw = b"".join([chunk async for chunk in chunks])
+        except CollaError as error:
+            if error.code != "not_running" and change in self.changes:
+                self.changes.remove(change)
+            raise
         except TimeoutError:
             raise CollaError(
                 "timeout", "The local node did not respond in time.", "Check its log with `colla node logs`."
             ) from None
+        change.answered = True
         return decode_public(raw, kind)
 
     async def _stream_json_lines(
@@ -110,7 +141,7 @@ class Client:
                         yield decode_public(line, kind)
 
     async def _stream_response(
-        self, method: str, path: str, body: Any, query: dict[str, str] | None
+        self, method: str, path: str, body: Any, query: dict[str, str] | None, operation: str = ""
     ) -> AsyncGenerator[bytes, None]:
         """Send one request and yield the response body in chunks.
 
@@ -125,6 +156,8 @@ class Client:
         target = f"/{types.API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
         headers = {"Host": "colla", "Connection": "close", types.TOKEN_HEADER: self._token}
         headers |= {"Content-Type": "application/json", "Content-Length": str(len(data))}
+        if operation:
+            headers[types.OPERATION_HEADER] = operation
         head = encode_head(f"{method} {target} HTTP/1.1", headers.items(), "utf-8")
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket)
@@ -143,6 +176,12 @@ class Client:
                 writer.close()
         except (OSError, EOFError):
             raise _not_running_error() from None
+
+    async def cancel_operation(self, operation: str) -> types.OperationCancelResponse:
+        """Cancel a request from `changes`, unless the node has already begun its change."""
+        return await self._call(
+            "DELETE", f"operations/{_quote_segment(operation)}", types.OperationCancelResponse
+        )
 
     # -- the group: members, nodes, invites and access tokens
 

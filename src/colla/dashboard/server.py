@@ -206,7 +206,7 @@ class DashboardServer:
         )
 
     async def _run_shielded(self, work: Coroutine[Any, Any, web.StreamResponse]) -> web.StreamResponse:
-        """Run `work` to completion even if the browser disconnects and the request is canceled."""
+        """Keep `work` running if the browser disconnects, so that only its commit point can cancel it."""
         task = spawn_awaited(work)
         self._in_flight[task] = None
         task.add_done_callback(partial(self._in_flight.pop))

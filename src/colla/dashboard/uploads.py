@@ -73,12 +73,14 @@ class PendingUpload(msgspec.Struct):
     Attributes:
         directory: Where they are staged.
         touched_s: When the latest file began to arrive, in seconds of `time.monotonic()`.
+        incomplete: The files that have not arrived completely.
     """
 
     directory: Path
     touched_s: float
     files: int = 0
     size_bytes: int = 0
+    incomplete: set[Path] = msgspec.field(default_factory=set)
 
 
 class UploadManager:
@@ -130,12 +132,14 @@ class UploadManager:
         if upload.files > FILES_MAX:
             raise CollaError("too_large", f"An upload can have at most {FILES_MAX} files.", TOO_LARGE_HINT)
         path = upload.directory.joinpath(*parts)
+        upload.incomplete.add(path)
         with translate_disk_errors(path.parent):
             await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)
             with path.open("wb") as file:
                 async for chunk in chunks:
                     self._account_bytes(upload, len(chunk))
                     await asyncio.to_thread(file.write, chunk)
+        upload.incomplete.discard(path)
         return types.EmptyResponse()
 
     async def deploy(
@@ -151,13 +155,16 @@ class UploadManager:
             response.
 
         Raises:
-            CollaError: `not_found` for an unknown upload, `name_taken`, or any error of planning or
-                deploying.
+            CollaError: `not_found` for an unknown upload, `bad_request` for an incomplete one,
+                `name_taken`, or any error of planning or deploying.
         """
         upload = self._uploads.pop(upload_id, None)
         if upload is None:
             raise CollaError("not_found", "The upload was not found.", "Upload the files again.")
         try:
+            if upload.incomplete:
+                text = f"Nothing was deployed, because {min(upload.incomplete).name!r} arrived only in part."
+                raise CollaError("bad_request", text, "Upload the files again.")
             if file := await asyncio.to_thread(_find_compose_file, upload.directory):
                 options = deploy_options_from(
                     msgspec.structs.replace(body, name=to_dns_label(body.name) or DEFAULT_SERVICE_NAME)

@@ -67,6 +67,7 @@ from colla.node.object_service import ObjectService
 from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.object_store.store import ChunkScrubber
 from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
+from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.origin_file import load_origin_history
 from colla.node.record_store import RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
@@ -111,6 +112,7 @@ class NodeDaemon:
         group = GroupId(bytes.fromhex(self.settings.current.group))
         self.identity = NodeIdentity(group, read_node_key(directory, self.settings.current))
         self.node_events = NodeEventLog()
+        self.operations = OperationRegistry()
         self.corruption = CorruptionMonitor(self.node_events.publish)
         self.task_failures = TaskFailureLog()
         self.runner = CoreRunner()
@@ -489,7 +491,7 @@ class NodeDaemon:
             await asyncio.sleep(NAMES_POLL_S)
             waited_s += NAMES_POLL_S if self.core.joined else 0.0
 
-    async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
+    async def leave(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None:
         """Remove this node from the group permanently, and make the daemon stop.
 
         The node first waits for its replicas to move to other nodes, hands over its roles in replicated
@@ -498,14 +500,22 @@ class NodeDaemon:
         Args:
             skip_drain: Do not wait for replicas to move to other nodes.
             force: Leave even if the group loses its last administrator.
+            operation: Can cancel the departure until the replicas have moved.
 
         Raises:
-            CollaError: `last_administrator`, unless `force` is set. Nothing has changed then.
+            CollaError: `canceled`, or `last_administrator` unless `force` is set. The node then stays.
         """
         if self.core.joined:
             self.core.administering.leave(now(), force=force)
-        if not skip_drain and self.core.context.online_peers():
-            await ShutdownTimer().wait_for("replicas to move to other nodes", self._drain(), LEAVE_WAIT_S)
+        try:
+            if not skip_drain and self.core.context.online_peers():
+                await operation.wait_unless_canceled(
+                    ShutdownTimer().wait_for("replicas to move to other nodes", self._drain(), LEAVE_WAIT_S)
+                )
+            operation.commit()
+        except CollaError:
+            await self.core_client.submit(SetContribution(self.settings.current.contribution))
+            raise
         if self.core.volumes.controllers:
             # Hand over first, because the group ignores a node that has left.
             await ShutdownTimer().wait_for("the volume handover", self._hand_over(True), LEAVE_WAIT_S)

@@ -63,6 +63,7 @@ from colla.node.object_store import (
 )
 from colla.node.object_store.store import ChunkScrubber, ExcludeFilter, ScrubResult
 from colla.node.object_store.transfer import ObjectFetcher
+from colla.node.operations import ApiOperation
 from colla.node.runner import CoreClient
 from colla.tasks import spawn_awaited
 
@@ -90,6 +91,7 @@ class ObjectTransfer:
         object: The content's ID, once an upload has computed it.
         alias_ids: The IDs of later, identical requests that share this transfer.
         by_workload: Whether a service's program started it.
+        operations: The requests that wait for it. If all are canceled, it replaces no name or file.
         task: The task that does the work.
     """
 
@@ -103,7 +105,28 @@ class ObjectTransfer:
     object: ObjectId = NO_OBJECT
     alias_ids: dict[str, None] = field(default_factory=dict)
     by_workload: bool = False
+    operations: list[ApiOperation] = field(default_factory=list)
     task: asyncio.Task[Any] | None = field(default=None, repr=False)
+
+    def commit(self) -> None:
+        """Commit the requests that are not canceled. Raises `CollaError` (`canceled`) if none is left."""
+        errors = []
+        for operation in self.operations:
+            try:
+                operation.commit()
+            except CollaError as error:
+                errors.append(error)
+        if errors and len(errors) == len(self.operations):
+            raise errors[0]
+
+    def join(self, other: ObjectTransfer) -> None:
+        """Let the identical request `other` share this transfer."""
+        if other.id and len(self.alias_ids) < ALIASES_MAX:
+            self.alias_ids[other.id[:ID_CHARS_MAX]] = None
+        if any(operation.committed for operation in self.operations):
+            other.commit()
+        else:
+            self.operations = [one for one in self.operations if one.is_connected()] + other.operations
 
     def enter_phase(self, phase: str, total_bytes: int = 0) -> None:
         """Start the next phase and reset the byte counts."""
@@ -163,8 +186,8 @@ class TransferRegistry:
             running.id = running.id[:ID_CHARS_MAX] or secrets.token_hex(8)
             self._running[dedup_key] = running
             running.task = spawn_awaited(self._run_and_unregister(dedup_key, work(running)))
-        elif transfer.id and len(running.alias_ids) < ALIASES_MAX:
-            running.alias_ids[transfer.id[:ID_CHARS_MAX]] = None
+        else:
+            running.join(transfer)
         assert running.task is not None
         try:
             return await asyncio.shield(running.task)
@@ -293,6 +316,7 @@ class PutOptions(msgspec.Struct, frozen=True):
         exclude: Selects files of a directory to skip.
         transfer: An ID of the caller's choice, for tracking progress and canceling.
         by_workload: Whether a service's program stores it. Such uploads do not use up the owner's transfers.
+        operation: Can cancel the upload until the name is written.
     """
 
     path: Path
@@ -303,6 +327,7 @@ class PutOptions(msgspec.Struct, frozen=True):
     exclude: ExcludeFilter | None = None
     transfer: str = ""
     by_workload: bool = False
+    operation: ApiOperation = msgspec.field(default_factory=ApiOperation)
 
 
 class PutResult(msgspec.Struct, frozen=True):
@@ -326,6 +351,7 @@ class GetOptions(msgspec.Struct, frozen=True):
         object: The object ID of the version to download, or empty for the current one.
         replace: Overwrite `target` if it exists.
         transfer: An ID of the caller's choice, for tracking progress and canceling.
+        operation: Can cancel the download until `target` is being written.
     """
 
     name: str
@@ -333,6 +359,7 @@ class GetOptions(msgspec.Struct, frozen=True):
     object: ObjectId = NO_OBJECT
     replace: bool = False
     transfer: str = ""
+    operation: ApiOperation = msgspec.field(default_factory=ApiOperation)
 
 
 class ObjectService:
@@ -387,6 +414,7 @@ class ObjectService:
             options.name or options.path.name,
             STORING,
             by_workload=options.by_workload,
+            operations=[options.operation],
         )
         done: PutResult = await self.transfers.run(
             dedup_key, transfer, lambda running: self._put(options, running)
@@ -423,6 +451,7 @@ class ObjectService:
                 encryption,
             )
             key = SecretText(stored.key.hex()) if service is not None else None
+            transfer.commit()
             written: ObjectNamed = await self._submit(
                 NameObject(binding, options.expected, options.replace, key)
             )
@@ -460,6 +489,7 @@ class ObjectService:
             options.name,
             FETCHING,
             total_bytes=_require_binding(version).stored_bytes,
+            operations=[options.operation],
         )
         dedup_key = ("get", version.object, options.target)
         await self.transfers.run(
@@ -476,6 +506,7 @@ class ObjectService:
         with self._objects.pinned(version.object):
             for attempt in range(GET_ATTEMPTS_MAX):
                 await self._fetch_version(version, transfer)
+                transfer.commit()
                 transfer.enter_phase(WRITING, _require_binding(version).size_bytes)
                 try:
                     await self._objects.export(

@@ -132,3 +132,14 @@ def test_index_page_is_generated_for_plain_files(tmp_path: Path) -> None:
 def test_source_that_needs_build_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(CollaError, match="built first"):
         plan_upload(create_files(tmp_path, "shop/Dockerfile", "shop/main.c"))
+
+
+async def test_file_that_arrived_in_part_is_not_deployed(upload_store: UploadManager) -> None:
+    async def truncated() -> AsyncIterator[bytes]:
+        yield b"<h1>"
+        raise asyncio.CancelledError  # The gateway cancels the handler when the browser disconnects.
+
+    with pytest.raises(asyncio.CancelledError):
+        await upload_store.receive_file(UPLOAD_ID, ["index.html"], truncated())
+    with pytest.raises(CollaError, match="only in part"):
+        await upload_store.deploy(UPLOAD_ID, SimpleNamespace(name="site", replace=True))

@@ -123,12 +123,18 @@ async def _connect_to_address(call: ApiCall[types.ConnectRequest]) -> types.Empt
     return types.EmptyResponse()
 
 
-@routes.post("leave", "last_administrator")
+@routes.post("leave", "last_administrator", "canceled")
 async def _leave_group(call: ApiCall[types.LeaveRequest]) -> types.EmptyResponse:
     """Remove this node from the group permanently and stop it."""
-    await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force)
+    await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force, operation=call.operation)
     call.node.archive_on_exit = call.body.archive_directory
     return types.EmptyResponse()
+
+
+@routes.delete("operations/{id}")
+async def _cancel_operation(call: ApiCall[None]) -> types.OperationCancelResponse:
+    """Cancel the request that has this `X-Colla-Operation` header, unless it has begun its change."""
+    return types.OperationCancelResponse(call.node.operations.find_or_create(call.path["id"]).cancel())
 
 
 @routes.post("shutdown")

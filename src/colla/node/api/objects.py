@@ -25,7 +25,7 @@ from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions
 routes = RouteTable()
 
 
-@routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", *WRITE_ERRORS)
+@routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", "canceled", *WRITE_ERRORS)
 async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
     """Store a local file or directory as an object, with copies on repository agents."""
     body = call.body
@@ -39,6 +39,7 @@ async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutR
         # A service's upload skips files that are not part of the service. A named object is stored in full.
         None if body.name else is_excluded,
         body.transfer,
+        operation=call.operation,
     )
     if body.encrypted and not body.name:
         raise CollaError(
@@ -59,13 +60,15 @@ async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutR
     )
 
 
-@routes.post("objects/get", "not_found", "object_lost", "disk_full")
+@routes.post("objects/get", "not_found", "object_lost", "disk_full", "canceled")
 async def _get_object(call: ApiCall[types.ObjectGetRequest]) -> types.ObjectGetResponse:
     """Download a named object to a local file or directory."""
     body = call.body
     target = parse_absolute_path(body.target)
     wanted = parse_object_id(body.object) if body.object else NO_OBJECT
-    version = await call.node.files.get(GetOptions(body.name, target, wanted, body.replace, body.transfer))
+    version = await call.node.files.get(
+        GetOptions(body.name, target, wanted, body.replace, body.transfer, call.operation)
+    )
     assert version.binding is not None
     return types.ObjectGetResponse(
         body.name,

@@ -8,12 +8,16 @@ A route is a handler decorated with `@routes.get("nodes", *errors)`. Its annotat
 response structs. The request is decoded from the JSON body, or from the query string for GET and DELETE, and
 is validated before the handler runs. A handler that is an async generator streams one value per line
 (NDJSON).
+
+A route that lists the error `canceled` can be canceled until it calls `ApiCall.operation.commit` or submits a
+write (see `node/operations.py`). Any other route commits as soon as it starts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hmac
 import inspect
 import logging
@@ -22,7 +26,7 @@ import re
 import secrets
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Generic, Protocol, TypeVar, get_args, get_origin, get_type_hints
 
@@ -31,7 +35,7 @@ from aiohttp import web
 
 import colla
 from colla.api import types
-from colla.core.contract.events import CoreRequest
+from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.node import ContributionApplied, Core
 from colla.gateway.port_forward import PortForwardManager
 from colla.http_server import RedactingAppRunner, describe_error, format_traceback
@@ -52,6 +56,7 @@ from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ObjectStore
+from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.replica_rpc import ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner
@@ -110,6 +115,7 @@ class NodeComponents(Protocol):
     runner: CoreRunner
     settings: SettingsStore
     node_events: NodeEventLog
+    operations: OperationRegistry
     objects: ObjectStore
     corruption: CorruptionMonitor
     task_failures: TaskFailureLog
@@ -135,7 +141,7 @@ class NodeComponents(Protocol):
     @property
     def links(self) -> Links: ...
     async def contribute(self, contribution: Contribution) -> ContributionApplied: ...
-    async def leave(self, *, skip_drain: bool, force: bool) -> None: ...
+    async def leave(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -145,6 +151,7 @@ class ApiCall(Generic[B]):
     node: NodeComponents
     body: B
     path: Mapping[str, str]
+    operation: ApiOperation = field(default_factory=ApiOperation)
 
     @property
     def core(self) -> Core:
@@ -155,8 +162,10 @@ class ApiCall(Generic[B]):
         """Submit a request to the core (the node's state machine) and return its result.
 
         Raises:
-            CollaError: The core's error code if it rejects the request, `busy`, or `timeout`.
+            CollaError: The core's error code if it rejects the request, `busy`, `timeout` or `canceled`.
         """
+        if isinstance(request, WriteRequest):
+            self.operation.commit()
         return await self.node.core_client.submit(request)
 
     def resolve_service(self) -> Service:
@@ -376,10 +385,21 @@ async def serve_route(
     Raises:
         CollaError: Whatever the handler raises.
     """
-    result = route.handler(ApiCall(node, await _parse_request(route, request), path))
+    body = await _parse_request(route, request)
+    operation_id = request.headers.get(types.OPERATION_HEADER, "") if route.method != "GET" else ""
+    operation = node.operations.find_or_create(operation_id) if operation_id else ApiOperation()
+    if "canceled" in route.errors:
+        operation.is_connected = functools.partial(_is_connected, request.protocol)
+    else:
+        operation.commit()
+    result = route.handler(ApiCall(node, body, path, operation))
     if isinstance(result, AsyncIterator):
         return await _stream_response(request, result)
     return _json_response(await result)
+
+
+def _is_connected(protocol: web.RequestHandler) -> bool:
+    return protocol.transport is not None and not protocol.transport.is_closing()
 
 
 async def respond_or_report_error(
@@ -528,7 +548,7 @@ def _describe_operation(
     if route.request_type is not None and route.reads_query:
         parameters += _describe_query(components[route.request_type.__name__])
     elif route.request_type is not None:
-        needed = any(field.required for field in msgspec.structs.fields(route.request_type))
+        needed = any(one.required for one in msgspec.structs.fields(route.request_type))
         content = {"application/json": {"schema": schema_of[str(route.request_type)]}}
         operation["requestBody"] = {"required": needed, "content": content}
     if parameters:

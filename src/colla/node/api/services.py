@@ -412,6 +412,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "bad_runs_on",
     "bad_option",
     "in_trash",
+    "canceled",
     *_SERVICE_WRITE_ERRORS,
 )
 async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResponse:

@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from colla.api import types
+from colla.capture.protocol import FileChange
+from colla.core.contract.effects import LocalEvent
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import (
     CreateService,
@@ -53,7 +55,7 @@ NAME_STEM_MAX: Final = 55
 
 routes = RouteTable()
 _READ_ERRORS = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
-_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", *WRITE_ERRORS)
+_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", "canceled", *WRITE_ERRORS)
 
 
 class VolumeSource(NamedTuple):
@@ -382,6 +384,7 @@ async def _create_snapshot(call: ApiCall[None]) -> types.SnapshotCreatedResponse
 async def _wait_for_primary(call: ApiCall[Any], service: Service) -> NodeId:
     deadline_s = time.monotonic() + PRIMARY_WAIT_S
     while not (status := await _fetch_volume_status(call, service)).primary or status.trouble:
+        call.operation.check()
         if time.monotonic() > deadline_s:
             text = (
                 f"The volume of {service.name} is not writable: "
@@ -457,6 +460,18 @@ def _check_readable(missing: tuple[str, ...]) -> None:
         )
 
 
+async def _commit_at_end(
+    call: ApiCall[Any], tree: TreeStream, then: Callable[[], Awaitable[None]] | None = None
+) -> AsyncIterator[FileChange]:
+    """Yield `tree`, commit the request, and await `then`. A receiver discards a tree that does not end."""
+    async for change in tree:
+        call.operation.check()
+        yield change
+    call.operation.commit()
+    if then is not None:
+        await then()
+
+
 async def _restore_from(
     call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
 ) -> types.VolumeRestoreResponse:
@@ -471,15 +486,25 @@ async def _restore_from(
             f"Nothing was changed, because the restore could not have been undone. {warning}",
             "Try again when a snapshot can be taken.",
         )
-    await _set_secrets(call, service, changed)
     try:
+        if isinstance(source, VolumeSource):
+            call.operation.commit()
+            await _set_secrets(call, service, changed)
+        else:
+            source = _commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
         undo_branch = await _replace_contents(call, service, source)
     except CollaError:
-        await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
+        if call.operation.committed:
+            await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
         raise
-    return types.VolumeRestoreResponse(
-        call.core.display_name(service), snapshot if changed else undo_branch, tuple(sorted(changed)), warning
-    )
+    name, undo = call.core.display_name(service), snapshot if changed else undo_branch
+    if undo and not call.operation.is_connected():
+        text = (
+            f"{name} was restored, because the request was interrupted too late to cancel it. "
+            f"To undo this, run `colla snapshot restore {name}@{undo}`."
+        )
+        call.node.node_events.publish(LocalEvent("restore_continued", text, service.id))
+    return types.VolumeRestoreResponse(name, undo, tuple(sorted(changed)), warning)
 
 
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
@@ -550,7 +575,12 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
 
 
 @routes.post(
-    "services/{name}/volume/export", "target_exists", "directory_missing", "disk_full", *_READ_ERRORS
+    "services/{name}/volume/export",
+    "target_exists",
+    "directory_missing",
+    "disk_full",
+    "canceled",
+    *_READ_ERRORS,
 )
 async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.VolumeExportResponse:
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
@@ -561,7 +591,7 @@ async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.Volu
     secrets, missing = await _read_secrets(call, service, found.snapshot)
     files, size_bytes = await write_archive(
         target,
-        call.node.snapshot_service.read(found.node, service.id, found.name),
+        _commit_at_end(call, call.node.snapshot_service.read(found.node, service.id, found.name)),
         secrets,
         _require_volume(service).paths,
     )
@@ -622,6 +652,7 @@ async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
     "no_volume",
     "not_owner",
     "failover_not_needed",
+    "canceled",
     *WRITE_ERRORS,
 )
 async def _force_failover(call: ApiCall[types.VolumeFailoverRequest]) -> types.ServiceChangeResponse:
