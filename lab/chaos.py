@@ -25,6 +25,7 @@ from colla.model.errors import CollaError
 from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment
 from lab.results import ResultTable, quantile, write_csv
 from sim import scenario_actions as actions
+from sim.missing_links import draw_missing_links
 from sim.network import BROADBAND, LAN, NetworkProfile
 from sim.scenario import (
     InitialContribution,
@@ -56,6 +57,10 @@ CONCURRENT_JOINS_MAX = 3
 PRESENCE_PATTERN_PROBABILITY = 0.12
 """The fraction of scenarios in which nodes go online and offline on a daily schedule."""
 NAT_PROBABILITY = 0.12
+MISSING_LINKS_PROBABILITY = 0.3
+"""The fraction of scenarios in which some links stay missing during the liveness check."""
+FEW_GROUP_AGENTS_PROBABILITY = 0.15
+"""The fraction of scenarios in which only the first one or two nodes run a group agent."""
 NETWORK_PROFILES = (
     BROADBAND,
     BROADBAND,
@@ -102,6 +107,7 @@ class ChaosScenarioGenerator:
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"chaos/{seed}")
+        self._topology_rng = Random(f"chaos/topology/{seed}")
         self._election = list(ElectionKind)[seed % 2]
         self._ends_s = round(self._rng.uniform(ENDS_S_MIN, ENDS_S_MAX), 1)
         self._count = self._rng.choices(NODE_COUNTS, NODE_COUNT_WEIGHTS)[0]
@@ -161,12 +167,14 @@ class ChaosScenarioGenerator:
         for at_s in times:
             kind = rng.choices(list(chosen), list(chosen.values()))[0]
             drawn += self._generators[kind][1](at_s)
+        if self._topology_rng.random() < MISSING_LINKS_PROBABILITY and self._keeps_addresses(drawn):
+            drawn += draw_missing_links(self._topology_rng, self._nodes, self._ends_s)
         return Scenario(
             nodes=self._count,
             election=self._election,
             network_profile=rng.choice(NETWORK_PROFILES),
             sites=self._sites,
-            contributions=self._draw_contributions(),
+            contributions=self._withdraw_group_agents(self._draw_contributions()),
             services=services,
             presence=self._draw_presence_patterns(),
             actions=tuple(sorted(drawn, key=lambda action: action.at_s)),  # type: ignore[arg-type]
@@ -199,6 +207,24 @@ class ChaosScenarioGenerator:
             for name in self._nodes[1:]
             if self._rng.random() < 0.15
         )
+
+    def _withdraw_group_agents(
+        self, limited: tuple[InitialContribution, ...]
+    ) -> tuple[InitialContribution, ...]:
+        """Occasionally add limits that leave the group agent to the first one or two nodes."""
+        rng = self._topology_rng
+        if rng.random() >= FEW_GROUP_AGENTS_PROBABILITY:
+            return limited
+        agents = tuple(agent for agent in AgentKind if agent is not AgentKind.GROUP)
+        return limited + tuple(
+            InitialContribution(node=name, contribution=actions.ContributionOverrides(agents=agents))
+            for name in self._nodes[rng.randint(1, 2) :]
+            if all(one.node != name for one in limited)
+        )
+
+    def _keeps_addresses(self, drawn: list[Action]) -> bool:
+        """Return whether all nodes stay directly addressable, so that only the drawn links are missing."""
+        return not self._sites and not any(isinstance(one, actions.ChangeAddress) for one in drawn)
 
     def _draw_limited_contribution(self) -> actions.ContributionOverrides:
         agents = [

@@ -27,6 +27,7 @@ from lab.results import ResultTable, quantile
 from sim import scenario_actions as actions
 from sim.consistency import watch_active_services
 from sim.environment import ReplicaBehavior
+from sim.missing_links import draw_missing_links
 from sim.scenario import (
     InitialContribution,
     InitialService,
@@ -68,6 +69,10 @@ SHORT_TIMEOUT_GAP_WEIGHTS = {(0.0, 0.1): 2, (0.1, 2.5): 4, (2.5, 5.0): 4}
 SEEDS_PER_GROUP = 10
 """This many consecutive seeds share one initial group, so that a campaign forms it only once."""
 LAST_FAULT_S = 13.0
+MISSING_LINKS_PROBABILITY = 0.35
+"""The fraction of scenarios in which some links stay missing during the liveness check."""
+LONG_SUSPENSION_S = 25.0
+"""A suspension that outlasts every lease and vote, but not the transport's idle timeout."""
 FULL_CHECK_EVERY = 25
 """One group in this many also runs the checks that are not about volumes."""
 STARTS_IN_HALF_A_SECOND = ReplicaBehavior(prepare_s=0.05, ready_s=0.45, jitter=0.0)
@@ -126,6 +131,7 @@ class VolumeScenarioGenerator:
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"data/{seed}")
+        self._topology_rng = Random(f"data/topology/{seed}")
         self._base_scenario = make_base_scenario(seed // SEEDS_PER_GROUP)
         self._nodes = [f"n{number}" for number in range(self._base_scenario.nodes)]
         self._gap_weights = SHORT_TIMEOUT_GAP_WEIGHTS if self._base_scenario.config else GAP_WEIGHTS
@@ -155,6 +161,12 @@ class VolumeScenarioGenerator:
         if self._base_scenario.services[0].default_consistency:
             scale_s = round(max(0.0, rng.choice(drawn).at_s - rng.uniform(0.0, 1.5)), 3)
             drawn.append(actions.ConfigureVolume(at_s=scale_s, service=SERVICE, volume_replicas=3))
+        if self._topology_rng.random() < MISSING_LINKS_PROBABILITY:
+            missing = draw_missing_links(self._topology_rng, self._nodes, at_s)
+            drawn += missing
+            if missing and self._topology_rng.random() < 0.3:
+                drawn.append(actions.Suspend(at_s=at_s, node="writer"))
+                at_s += LONG_SUSPENSION_S
         drawn.sort(key=lambda action: action.at_s)
         return replace(self._base_scenario, actions=tuple(drawn), ends_s=max(at_s, drawn[-1].at_s))
 

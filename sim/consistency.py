@@ -13,7 +13,7 @@ executor is willing from its owner's settings. The agents' beliefs about these a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from colla.core.services.discovery import LocateService
 from colla.model.contribution import AgentKind
@@ -38,7 +38,7 @@ def find_inconsistencies(group: SimGroup) -> list[str]:
     members = get_live_members(group)
     if not members:
         return ["no node is up"]
-    found = _check_catalogs(members)
+    found = check_catalogs(members)
     return found or _check_services(group, members, members[0], query_master=False)
 
 
@@ -59,7 +59,7 @@ def find_failing_conditions(group: SimGroup, connected: Sequence[SimHost]) -> tu
     for host in members:
         hosts_by_catalog.setdefault(host.core.catalog.fingerprint(), []).append(host)
     reference = max(hosts_by_catalog.values(), key=len)[0]
-    found = _check_catalogs(members) + _check_services(group, members, reference, query_master=True)
+    found = check_catalogs(members) + _check_services(group, members, reference, query_master=True)
     return "".join(kind for kind in "abcd" if any(text.startswith(f"({kind})") for text in found)), found
 
 
@@ -70,7 +70,7 @@ def _check_services(
     services = reference.core.catalog.services()
     for service in services:
         found += _check_masters(members, service)
-        found += _check_replicas(group, members, service)
+        found += check_replicas(group, members, service)
         found += _check_locations(members, service, query_master=query_master)
     known = {service.id for service in services}
     for host in members:
@@ -112,7 +112,8 @@ def _knows_of_removal(other: SimHost, host: SimHost) -> bool:
     )
 
 
-def _check_catalogs(members: list[SimHost]) -> list[str]:
+def check_catalogs(members: list[SimHost]) -> list[str]:
+    """Return the violations of condition (a)."""
     # Compare the merged services as well as the records, because the merge could differ between nodes.
     first = (members[0].core.catalog.fingerprint(), members[0].core.catalog.services())
     others = [
@@ -156,7 +157,8 @@ def get_willing_hosts(group: SimGroup, members: list[SimHost], service: Service)
     ]
 
 
-def _check_replicas(group: SimGroup, members: list[SimHost], service: Service) -> list[str]:
+def check_replicas(group: SimGroup, members: list[SimHost], service: Service) -> list[str]:
+    """Return the violations of condition (c) for one service."""
     running_hosts = [host for host in members if host.environment.get_replicas(service.id)]
     if not service.active:
         return [f"(c) {host.name} runs {service.name}, which is not active" for host in running_hosts]
@@ -179,7 +181,7 @@ def _check_replicas(group: SimGroup, members: list[SimHost], service: Service) -
     # Without the service's object no replica can start, but running ones continue.
     wanted = min(
         service.replicas,
-        len(running_hosts) + sum(_has_capacity(host) for host in allowed_hosts if host not in running_hosts),
+        len(running_hosts) + sum(has_capacity(host) for host in allowed_hosts if host not in running_hosts),
     )
     if service.specification.volume is not None:
         wanted = min(wanted, 1)
@@ -195,7 +197,7 @@ def _check_replicas(group: SimGroup, members: list[SimHost], service: Service) -
     return found
 
 
-def _has_capacity(host: SimHost) -> bool:
+def has_capacity(host: SimHost) -> bool:
     """Return whether the host runs fewer replicas, of all services together, than its owner allows."""
     return len(host.environment.replicas) < host.contribution.replicas_max
 
@@ -241,13 +243,18 @@ def watch_active_services(group: SimGroup, *, renew: bool) -> None:
 
 
 def run_until_consistent(
-    group: SimGroup, within_s: float, checker: SafetyChecker | None = None, stable_for_s: float = 0.0
+    group: SimGroup,
+    within_s: float,
+    checker: SafetyChecker | None = None,
+    stable_for_s: float = 0.0,
+    find_problems: Callable[[], list[str]] | None = None,
 ) -> float:
     """Advance virtual time until the group has converged and stayed consistent for `stable_for_s` seconds.
 
     Args:
         within_s: The time allowed to converge, in virtual seconds.
         checker: If given, it then verifies that no acknowledged write was lost.
+        find_problems: If given, it replaces the conditions (a) to (d).
     Returns:
         The virtual seconds it took to converge.
     Raises:
@@ -261,7 +268,7 @@ def run_until_consistent(
         renew = group.world.now_s - watched_s >= WATCH_RENEWAL_S
         watch_active_services(group, renew=renew)
         watched_s = group.world.now_s if renew else watched_s
-        found = find_inconsistencies(group)
+        found = find_problems() if find_problems else find_inconsistencies(group)
         if found:
             consistent_s = None
             if group.world.now_s - started_s > within_s:

@@ -3,7 +3,8 @@
 A scenario lists the nodes, their network, the initial services, and timed faults and user actions. Together
 with a seed it determines a run completely. `ScenarioRun` forms the group, performs the actions while checking
 safety after every step, ends all faults, and then requires the liveness conditions (a) to (d) of
-`sim.consistency` within the scenario's time limit.
+`sim.consistency` within the scenario's time limit. If it has `missing-link` actions, the conditions of
+`sim.missing_links` must hold first, while those links are still missing.
 
 Invariants:
 - A parsed scenario refers only to nodes and services that it defines.
@@ -32,6 +33,7 @@ from colla.model.volume import Consistency
 from sim.checkers import SafetyChecker, SafetyViolationError
 from sim.consistency import get_live_members, run_until_consistent
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup, SimulationFailedError, populate_group
+from sim.missing_links import MissingLinksCheck
 from sim.network import BROADBAND, NatType, NetworkProfile
 from sim.scenario_actions import (
     ROLE_ALIASES,
@@ -64,6 +66,8 @@ It exceeds every internal delay: backoff and trimming take up to a minute each.
 WARM_UP_S = 1.5
 """The seconds allowed for nodes to discover each other, and again for the initial services to start."""
 OPERATOR_DELAY_S = 10.0
+MISSING_LINKS_STABLE_S = 12.0
+"""The least time for which liveness must hold with missing links, so that the nodes have noticed them."""
 
 DAYS_OF_WEEK = 7
 WORKING_DAYS = 5
@@ -392,6 +396,8 @@ class ScenarioRun:
             self.form_group()
         self.run_actions()
         self.context.end_all_faults()
+        if self.context.missing_links:
+            self._check_with_missing_links()
         healed_s = self.context.now_s
         for name, clients in self.context.clients.items():
             self._settle_volume(name, clients)
@@ -405,6 +411,22 @@ class ScenarioRun:
                 "(e) all nodes are members and have the same records",
             )
         self.consistent_s = took_s
+
+    def _check_with_missing_links(self) -> None:
+        """Require liveness while the missing links last, and then restore them.
+
+        Liveness is not required after a volume has lost a disk, because that may need a forced failover.
+        """
+        context, clients = self.context, self.context.clients.values()
+        if clients:
+            self.group.run_until(
+                context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
+            )
+        if not any(one.disk_lost for one in clients):
+            stable_for_s = max(self.scenario.stable_for_s, MISSING_LINKS_STABLE_S)
+            MissingLinksCheck(self.group, clients).run(self.scenario.consistent_within_s, stable_for_s)
+        context.missing_links.clear()
+        self.group.heal()
 
     def _settle_volume(self, name: str, clients: VolumeClients) -> None:
         """Activate the service and wait for its volume to recover.

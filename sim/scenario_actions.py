@@ -213,6 +213,8 @@ class ScenarioContext:
         self.log: list[str] = []
         self.healed = False
         """Whether `end_all_faults` has been called."""
+        self.missing_links: list[NetworkRule] = []
+        """The network rules that `end_all_faults` leaves in place."""
         self._initial_contributions: dict[str, Contribution] = {}
         self._initial_profiles: dict[str, NetworkProfile] = {}
         self._rules: list[NetworkRule] = []
@@ -476,11 +478,13 @@ class ScenarioContext:
     # -- recovery -------------------------------------------------------------------------------------------
 
     def end_all_faults(self) -> None:
-        """End every fault, and start every remaining host with its initial contribution."""
+        """End all faults but missing links, and start each remaining host with its initial contribution."""
         group = self.group
         self.healed = True
         group.heal()
         self._rules.clear()
+        for rule in self.missing_links:
+            group.network.add_rule(rule)
         for host in group.hosts:
             if host.name in self.departed:
                 continue
@@ -789,6 +793,26 @@ class OneWayPartition(NetworkFault, frozen=True, kw_only=True):
 
     def make_rule(self, context: ScenarioContext) -> NetworkRule:
         return network.OneWayRule(self.sources, self.targets or context.get_other_names(self.sources))
+
+
+class MissingLink(Action, frozen=True, kw_only=True):
+    """An action that blocks the packets between two hosts, or with `one_way` only those from `one` to `other`.
+
+    The link stays missing when all other faults end, until the conditions of `sim.missing_links` have held.
+    """
+
+    one: NodeName
+    other: NodeName
+    one_way: bool = False
+
+    def nodes(self) -> tuple[str, ...]:
+        return (self.one, self.other)
+
+    def apply(self, context: ScenarioContext) -> bool:
+        ends = ((self.one,), (self.other,))
+        rule = network.OneWayRule(*ends) if self.one_way else PartitionRule(*ends)
+        context.missing_links.append(context.group.network.add_rule(rule))
+        return True
 
 
 class BlockInbound(NetworkFault, frozen=True, kw_only=True):
@@ -1372,6 +1396,7 @@ AnyAction = (
     | Partition
     | PartialPartition
     | OneWayPartition
+    | MissingLink
     | BlockInbound
     | DuplicateAndDelay
     | DegradeNetwork

@@ -269,11 +269,14 @@ class VolumeClients(HostObserver):
             notes for host in self.group.hosts for _, notes in host.volumes.get_state(self.service).branches
         ]
 
-    def find_problem(self, since_s: float) -> str:
+    def find_problem(self, since_s: float, *, missing_links: bool = False) -> str:
         """Return why the volume has not recovered yet, or "" if it has.
 
         Recovery requires a single primary, a write sent since `since_s` that it confirmed, enough volume
         replicas in sync, and no lost note. This sends such a write if there is none.
+
+        With `missing_links`, only the nodes that are linked to the primary must be in sync, and a note may
+        still be on a disk that the primary cannot reach.
         """
         members, open_hosts = get_live_members(self.group), self.get_open_hosts()
         service = members[0].core.catalog.service(self.service) if members else None
@@ -290,6 +293,7 @@ class VolumeClients(HostObserver):
             host
             for host in get_willing_hosts(self.group, members, service)
             if host.contribution.has_agent(AgentKind.REPOSITORY)
+            and (not missing_links or self.group.network.is_connected(primary, host))
         ]
         equal, wanted = (
             len(self.get_in_sync_hosts(primary)),
@@ -303,7 +307,7 @@ class VolumeClients(HostObserver):
             | self.excused_notes
         )
         missing = [note for note in self.confirmed_notes if note not in stored_notes]
-        if missing and len(members) == len(self.group.hosts):
+        if missing and not missing_links and len(members) == len(self.group.hosts):
             return f"(3) note {missing[0]} is neither in the current state nor in a branch"
         return ""
 

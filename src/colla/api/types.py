@@ -307,7 +307,7 @@ class NodePlacementInfo(msgspec.Struct, frozen=True):
     """Why one node does or does not run a replica of a service.
 
     Attributes:
-        status: A stable identifier, such as `running`, `unresponsive` or `ineligible`.
+        status: A stable identifier, such as `running`, `preparing`, `unresponsive` or `ineligible`.
         reason: The explanation, as a sentence.
         score: The scheduler's rating of the node. A higher score means a better candidate.
     """
@@ -388,6 +388,8 @@ class WhyResponse(msgspec.Struct, frozen=True):
     """The service version of each replica that is serving requests."""
     advice: tuple[str, ...] = ()
     """Suggestions for improving the service's configuration."""
+    missing_links: tuple[tuple[str, str], ...] = ()
+    """The pairs of online nodes that cannot reach each other, by name."""
 
 
 class FailureForecastInfo(msgspec.Struct, frozen=True):

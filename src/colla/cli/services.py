@@ -545,9 +545,19 @@ async def explain_service(
     for line in () if context.out.json else report.volume_warnings:
         context.out.print_text(f"{line[0].upper()}{line[1:]}.")
     if not context.out.json:
+        _show_missing_links(context, report)
         _show_failures(context, report)
     for text in report.advice:
         context.out.note(text)
+
+
+def _show_missing_links(context: CommandContext, report: WhyResponse) -> None:
+    for one, other in sorted(map(sorted, report.missing_links)):
+        context.out.print_text(f"{one} and {other} are both online but have no link to each other.")
+    if report.missing_links:
+        context.out.print_text(
+            "Requests and volume data cannot pass between such nodes. Run `colla doctor` on one of them."
+        )
 
 
 def _show_failures(context: CommandContext, report: WhyResponse) -> None:

@@ -262,7 +262,7 @@ class Core:
         self.holdings = holdings
         shares = DiskShares(context, references, holdings)
         self.newcomers = NewMemberTracker(context, self.membership, self.record_set)
-        placing = CopyPlacer(config.copies, outbox, self.presence.is_present, context.node_name)
+        placing = CopyPlacer(config.copies, outbox, context.can_reach, context.node_name)
         counting = CopyCounter(context.me, config.copies, outbox, holdings, context.repositories_for)
         upkeep = ObjectGarbageCollector(config.copies, outbox, holdings)
         meetings = AntiEntropyScheduler(context, self.record_set, self.sessions, writes)

@@ -498,6 +498,11 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     """
     trim_after_s: float = 30.0
     """Surplus replicas are stopped after the surplus has lasted this many seconds."""
+    missing_link_wait_s: float = 15.0
+    """How long, in seconds, a master waits for missing links to appear before it works around them.
+
+    It then moves a replica to a node that all others reach, or hands over a service that it cannot start.
+    """
     drain_s: float = 1.0
     """How long, in seconds, a replica gets no new requests before it is stopped."""
     starts_at_once: int = 2
@@ -704,8 +709,9 @@ class AccessConfig(msgspec.Struct, frozen=True):
     locate_timeout_s: float = 1.0
     """How long, in seconds, a lookup of locations may take."""
     full_disks_asked_max: int = 8
-    """If no master knows of a replica, this many nodes with full disks are asked whether they still
-    run one.
+    """If no master names a reachable replica, this many nodes are asked whether they run one.
+
+    These are the nodes with full disks and, while links are missing, the other executors.
     """
     subscribers_max: int = 1024
     """The most subscriptions to location changes that a master keeps."""

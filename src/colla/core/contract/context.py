@@ -148,6 +148,10 @@ class Context:
         """Return the online nodes other than this one, sorted by id."""
         return [node for node in self.presence.present() if node != self.me]
 
+    def can_reach(self, node: NodeId) -> bool:
+        """Return whether the node is online and is not known to lack a link to this node."""
+        return self.presence.is_present(node) and self.presence.has_link(self.me, node)
+
     def dispatchers(self) -> tuple[NodeId, ...]:
         """Return the online nodes that run a task dispatcher, the scheduler of services, sorted by id."""
         return self.presence.nodes_with_agent(AgentKind.DISPATCHER)

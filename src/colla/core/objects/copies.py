@@ -409,6 +409,8 @@ class CopyPlacer:
 
     def _advance(self, nonce: int, now: Instant) -> None:
         placement = self._open[nonce]
+        placement.offline += [node for node in placement.candidates if not self._is_present(node)]
+        placement.candidates = list(filter(self._is_present, placement.candidates))
         missing = placement.wanted - len(placement.holders) - len(placement.pending)
         chosen = placement.candidates[: max(0, missing)]
         del placement.candidates[: len(chosen)]

@@ -709,7 +709,7 @@ class AntiEntropyScheduler:
         others = self._context.online_peers()
         if others and not self._record_set.is_writable(TOPIC_CATALOG):
             self._outbox.wake_in(self._config.first_session_wait_s, FirstSessionTimeout(), now)
-            self._open_session(self._rng.choice(others), now)
+            self._open_session(self._rng.choice(list(filter(self._context.can_reach, others)) or others), now)
         else:
             # The peer may run a version that lacks some topics. It cannot know a log of those, so allow them
             # too.
@@ -736,6 +736,9 @@ class AntiEntropyScheduler:
         """
         dispatchers = [node for node in self._context.dispatchers() if node != self._context.me]
         candidates = dispatchers or self._context.online_peers()
+        if self._context.presence.unlinked_from(self._context.me):
+            # Any reachable peer may be the only way to the rest of the group.
+            candidates = list(filter(self._context.can_reach, self._context.online_peers()))
         count = self._config.sessions_per_interval
         if not self._context.own.contribution.has_agent(AgentKind.DISPATCHER):
             count = 1

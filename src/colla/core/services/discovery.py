@@ -181,11 +181,13 @@ class LocationServer:
         reported = mastership.replicas[node]
         score = verdict.score if verdict is not None else 0.0
         if self._supervisor.last_contact.is_suspect(node, now):
-            return PlacementReason(node, "late", "running, but its node has not responded recently", score)
+            phase = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
+            return PlacementReason(node, "late", f"{phase}, but its node has not responded recently", score)
         parts = [reported.replica.phase.value, f"version {reported.replica.version}", reported.replica.detail]
         if reported.stop_ordered_s is not None:
             parts.append(f"stopping: {reported.why}")
-        verb = "spare" if reported.spare else "runs"
+        verb = "runs" if reported.replica.phase in SERVING else reported.replica.phase.value
+        verb = "spare" if reported.spare else verb
         return PlacementReason(node, verb, ", ".join(part for part in parts if part), score)
 
 
@@ -262,7 +264,7 @@ class CachedLocations(msgspec.Struct):
     refreshed_s: float = -inf
     failure_refresh_s: float = -inf
     stranded: dict[NodeId, ReplicaId | None] = {}
-    """The queried nodes with full disks, and the replica that each still runs, if any."""
+    """The executors that were queried directly, and the replica that each runs, if any."""
 
 
 class PendingLookup(msgspec.Struct):
@@ -304,16 +306,22 @@ class UserAgent:
         """Return the cached locations of the service's replicas on online nodes, for routing requests.
 
         No query is sent, so the result is empty unless `watch` was called earlier. If the scheduler has
-        reported no usable replica, replicas that still run on nodes with full disks are returned instead.
+        reported no reachable replica or is itself unreachable, the replicas that executors reported directly
+        are returned. Replicas on unreachable nodes are the last resort.
         """
         known = self._known.get(service)
         if known is None:
             return ()
-        return self._mastered_locations(service, known) or tuple(
+        context = self._context
+        direct = tuple(
             ReplicaLocation(service, replica, node)
             for node, replica in known.stranded.items()
-            if replica is not None and self._context.may_run(node, service, stranded=True)
+            if replica is not None
+            and context.may_run(node, service, stranded=context.disk_full(node))
+            and context.can_reach(node)
         )
+        mastered = self._mastered_locations(service, known)
+        return direct or tuple(one for one in mastered if context.can_reach(one.node)) or mastered
 
     def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
         matching = (item for item in known.locations if item.service == service)
@@ -454,7 +462,7 @@ class UserAgent:
 
     def _dispatchers(self, service: ServiceId, known: NodeId) -> list[NodeId]:
         """Return the distinct dispatchers to query: the known master, the nearest one, and a random one."""
-        present = self._context.dispatchers_for(service)
+        present = list(filter(self._context.can_reach, self._context.dispatchers_for(service)))
         if not present:
             return []
         chosen = [known] if known in present else []
@@ -467,7 +475,7 @@ class UserAgent:
     def _refresh(self, service: ServiceId, now: Instant, *, after_failure: bool = False) -> None:
         known = self._known[service]
         known.epoch += 1
-        self._query_stranded(service)
+        self._query_stranded(service, now)
         fresh = now.boot_s - known.refreshed_s < 2 * self._config.refresh_interval_s
         asked = self._dispatchers(service, known.master)
         for node in asked[: 1 if fresh and known.master and not after_failure else 3]:
@@ -488,16 +496,32 @@ class UserAgent:
             known.queried[node] = now.boot_s
         self._context.outbox.send(node, LocateQuery(service, True), unbarriered=True)
 
-    def _query_stranded(self, service: ServiceId) -> None:
-        """If no replica is known, query the nodes with full disks, whose replicas masters ignore but may
-        still serve.
+    def _has_usable_locations(self, service: ServiceId, known: CachedLocations, now: Instant) -> bool:
+        """Return whether the master has named a reachable replica, and no missing link hides later changes."""
+        stale = now.boot_s - known.refreshed_s > 2 * self._config.refresh_interval_s
+        if stale and self._context.presence.unlinked_from(self._context.me):
+            return False
+        return any(self._context.can_reach(one.node) for one in self._mastered_locations(service, known))
+
+    def _query_stranded(self, service: ServiceId, now: Instant) -> None:
+        """If no usable replica is known, query the executors whose replicas may serve without a master's
+        knowledge.
+
+        These are the nodes with full disks and, while any link is missing, all reachable executors.
         """
         known, context = self._known.get(service), self._context
-        if known is None or self._mastered_locations(service, known):
+        if known is None:
             return
-        full = [node for node in context.presence.present() if context.may_run(node, service, stranded=True)]
+        if self._has_usable_locations(service, known, now):
+            known.stranded = {}
+            return
+        asked = [node for node in context.presence.present() if context.may_run(node, service, stranded=True)]
+        if context.presence.missing_links():
+            executors = list(filter(context.can_reach, context.executors_for(service)))
+            context.rng.shuffle(executors)
+            asked = sorted(asked + executors, key=lambda node: known.stranded.get(node) is None)
         known.stranded = {
-            node: known.stranded.get(node) for node in full[: self._config.full_disks_asked_max]
+            node: known.stranded.get(node) for node in asked[: self._config.full_disks_asked_max]
         }
         for node in known.stranded:
             context.outbox.send(node, StrandedQuery(service), unbarriered=True)
@@ -520,6 +544,8 @@ class UserAgent:
             known.master = peer
             known.locations = answer.locations
             known.refreshed_s = now.boot_s
+            if self._has_usable_locations(answer.service, known, now):
+                known.stranded = {}
             self._finish_lookups(answer.service, fresh=True)
             return
         if stale and answer.locations and not self.locations(answer.service):
@@ -540,7 +566,7 @@ class UserAgent:
 
     def _start_lookup(self, request_id: int, lookup: PendingLookup, now: Instant) -> None:
         self._lookups[request_id] = lookup
-        self._query_stranded(lookup.service)
+        self._query_stranded(lookup.service, now)
         known = self._known.get(lookup.service)
         master = known.master if known is not None else NO_NODE
         for node in self._dispatchers(lookup.service, master):

@@ -185,7 +185,7 @@ class HashingElection:
         self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
     ) -> tuple[NodeId, ...]:
         ranking = self.rank_dispatchers(service, now_s, without=self._context.me)
-        return tuple(ranking[: self._config.secondaries])
+        return tuple(filter(self._context.can_reach, ranking))[: self._config.secondaries]
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         me = self._context.me
@@ -251,7 +251,8 @@ class ContentionElection:
     def secondaries(
         self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
     ) -> tuple[NodeId, ...]:
-        present = [node for node in self._context.dispatchers_for(service) if node != self._context.me]
+        reachable = filter(self._context.can_reach, self._context.dispatchers_for(service))
+        present = [node for node in reachable if node != self._context.me]
         chosen = [node for node in current if node in present][: self._config.secondaries]
         others = [node for node in present if node not in chosen]
         missing = min(self._config.secondaries - len(chosen), len(others))

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
+from colla.core.services.connectivity import choose_next_master
 from colla.core.services.election import ElectionRule, MasterCandidacies
 from colla.core.services.mastership import NO_NODE, Mastership, MastershipTable
 from colla.core.services.messages import (
@@ -109,8 +110,8 @@ class MasterProtocol:
     def on_interval(self, now: Instant) -> None:
         """Send each standby scheduler the periodic list of the services for which it is this node's standby.
 
-        If the election rule prefers another node for one of this node's services, that node is also asked to
-        take over, at most once per `handover_interval_s`.
+        If another node is a better master for one of this node's services (`choose_next_master`), that node
+        is also asked to take over, at most once per `handover_interval_s`.
         """
         shared: dict[NodeId, list[MastershipEntry]] = {node: [] for node in self._sent_digests}
         for mastership in self._masterships.mine.values():
@@ -121,7 +122,8 @@ class MasterProtocol:
             if not shared[node]:
                 del self._sent_digests[node]
         for mastership in self._masterships.mine.values():
-            successor = self._rule().preferred_master(mastership.service, now.boot_s)
+            preferred = self._rule().preferred_master(mastership.service, now.boot_s)
+            successor = choose_next_master(self._context, mastership, preferred)
             if successor is not None and now.boot_s - mastership.handed_s >= self._config.handover_interval_s:
                 self._hand_over(successor, mastership, self._context.catalog.fingerprint(), now)
 

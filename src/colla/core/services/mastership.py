@@ -125,6 +125,12 @@ class Mastership(msgspec.Struct):
     short_since_s: float | None = None
     reported_missing: int = 0
     trim_now: bool = False
+    is_stuck: bool = False
+    """Whether no replica has served for `missing_link_wait_s`, and another one had to be placed since."""
+    off_hub_since_s: float = inf
+    """Since when all serving replicas have been on nodes with missing links."""
+    vacated_node: NodeId | None = None
+    """The node whose replica is being moved to a node without missing links."""
     failed: dict[NodeId, tuple[Replica, float]] = {}
     """The last failed replica on each of a few nodes, and when it failed (boot clock)."""
     history: list[str] = []

@@ -18,10 +18,11 @@ node still serves. The primary lease lets the successor start only after the old
 resolves the case in which two run.
 
 Placement filters and then scores, like the Kubernetes scheduler. An executor is unfit if its announced
-contribution violates a hard constraint; the executor itself makes the final check (`replicas`). Among fit
-executors, replicas spread first over members and then over sites. After that, an executor scores higher if it
-has the service's object, a lower load and a longer uptime. `choose_executor` picks randomly among the best
-three with equal spread, so that masters that decide at the same time do not all pick the same executor.
+contribution violates a hard constraint; the executor itself makes the final check (`replicas`). Fit executors
+with fewer missing links come first. Among those, replicas spread first over members and then over sites.
+After that, an executor scores higher if it has the service's object, a lower load and a longer uptime.
+`choose_executor` picks randomly among the best three with equal spread, so that masters that decide at the
+same time do not all pick the same executor.
 """
 
 from __future__ import annotations
@@ -272,6 +273,7 @@ class PlacementCandidate(msgspec.Struct, frozen=True):
         capacity: Its reserved and total resources, or None until it has reported them.
         has_object: Whether it already has the service's files.
         present_s: How many seconds it has been online.
+        missing_links: To how many other nodes it has no link.
     """
 
     node: NodeId
@@ -281,6 +283,7 @@ class PlacementCandidate(msgspec.Struct, frozen=True):
     capacity: ExecutorCapacity | None
     has_object: bool
     present_s: float
+    missing_links: int = 0
 
 
 class PlacementVerdict(msgspec.Struct, frozen=True):
@@ -291,6 +294,7 @@ class PlacementVerdict(msgspec.Struct, frozen=True):
         score: How good a choice it is; higher is better.
         reason: An explanation for users.
         spread: How many replicas of the service are already on nodes of the same owner, and at the same site.
+        missing_links: To how many other nodes it has no link.
     """
 
     node: NodeId
@@ -298,6 +302,7 @@ class PlacementVerdict(msgspec.Struct, frozen=True):
     score: float
     reason: str
     spread: tuple[int, int] = (0, 0)
+    missing_links: int = 0
 
 
 def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecification, owner_name: str) -> str:
@@ -359,7 +364,7 @@ def rank_candidates(
             verdicts.append(PlacementVerdict(candidate.node, False, 0.0, reason))
             continue
         verdicts.append(_score_candidate(candidate, placed))
-    return sorted(verdicts, key=lambda v: (not v.fit, v.spread, -v.score, v.node))
+    return sorted(verdicts, key=lambda v: (not v.fit, v.missing_links, v.spread, -v.score, v.node))
 
 
 def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCandidate]) -> PlacementVerdict:
@@ -371,6 +376,7 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
     score = HOLDS_OBJECT * candidate.has_object + FREE * (1.0 - load) + PRESENCE * uptime_score
     score -= SPREAD_MEMBER * same_member + SPREAD_SITE * same_site
     parts = [
+        f"no link to {candidate.missing_links} of the other nodes" if candidate.missing_links else "",
         f"{same_member} more on this member's nodes"
         if same_member
         else "no other replica on this member's nodes",
@@ -379,7 +385,9 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
         f"{100 * load:.0f}% load",
     ]
     reason = ", ".join(part for part in parts if part)
-    return PlacementVerdict(candidate.node, True, round(score, 3), reason, (same_member, same_site))
+    return PlacementVerdict(
+        candidate.node, True, round(score, 3), reason, (same_member, same_site), candidate.missing_links
+    )
 
 
 def _load(capacity: ExecutorCapacity | None) -> float:
@@ -410,7 +418,7 @@ def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
     holds one assessment per node, and must be sorted best first.
     """
     fit = [verdict for verdict in verdicts if verdict.fit]
-    return [verdict for verdict in fit if verdict.spread == fit[0].spread]
+    return [one for one in fit if (one.missing_links, one.spread) == (fit[0].missing_links, fit[0].spread)]
 
 
 def capacity_fraction(capacity: ExecutorCapacity | None, specification: SignedSpecification) -> float:

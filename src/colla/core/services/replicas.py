@@ -984,6 +984,7 @@ class ReplicaLifecycle:
         repositories = rank_nodes_by_hash(wanted, presence.nodes_with_agent(AgentKind.REPOSITORY))
         named = [node for node in hints if presence.is_present(node)]
         chosen = [node for node in dict.fromkeys(named + repositories) if node != self._context.me]
+        chosen.sort(key=lambda node: not self._context.can_reach(node))
         return tuple(chosen[: self._config.holders_max])
 
     def _launch(self, local: LocalReplica) -> None:

@@ -13,9 +13,9 @@ Transitions of one offer:
     pending  node or mastership is lost    -> -
 
 Invariants: nothing is launched before the inventory is done. Each node has at most one replica or offer per
-service. Replicas on offline nodes are forgotten at once, and replicas on suspect nodes never count as
-healthy. Every order carries the master's ballot. A replica report is accepted only from the node that runs
-the replica, and an unlisted replica counts as gone only if the report covers its service.
+service. Replicas on offline or unreachable nodes are forgotten at once, and replicas on suspect nodes never
+count as healthy. Every order carries the master's ballot. A replica report is accepted only from the node
+that runs the replica, and an unlisted replica counts as gone only if the report covers its service.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
+from colla.core.services.connectivity import count_missing_links
 from colla.core.services.mastership import (
     SERVING,
     Mastership,
@@ -306,7 +307,12 @@ class ReplicaSupervisor:
                 self._add_history(mastership, text)
                 self._context.outbox.notify("missing_secrets", text, service=mastership.service)
             return
+        mastership.vacated_node = self._choose_vacated_node(mastership, service, now)
         decision = self._decide(mastership, service, now)
+        short_s = now.boot_s - (mastership.short_since_s or now.boot_s)
+        mastership.is_stuck = not mastership.ready_count() and (
+            mastership.is_stuck or (decision.starts > 0 and short_s >= self._config.missing_link_wait_s)
+        )
         # Querying the volume replicas also makes two primaries discover each other.
         needs_volume_status = service.specification.volume and (
             decision.starts or len(mastership.replicas) > 1
@@ -322,6 +328,23 @@ class ReplicaSupervisor:
             started += 1
         self._report_replica_count(mastership, decision, started, now)
         self._prefetch(mastership, service, decision, now)
+
+    def _choose_vacated_node(self, mastership: Mastership, service: Service, now: Instant) -> NodeId | None:
+        """Return the node whose replica should move to a hub, so that every gateway reaches a replica."""
+        context, replicas = self._context, mastership.replicas
+        serving = [node for node, one in replicas.items() if one.replica.phase in SERVING]
+        if not serving or not all(count_missing_links(context, service.id, node) for node in serving):
+            mastership.off_hub_since_s = inf
+            return None
+        mastership.off_hub_since_s = min(mastership.off_hub_since_s, now.boot_s)
+        if now.boot_s - mastership.off_hub_since_s < self._config.missing_link_wait_s:
+            return None
+        begun = any(not count_missing_links(context, service.id, one) for one in mastership.occupied_nodes())
+        possible = any(
+            one.fit and not one.missing_links and not self._offer_blocker(mastership, one.node, now)
+            for one in self._verdicts(mastership, service, now)
+        )
+        return serving[0] if begun or possible else None
 
     def _decide(self, mastership: Mastership, service: Service, now: Instant) -> ReconcilePlan:
         replicas = tuple(
@@ -375,7 +398,7 @@ class ReplicaSupervisor:
             suspect=self.last_contact.is_suspect(node, now),
             stop_ordered=reported.stop_ordered_s is not None or phase is ReplicaPhase.STOPPING,
             outdated=reported.replica.version != service.specification.version,
-            draining=leaving or phase is ReplicaPhase.DRAINING,
+            draining=leaving or phase is ReplicaPhase.DRAINING or node == mastership.vacated_node,
             unhealthy=now.boot_s - reported.phase_since_s >= self._phase_timeout_s(reported.replica),
             launched=phase is not ReplicaPhase.PREPARING,
         )
@@ -514,15 +537,13 @@ class ReplicaSupervisor:
 
     def _forget_gone(self, mastership: Mastership) -> None:
         def present(node: NodeId) -> bool:
-            return self._context.may_run(node, mastership.service)
+            return self._context.may_run(node, mastership.service) and self._context.can_reach(node)
 
         for node in [node for node in mastership.replicas if not present(node)]:
             del mastership.replicas[node]
-            online = self._context.presence.is_present(node)
-            self._add_history(
-                mastership,
-                f"{self._context.node_name(node)} {'may not run it any more' if online else 'is absent'}",
-            )
+            why = "is unreachable" if self._context.presence.is_present(node) else "is absent"
+            why = "may not run it any more" if self._context.can_reach(node) else why
+            self._add_history(mastership, f"{self._context.node_name(node)} {why}")
         for pending in (mastership.offers, mastership.refusals, mastership.holders, mastership.prefetched):
             for node in [node for node in pending if not present(node)]:
                 del pending[node]
@@ -558,6 +579,8 @@ class ReplicaSupervisor:
     def _start(self, mastership: Mastership, service: Service, spare: bool, now: Instant) -> bool:
         """Offer a replica to one of the best executors, and return False if none is available."""
         verdicts = self._verdicts(mastership, service, now)
+        if mastership.vacated_node is not None and len(mastership.occupied_nodes()) == mastership.wanted:
+            verdicts = [verdict for verdict in verdicts if not verdict.missing_links]
         available = [v for v in verdicts if v.fit and not self._offer_blocker(mastership, v.node, now)]
         if service.specification.volume is not None:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
@@ -595,6 +618,7 @@ class ReplicaSupervisor:
         """
         fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
         data_nodes = [fit[node] for node in self._volumes.rank_nodes(service, now) or () if node in fit]
+        data_nodes.sort(key=lambda verdict: verdict.missing_links)
         free = [verdict for verdict in data_nodes if verdict in available]
         if free or any(self._may_become_free(mastership, verdict.node, now) for verdict in data_nodes):
             return free[:1]
@@ -1029,12 +1053,17 @@ class ReplicaSupervisor:
         ]
         allowed = self._context.executors_for(service.id)
         candidates = [
-            self._candidate(mastership, node, service, repositories_with_copy, now) for node in allowed
+            self._candidate(mastership, node, service, repositories_with_copy, now)
+            for node in filter(self._context.can_reach, allowed)
         ]
         owner = self._context.membership.member(service.owner)
         ranked = rank_candidates(
             candidates, service.specification, owner.name if owner is not None else "", placed
         )
+        no_link = f"it has no link to the master, {self._context.node_name(self._context.me)}"
+        ranked += [
+            PlacementVerdict(n, False, 0.0, no_link) for n in allowed if not self._context.can_reach(n)
+        ]
         return ranked + [
             PlacementVerdict(node, False, 0.0, NODE_NOT_ALLOWED) for node in executors if node not in allowed
         ]
@@ -1061,4 +1090,5 @@ class ReplicaSupervisor:
             capacity=self._capacities.get(node),
             has_object=mastership.holders.get(node, False) or node in repositories_with_copy,
             present_s=now.boot_s - entry.since_s,
+            missing_links=count_missing_links(self._context, service.id, node),
         )

@@ -45,6 +45,7 @@ from colla.core.contract.events import (
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange
+from colla.core.services.connectivity import count_missing_links
 from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
@@ -136,7 +137,7 @@ class VolumeController:
         branch.
         """
         self._pending_prepare: tuple[NodeId, Prepare] | None = None
-        self._successor_seen_s = NEVER
+        self._successor_seen_s = self._program_seen_s = NEVER
         self._successor: NodeId | None = None
         """The node that was waiting to take over when this node last stepped down."""
         self._idle_since_s = self._drained_since_s = inf
@@ -217,7 +218,7 @@ class VolumeController:
             if (
                 prepare.urgent
                 and self.primary_state.successor in (None, peer)
-                and self._is_willing_to_hand_over(now)
+                and self._is_willing_to_hand_over(peer, now)
             ):
                 self.primary_state.needs_replan |= self.primary_state.successor is None
                 self.primary_state.successor, self._successor_seen_s = peer, now.boot_s
@@ -286,18 +287,36 @@ class VolumeController:
             self.gate = gate
             self._context.outbox.put(SetOutputGate(self.service, gate))
 
-    def _is_willing_to_hand_over(self, now: Instant) -> bool:
+    def _is_willing_to_hand_over(self, successor: NodeId, now: Instant) -> bool:
         if now.boot_s < self.suspended_until_s:
             return False
         idle = self._programs.program_phase(self.service) in (ProgramPhase.NONE, ProgramPhase.STOPPING)
-        return idle or self._context.own.contribution.draining
+        missing_links = partial(count_missing_links, self._context, self.service)
+        to_hub = missing_links(self._context.me) > 0 and missing_links(successor) == 0
+        return idle or to_hub or self._context.own.contribution.draining
+
+    def _may_block_successor(self, service: Service, primary_state: PrimaryState, now: Instant) -> bool:
+        """Return whether this primary has long had no program, while a node that could run it cannot ask for a
+        handover.
+        """
+        if self._programs.program_phase(self.service) is not ProgramPhase.NONE:
+            self._program_seen_s = now.boot_s
+        idle_s = now.boot_s - max(self._program_seen_s, primary_state.began_s, self.suspended_until_s)
+        if idle_s < self._config.abandon_after_s or not service.active or not primary_state.is_accepted:
+            return False
+        unlinked = self._context.presence.unlinked_from(self._context.me)
+        candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
+        return any(one is not None and one.can_run for one in candidates)
 
     def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
         """Advance a planned handover: stop the program, replicate the last writes, reconfigure, then step
         down.
         """
         config, program = self._config, self._programs.program_phase(self.service)
-        if now.boot_s - self._successor_seen_s > config.lease_s or not self._is_willing_to_hand_over(now):
+        if primary_state.successor is not None and (
+            now.boot_s - self._successor_seen_s > config.lease_s
+            or not self._is_willing_to_hand_over(primary_state.successor, now)
+        ):
             primary_state.successor = None
         if program is not ProgramPhase.NONE or not (primary_state.successor or self._context.own.leaving):
             self._idle_since_s = self._drained_since_s = inf
@@ -531,6 +550,10 @@ class VolumeController:
             and program is not ProgramPhase.STOPPING
         ):
             self._step_down(ELECTING_REASON, now, lost=False)
+            return
+        if self._may_block_successor(service, primary_state, now):
+            self._step_down("it is waiting for a node that can run it", now, lost=True)
+            self._quiet_since_s = now.boot_s
             return
         if program is not ProgramPhase.NONE:
             self._evict_if_over_quota(
@@ -820,7 +843,9 @@ class VolumeSubsystem:
             for rival in (
                 query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()
             ):
-                primary_state.add_peer(rival, now)
+                # Without a link to the rival, the querying node hears from both and rejects the older one.
+                linked = self._context.presence.has_link(self._context.me, rival)
+                primary_state.add_peer(rival if linked else peer, now)
         self._context.outbox.send(peer, answer, unbarriered=True)
 
     # Events from storage and the output gate.

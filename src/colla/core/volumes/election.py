@@ -319,8 +319,15 @@ class PrimaryElection:
             )
         needed = [node for node, one in statuses.items() if one.configuration is not None]
         needed += configuration.data_nodes if waited_s < config.lease_s else [configuration.ballot.node]
-        if any(node in online and node not in supporters and not context.disk_full(node) for node in needed):
-            return False
+        # A volume replica that reaches the last primary would be bound to it if that were still writing.
+        vouching = [node for node in configuration.data_nodes if node in supporters]
+        for node in needed:
+            excused = not context.can_reach(node) and (
+                node != configuration.ballot.node
+                or any(context.presence.has_link(node, other) for other in vouching)
+            )
+            if node in online and node not in supporters and not context.disk_full(node) and not excused:
+                return False
         has_state = any(statuses[node].contents.position != NO_POSITION for node in supporters)
         return has_state or all(node in trusted for node in configuration.voter_set.voters)
 

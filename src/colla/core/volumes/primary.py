@@ -504,7 +504,7 @@ class PrimaryState:
         found = []
         for node in dict.fromkeys((*self.configuration.voting, *self._context.presence.present())):
             one, peer = placement.describe_candidate(self._context, service, node), self._peers.get(node)
-            if one is None or (peer is not None and self._is_gone(node, peer, now)):
+            if one is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
             if node == self._context.me:
                 willing, staying = one.willing and not storage_refusal(), one.staying and not leaving
@@ -521,6 +521,9 @@ class PrimaryState:
                 )
             found.append(one)
         return found
+
+    def _lacks_link(self, node: NodeId) -> bool:
+        return not self._context.presence.has_link(self._context.me, node)
 
     def _is_gone(self, node: NodeId, peer: StandbyProgress, now: Instant) -> bool:
         entry, current_voters = self._context.presence.entry(node), self.configuration.voter_set

@@ -54,6 +54,15 @@ def is_draining(context: Context, node: NodeId) -> bool:
     return entry is not None and entry.announcement.contribution.draining
 
 
+def has_links_to_quorum(context: Context, configuration: VolumeConfiguration, node: NodeId) -> bool:
+    """Return False if missing links keep `node` from a quorum that the online voters would otherwise form."""
+    online = list(filter(context.presence.is_present, configuration.voting))
+    linked = [voter for voter in online if context.presence.has_link(node, voter)]
+    return quorum.has_joint_quorum(configuration, linked) or not quorum.has_joint_quorum(
+        configuration, online
+    )
+
+
 def _manual_failover_hint(service: Service) -> str:
     return f"run `colla volume failover {service.name} --force`"
 
@@ -167,9 +176,10 @@ class VolumeStatusCollector:
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
-        Voters come first, and among them the primary and then those with the newest data. For a volume that
-        does not exist yet, the result is the node that was chosen to create it. If no recent status is
-        cached, this starts a query and returns None; a `VolumeStatusReceived` event follows.
+        Nodes that lack the links to a quorum are left out. Voters come first, and among them the primary and
+        then those with the newest data. For a volume that does not exist yet, the result is the node that was
+        chosen to create it. If no recent status is cached, this starts a query and returns None; a
+        `VolumeStatusReceived` event follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -180,7 +190,11 @@ class VolumeStatusCollector:
         if configuration is None:
             return [service.origin.bootstrap_node]
         return sorted(
-            (node for node in configuration.data_nodes if node in answers),
+            (
+                node
+                for node in configuration.data_nodes
+                if node in answers and has_links_to_quorum(self._context, configuration, node)
+            ),
             key=lambda node: (
                 node in configuration.voter_set.voters,
                 answers[node].confirmed is not None,
@@ -229,7 +243,8 @@ class VolumeStatusCollector:
         self._ask(request.service, request_id, self._config.describe_timeout_s, now)
 
     def _ask(self, service: ServiceId, request: int | None, wait_s: float, now: Instant) -> None:
-        outbox, asked = self._context.outbox, eligible_online_nodes(self._context, service)
+        outbox = self._context.outbox
+        asked = list(filter(self._context.can_reach, eligible_online_nodes(self._context, service)))
         nonce, primaries = outbox.new_id(), _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
         self._rounds[nonce] = StatusQueryRound(service, asked, request)
         for node in asked:

@@ -198,6 +198,9 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         if error.code != "no_master":
             raise
         text = "The service has no master at the moment."
+        if unlinked := core.presence.unlinked_from(core.identity.node):
+            names = ", ".join(sorted(map(core.node_name, unlinked)))
+            text = f"This node reaches no master of the service, and it has no link to {names}."
         raise CollaError(
             error.code, text, "Try again in a few seconds. `colla status` shows which nodes are online."
         ) from error
@@ -226,6 +229,9 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         advice=(*await _address_advice(call, service), *_list_task_failures(call))
         if call.body.advice
         else (),
+        missing_links=tuple(
+            (core.node_name(one), core.node_name(other)) for one, other in core.presence.missing_links()
+        ),
     )
 
 

@@ -1,0 +1,94 @@
+"""Services stay available, or recover, while some nodes cannot reach each other and nobody forwards."""
+
+from __future__ import annotations
+
+from itertools import combinations, permutations
+
+import pytest
+from sim_groups import start_sim_group
+from volume_scenarios import SimulatedWiki
+
+from colla.core.contract.views import ElectionKind
+from colla.core.services.discovery import ExplainService
+from colla.core.services.messages import PlacementExplanation
+from colla.model.volume import Consistency
+from sim import scenario_actions as acts
+from sim.missing_links import MissingLinksCheck
+
+EXTENDED = pytest.mark.extended
+ROLES = [pytest.param(*one, marks=[EXTENDED] * bool(n)) for n, one in enumerate(permutations(range(3), 2))]
+
+
+@pytest.mark.parametrize("writes", ["consistent", pytest.param("available", marks=EXTENDED)])
+@pytest.mark.parametrize("other", ["second", pytest.param("third", marks=EXTENDED)])
+def test_service_recovers_after_primary_with_a_missing_link_was_suspended(
+    writes: Consistency, other: str
+) -> None:
+    wiki = SimulatedWiki(writes)
+    wiki.apply(acts.MissingLink(at_s=0, one="writer", other=other))
+    primary = wiki.primary
+    wiki.group.run(3.0)
+    primary.suspend()
+    wiki.group.run(25.0)
+    primary.resume()
+    MissingLinksCheck(wiki.group, [wiki.clients]).run(40.0, 5.0)
+    assert set(wiki.clients.confirmed_notes) <= set(wiki.primary_notes)
+
+
+@EXTENDED
+@pytest.mark.parametrize("writes", ["consistent", "available"])
+@pytest.mark.parametrize("one_way", [False, True])
+def test_primary_moves_to_the_node_that_can_feed_all_volume_replicas(
+    writes: Consistency, one_way: bool
+) -> None:
+    wiki = SimulatedWiki(writes)
+    before, _, hub = wiki.clients.rank_hosts()
+    wiki.apply(acts.MissingLink(at_s=0, one="writer", other="second", one_way=one_way))
+    assert wiki.longest_pause_s(50.0) <= 3.0
+    assert wiki.primary is hub
+    assert wiki.roles() == ["voter"] * 3
+    before.power_off()
+    wiki.expect_write_within(5.0)
+    assert not wiki.clients.get_branches()
+
+
+@pytest.mark.parametrize(("one", "other"), ROLES)
+def test_every_gateway_finds_a_new_service_wherever_the_master_is(
+    one: int, other: int, election: ElectionKind
+) -> None:
+    group = start_sim_group(3, election=election)
+    group.block_one_way([group[one]], [group[other]])
+    group.run(10.0)
+    group.deploy("web", 1, group[one])
+    group.deploy("api", 3, group[other])
+    MissingLinksCheck(group).run(60.0, 5.0)
+
+
+@EXTENDED
+def test_service_runs_at_the_far_end_of_a_line(election: ElectionKind, seed: int) -> None:
+    """Only the last of five nodes has an environment, so a master at the other end can place nothing."""
+    group = start_sim_group(5, seed, election)
+    for host in group.hosts[:-1]:
+        host.contribute(acts.ContributionOverrides(environments=()).apply_to(host.contribution))
+    for one, other in combinations(range(5), 2):
+        if other - one > 1:
+            group.partition([group[one]], [group[other]])
+    group.run(15.0)
+    services = [group.deploy(f"web{number}", 1, group[4]) for number in range(3)]
+    MissingLinksCheck(group).run(120.0, 15.0)
+    assert all(group[4].is_serving(service) for service in services)
+
+
+def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:
+    group = start_sim_group(4)
+    web = group.deploy("web", 4)
+    group.run(3.0)
+    group.partition([group[0]], [group[2]])
+    group.partition([group[1]], [group[3]])
+    group.run(12.0)
+    master = group.get_master(web)
+    answer = group.call(master, ExplainService(web))
+    assert isinstance(answer, PlacementExplanation)
+    opposite = group[(group.hosts.index(master) + 2) % 4]
+    reason = next(line.reason for line in answer.lines if line.node == opposite.node)
+    assert reason == f"it has no link to the master, {master.core.node_name(master.node)}"
