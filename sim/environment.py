@@ -20,6 +20,7 @@ from colla.core.contract.events import (
     LaunchFailed,
     ReplicaExited,
     ReplicaLaunched,
+    ReplicaProgressed,
     ReplicaReady,
     ReplicasSurveyed,
     ReplicaStopped,
@@ -45,6 +46,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
     prepare_s: float = 0.05
     ready_s: float = 0.25
     stop_s: float = 0.05
+    materialize_s: float = 0.0
+    """The extra time before a replica is ready, during which it reports progress once per second."""
     jitter: float = 0.5
     """Preparation, startup and stop times are extended by a random fraction of at most this value."""
     launch_error: str = ""
@@ -157,7 +160,10 @@ class SimEnvironment:
                 start_period_s = running.specification.healthcheck.start_period_s
                 self._world.after(start_period_s, self._fail_if_not_ready, running)
             else:
-                self._world.after(self._add_jitter(behavior.ready_s), self._start_listening, running)
+                ready_s = behavior.materialize_s + self._add_jitter(behavior.ready_s)
+                self._world.after(ready_s, self._start_listening, running)
+                for second in range(int(behavior.materialize_s)):
+                    self._world.after(second, self._post_if_attached, ReplicaProgressed(running.replica))
         done(ReplicaLaunched(effect.id, effect.replica))
 
     def stop(self, effect: StopReplica, done: Callable[[CoreEvent], None]) -> None:

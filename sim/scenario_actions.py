@@ -796,7 +796,7 @@ class OneWayPartition(NetworkFault, frozen=True, kw_only=True):
 
 
 class MissingLink(Action, frozen=True, kw_only=True):
-    """An action that blocks the packets between two hosts, or with `one_way` only those from `one` to `other`.
+    """An action that blocks packets between two hosts, or with `one_way` only those from `one` to `other`.
 
     The link stays missing when all other faults end, until the conditions of `sim.missing_links` have held.
     """

@@ -178,10 +178,17 @@ class FileTree:
                 with ignore_missing():
                     pending += sorted(self.list_directory(path), reverse=True)
 
-    def hash_blocks(self, path: bytes) -> bytearray:
-        """Return the 16-byte hashes of a file's 64 KiB blocks, concatenated in file order."""
+    def hash_blocks(self, path: bytes, on_block: Callable[[], None] = lambda: None) -> bytearray:
+        """Return the 16-byte hashes of a file's 64 KiB blocks, concatenated in file order.
+
+        `on_block` is called after each block.
+        """
+        hashes = bytearray()
         with self.open(path) as file:
-            return bytearray().join(map(hash_block, iter(lambda: os.read(file, BLOCK_BYTES), b"")))
+            while block := os.read(file, BLOCK_BYTES):
+                hashes += hash_block(block)
+                on_block()
+        return hashes
 
     def read_sqlite_header(self, path: bytes) -> bytes:
         """Return the 100-byte header of a SQLite database, or empty bytes if `path` is not one."""

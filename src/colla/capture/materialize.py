@@ -19,10 +19,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import itertools
 import json
 import os
 import stat
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from .file_tree import (
@@ -65,6 +68,8 @@ DEPLOY_MANIFEST_VERSION: Final = 1
 DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
 RACY_WAIT_BYTES_MIN: Final = 64 << 20
 APP_PREFIX: Final = APP.encode() + b"/"
+SCAN_PROGRESS_BLOCKS: Final = 256
+"""A scan reports progress after this many blocks, which is at most 16 MiB."""
 
 
 class VolumeMaterializer:
@@ -89,15 +94,20 @@ class VolumeMaterializer:
 
     # --- the volume's state ---
 
-    def scan(self) -> VolumeInventory:
+    def scan(self, on_progress: Callable[[FileEntry], None] = lambda entry: None) -> VolumeInventory:
         """Return a listing of the volume's files on disk, with block hashes, so that the node sends only
         changes.
 
         This is the first step before the service starts. It also deletes what cannot be replicated: sockets,
         pipes, devices, invalid paths and hard-linked files. The node sends the latter again as separate
-        files.
+        files. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` blocks.
         """
-        inventory = VolumeInventory()
+        inventory, blocks = VolumeInventory(), itertools.count(1)
+
+        def on_block(entry: FileEntry) -> None:
+            if next(blocks) % SCAN_PROGRESS_BLOCKS == 0:
+                on_progress(entry)
+
         for path, found in self._tree.walk(enter=self._scope.includes):
             entry = self._tree.make_entry(path, found)
             # A write would change all hard links at once, so remove them. The node resends each as its own
@@ -108,7 +118,11 @@ class VolumeMaterializer:
                 self._untracked.append(path)
             else:
                 self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o400)
-                hashes = self._tree.hash_blocks(path) if entry.kind == FILE else bytearray()
+                hashes = (
+                    self._tree.hash_blocks(path, partial(on_block, entry))
+                    if entry.kind == FILE
+                    else bytearray()
+                )
                 self.ledger.put(LedgerEntry(entry, hashes, make_stamp(found), is_racy(found)))
                 inventory.entries[path], inventory.hashes[path] = entry, bytes(hashes)
         return inventory

@@ -231,7 +231,13 @@ class CaptureSidecar:
 
     def _materialize(self, connection: SidecarConnection) -> CaptureLedger:
         materializer = VolumeMaterializer(self._tree, self._scope)
-        for message in materializer.scan().to_messages():
+
+        def report_progress(entry: FileEntry) -> None:
+            # An entry may be listed twice, so an early one can show the node that a long scan is advancing.
+            connection.send(entry)
+            connection.flush()
+
+        for message in materializer.scan(report_progress).to_messages():
             connection.send(message)
         while isinstance(
             message := connection.receive(wait_after_exit=False),

@@ -86,7 +86,8 @@ class ReplicaPhase(enum.StrEnum):
 class Replica(msgspec.Struct, frozen=True, array_like=True):
     """The state of one replica, as its executor reports it. `version` is the service version that it runs.
 
-    `detail` is a status message for users, such as the reason for a failure, or "".
+    `detail` is a status message for users, such as the reason for a failure, or "". `progress` grows while a
+    replica that is not ready yet gets further, for example in fetching its files.
     """
 
     id: ReplicaId
@@ -95,6 +96,7 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     version: int
     phase: ReplicaPhase
     detail: str = ""
+    progress: int = 0
 
 
 class ReplicaLocation(msgspec.Struct, frozen=True, array_like=True):

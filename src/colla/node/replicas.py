@@ -29,6 +29,7 @@ from colla.core.contract.events import (
     LaunchFailed,
     ReplicaExited,
     ReplicaLaunched,
+    ReplicaProgressed,
     ReplicaReady,
     ReplicasSurveyed,
     ReplicaStopped,
@@ -133,8 +134,10 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
 class PrepareProgressLogger:
     """Logs the progress of preparing a service's files for running, such as unpacking an image."""
 
-    def __init__(self, service: str) -> None:
-        self._service = service
+    def __init__(self, service: str, on_advance: Callable[[], None] = lambda: None) -> None:
+        """`on_advance` is called for each report that is neither a keepalive nor a repetition."""
+        self._service, self._on_advance = service, on_advance
+        self._last = protocol.PrepareProgress()
         self._last_logged_s = time.monotonic()
 
     def on_progress(self, line: protocol.PrepareProgress) -> None:
@@ -143,6 +146,9 @@ class PrepareProgressLogger:
         A description of the current activity is always logged. File and byte counts are logged at most every
         five seconds.
         """
+        if line not in (self._last, protocol.PrepareProgress()):
+            self._last = line
+            self._on_advance()
         if line.activity:
             log.info("preparing %s: %s", self._service, line.activity)
         if time.monotonic() - self._last_logged_s > PROGRESS_EVERY_S:
@@ -199,6 +205,8 @@ class ReplicaManager:
         self._unsurveyed_kinds: dict[str, None] = {}
         """The kinds that have not listed their replicas since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
+        self._launches: dict[ReplicaId, tuple[asyncio.Timeout, asyncio.Event]] = {}
+        """For each launch in progress, the timeout that aborts it and the event that marks its end."""
         self._artifact_locks: dict[Path, asyncio.Lock] = {}
         self._all_attached = asyncio.Event()
         self._kinds_changed = asyncio.Event()
@@ -298,9 +306,31 @@ class ReplicaManager:
         Returns:
             `ReplicaLaunched` once the replica has started, which does not mean that it is ready.
             `LaunchFailed` with a reason if its runtime is unavailable, lacks a needed feature or could not
-            start it.
+            start it, or if `stop` aborted the launch.
         """
-        specification = effect.specification
+        ended = asyncio.Event()
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self._launches[effect.replica] = (deadline, ended)
+                return await self._launch(effect)
+        except TimeoutError:
+            return LaunchFailed(effect.id, effect.replica, "it was stopped while starting")
+        finally:
+            self._launches.pop(effect.replica, None)
+            ended.set()
+
+    async def _abort_launch(self, replica: ReplicaId) -> None:
+        if replica in self._launches:
+            deadline, ended = self._launches[replica]
+            if not deadline.expired():
+                deadline.reschedule(0.0)
+            await ended.wait()
+
+    async def _launch(self, effect: LaunchReplica) -> CoreEvent:
+        specification, on_progress = (
+            effect.specification,
+            partial(self._post, ReplicaProgressed(effect.replica)),
+        )
         client = self._clients.get(specification.environment)
         if client is None:
             reason = f"the environment {specification.environment!r} is not available on this node"
@@ -322,7 +352,9 @@ class ReplicaManager:
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             if "prepare" in client.info.capabilities:
-                await client.prepare(artifact, PrepareProgressLogger(specification.name).on_progress)
+                await client.prepare(
+                    artifact, PrepareProgressLogger(specification.name, on_progress).on_progress
+                )
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
                 specification=specification.unsigned,
@@ -330,7 +362,7 @@ class ReplicaManager:
                 secrets={name: value.text for name, value in effect.secrets},
                 workload_api=self._workload_access(self.derive_token(effect.replica)),
                 labels=tracked.labels,
-                volume_dir=str(await self._volumes.prepare_live_directory(effect.service))
+                volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress))
                 if tracked.has_volume and self._volumes
                 else "",
                 listen="fds" if specification.socket_activation else "auto",
@@ -370,10 +402,13 @@ class ReplicaManager:
     async def stop(self, effect: StopReplica) -> CoreEvent:
         """Stop a replica on this node and delete its runtime files, as the node's state machine requested.
 
+        A launch of the replica that is still in progress is aborted first.
+
         Returns:
             `ReplicaStopped`, also if the replica did not exist. `StopFailed` if its runtime is unavailable or
             reports an error, in which case the replica may still be running.
         """
+        await self._abort_launch(effect.replica)
         tracked = self._tracked.get(effect.replica)
         clients = list(self._clients.values())
         if tracked is not None:

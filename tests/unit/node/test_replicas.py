@@ -82,6 +82,36 @@ async def test_launch_fails_without_required_capability(
     assert outcome == LaunchFailed(1, REPLICA, f"the environment 'x-mine' {why}")
 
 
+async def test_stop_aborts_a_launch_that_hangs(tmp_path: Path) -> None:
+    hanging, stopped = asyncio.Event(), []
+
+    async def hang(*arguments: object, **options: object) -> None:
+        hanging.set()
+        await asyncio.Future()
+
+    async def record(replica: ReplicaId, *grace_s: float) -> None:
+        stopped.append(replica)
+
+    replicas = ReplicaManager(tmp_path, cast(Any, SimpleNamespace(materialize=hang)), print, lambda: False)
+    info = SimpleNamespace(capabilities=())
+    cast(Any, replicas)._clients["x-mine"] = SimpleNamespace(info=info, stop=record, delete=record)
+    specification = SignedSpecification(
+        name="web",
+        owner=MemberId(b"m" * 32),
+        version=1,
+        object=ObjectId(b"o" * 32),
+        object_bytes=1,
+        environment="x-mine",
+    )
+    launch = LaunchReplica(2, REPLICA, ServiceId(b"s" * 16), specification, ())
+    launching = asyncio.create_task(replicas.launch(launch))
+    await hanging.wait()
+    assert await replicas.stop(STOP) == ReplicaStopped(1, REPLICA)
+    assert launching.done()
+    assert launching.result() == LaunchFailed(2, REPLICA, "it was stopped while starting")
+    assert stopped == [REPLICA, REPLICA]
+
+
 async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) -> None:
     source = tmp_path / "site"
     source.mkdir()

@@ -475,12 +475,27 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     order_retry_s: float = 2.0
     """A stop order that had no effect is repeated after this many seconds plus `drain_s`."""
     launch_timeout_s: float = 60.0
-    """A replica that takes longer than this many seconds to start is replaced.
+    """A replica that makes no progress in fetching or starting for this many seconds is replaced.
 
-    `preparing_timeout_s` applies while its files are fetched.
+    A long start period of the health check and large files extend this time.
     """
     preparing_timeout_s: float = 900.0
-    """How long, in seconds, fetching a replica's files may take."""
+    """A master replaces a replica that has waited this many seconds for its launch without any progress."""
+    deadline_margin_s: float = 5.0
+    """How many seconds each of the environment, the executor and the master leaves to the one before it to
+    enforce a deadline.
+    """
+    progress_report_s: float = 3.0
+    """The minimum interval, in seconds, at which an executor reports a replica's progress to the master."""
+    stop_overdue_s: float = 30.0
+    """A replica is replaced if it has not stopped this many seconds after its grace period."""
+    move_backoff_first_s: float = 10.0
+    """For this many seconds after a failed start on a node, no serving replica is moved there.
+
+    The time doubles with each further failure.
+    """
+    move_backoff_max_s: float = 3600.0
+    """The longest such time, in seconds."""
     unhealthy_timeout_s: float = 10.0
     """A replica that stays unhealthy for this many seconds is replaced."""
     spare_after_s: float = 2.0
@@ -792,6 +807,12 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     """After this many seconds, a primary without a lease stops its program, and an unsuccessful candidate
     lets another node try.
     """
+    stall_timeout_s: float = 60.0
+    """After this many seconds without progress, a new primary gives up before starting its program, and a
+    standby that lags behind is replaced.
+    """
+    resume_within_s: float = 180.0
+    """For this many seconds after its program stopped, a draining node restarts it if no other node can."""
     newer_data_wait_s: float = 60.0
     """With `available` consistency, how long, in seconds, freshly started volume replicas wait for one that
     may have newer data.

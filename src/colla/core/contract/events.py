@@ -159,6 +159,15 @@ class ReplicaReady(CoreEvent, frozen=True):
     replica: ReplicaId
 
 
+class ReplicaProgressed(CoreEvent, frozen=True):
+    """A starting replica has got further than before in unpacking its files or materializing its volume.
+
+    Repeating earlier work, as in a retry loop, must not cause this event.
+    """
+
+    replica: ReplicaId
+
+
 class ReplicaUnhealthy(CoreEvent, frozen=True):
     """The replica is running, but its health check fails."""
 
@@ -308,6 +317,13 @@ class VolumeOperationFailed(EffectOutcome, frozen=True):
     """
 
     why: str
+
+
+class VolumeTransferProgressed(CoreEvent, frozen=True):
+    """A transfer of the service's volume to or from `node` has got further than before, but is unfinished."""
+
+    service: ServiceId
+    node: NodeId
 
 
 class SegmentStored(CoreEvent, frozen=True):

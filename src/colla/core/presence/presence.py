@@ -74,7 +74,6 @@ from colla.core.presence.messages import (
     verify_announcement,
     verify_goodbye,
 )
-from colla.core.presence.reachability import ReachabilityTracker
 from colla.core.presence.table import (
     TIMER_TOLERANCE_S,
     MulticastFunction,
@@ -83,6 +82,7 @@ from colla.core.presence.table import (
     PresenceRow,
     PresenceTable,
 )
+from colla.core.presence.unreachable_peers import ReachabilityTracker
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId
 

@@ -6,6 +6,7 @@
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.
 - `supervision`: the master maintains the desired number of replicas, on the nodes that `placement` selects.
+- `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
 - `executor`: a node accepts offers and orders from the service's master.
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
 - `discovery`: user agents find out where replicas run, and why.

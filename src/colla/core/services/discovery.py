@@ -497,7 +497,7 @@ class UserAgent:
         self._context.outbox.send(node, LocateQuery(service, True), unbarriered=True)
 
     def _has_usable_locations(self, service: ServiceId, known: CachedLocations, now: Instant) -> bool:
-        """Return whether the master has named a reachable replica, and no missing link hides later changes."""
+        """Return whether the master has named a reachable replica, and no missing link hides changes."""
         stale = now.boot_s - known.refreshed_s > 2 * self._config.refresh_interval_s
         if stale and self._context.presence.unlinked_from(self._context.me):
             return False

@@ -28,9 +28,11 @@ from colla.core.contract.events import (
     NodeResumed,
     PresenceChanged,
     ReplicaExited,
+    ReplicaProgressed,
     ReplicaReady,
     ReplicaUnhealthy,
     ReplicaWroteOutsideVolume,
+    VolumeTransferProgressed,
 )
 from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import PresenceChange
@@ -66,6 +68,7 @@ from colla.core.services.replicas import (
     ObjectAvailability,
     OwnerPolicy,
     ProgramPhase,
+    ProgressDue,
     ReplicaChanges,
     ReplicaLifecycle,
     ReplicaStage,
@@ -893,6 +896,7 @@ class Executor:
         run.
         """
         self._orders.clear()
+        self._lifecycle.restart_deadlines()
         self._lifecycle.survey()
         self._flush(now)
 
@@ -949,7 +953,7 @@ class Executor:
         self._key_fetcher.on_keys_response(peer, message, now)
         self._flush(now)
 
-    @handles(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue)
+    @handles(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue, ProgressDue)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> None:
         """Route a fired timer to the code that starts, stops or checks on local replicas, then report
         changes.
@@ -965,6 +969,8 @@ class Executor:
                 self._lifecycle.on_stop_retry_due(timer)
             case StartSlotDue():
                 self._lifecycle.on_slot_due(now)
+            case ProgressDue():
+                self._lifecycle.progress_timer.consume(timer.epoch)
             case SurveyDue():
                 self._lifecycle.on_survey_due(timer)
             case KeysDue():
@@ -986,6 +992,18 @@ class Executor:
         """
         self._lifecycle.on_ready(replica, now)
         self._flush(now)
+
+    @handles(ReplicaProgressed)
+    def on_replica_progressed(self, replica: ReplicaId, now: Instant) -> None:
+        self._lifecycle.record_progress(self._lifecycle.table.by_id(replica), now)
+        self._flush(now)
+
+    @handles(VolumeTransferProgressed)
+    def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:
+        """Extend the deadline of a replica that waits for its volume."""
+        if self.program_phase(service) is ProgramPhase.WAITING:
+            self._lifecycle.record_progress(self._lifecycle.table.get(service), now)
+            self._flush(now)
 
     @handles(ReplicaUnhealthy)
     def on_replica_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
@@ -1058,6 +1076,7 @@ class Executor:
     def _flush(self, now: Instant) -> None:
         self._key_fetcher.request_missing_keys(now)
         self._lifecycle.upgrade_stateful(now)
+        self._lifecycle.check_deadlines(now)
         changes = self._lifecycle.take_changes()
         self._orders.report(changes, now)
         for service in changes.services:

@@ -42,6 +42,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.services.ballots import report_excessive_ballot
+from colla.core.services.deadlines import FailedStarts
 from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, ReplicaLocation, ReplicaPhase, first_ballot
@@ -133,6 +134,7 @@ class Mastership(msgspec.Struct):
     """The node whose replica is being moved to a node without missing links."""
     failed: dict[NodeId, tuple[Replica, float]] = {}
     """The last failed replica on each of a few nodes, and when it failed (boot clock)."""
+    failed_starts: FailedStarts = msgspec.field(default_factory=FailedStarts)
     history: list[str] = []
     """Recent events as text, for `colla why`."""
 
@@ -356,7 +358,7 @@ class ReportedReplica(msgspec.Struct):
 
     Attributes:
         ballot: The fencing token of the scheduler that the node obeyed at the time.
-        phase_since_s: When the replica entered its current phase.
+        phase_since_s: When the replica entered its current phase, or last reported progress in it.
         stop_ordered_s: When it was told to stop, or None.
         resend_s: When to repeat the instruction to stop.
         why: The reason for stopping it.

@@ -175,10 +175,12 @@ def _plan_stateful_replica(situation: ReconcileInput) -> ReconcilePlan:
     staying = [item for item in alive if not item.draining]
     acknowledged = [item for item in alive if item.acknowledged and not item.suspect]
     runs = any(item.launched and not item.outgoing for item in acknowledged)
+    # A draining node may restart the program as a last resort.
+    has_alternative = situation.has_free_executor or situation.offers > 0 or bool(staying)
     stops = [
         item.node
         for item in acknowledged
-        if item.unhealthy or (not item.launched and (runs or item.draining))
+        if item.unhealthy or (not item.launched and (runs or (item.draining and has_alternative)))
     ]
     # A node whose replica is stopping has the most recent data, so wait until it is free.
     stopping = any(

@@ -17,7 +17,7 @@ Transitions of one replica:
     awaiting                     this node is primary          -> launching
     awaiting                     a secret just changed         -> entrusting
     awaiting                     told to stop                  -> -                nothing was launched
-    fetching                     FetchFailed                   -> -                fails with backoff
+    fetching                     FetchFailed, or no progress   -> -                fails with backoff
     launching                    ReplicaLaunched               -> starting
     launching                    LaunchFailed                  -> -                fails with backoff
     launching, starting          ReplicaReady                  -> ready
@@ -29,6 +29,7 @@ Transitions of one replica:
     entrusting                   told to stop                  -> -                nothing was launched
     launching, starting          told to stop                  -> leaving          drains for `drain_s`
     ready, unhealthy             told to stop                  -> leaving          drains for `drain_s`
+    launching, starting          no progress for too long      -> leaving          fails with backoff
     leaving                      DrainDue, or no drain time    -> stopping         after a pending launch
     leaving                      ReplicaExited                 -> -
     stopping                     ReplicaStopped, or not found  -> -                its entry is deleted
@@ -49,6 +50,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Protocol
 
 import msgspec
@@ -76,7 +78,8 @@ from colla.core.contract.events import (
     SurveyedReplica,
 )
 from colla.core.contract.outbox import DeadlineTimer, OutcomeCallback
-from colla.core.contract.time import Instant
+from colla.core.contract.time import TIMER_SLACK_S, Instant
+from colla.core.services.deadlines import start_deadline_s
 from colla.core.services.messages import NODE_NOT_ALLOWED, ExecutorCapacity, PrefetchHint
 from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import AgentKind, Contribution, check_policy, check_unbounded_policy
@@ -113,6 +116,15 @@ class StartSlotDue(Timer, frozen=True):
     """
 
     replica: ReplicaId
+
+
+class ProgressDue(Timer, frozen=True):
+    """A timer for giving up the replicas that have made no progress for too long.
+
+    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    """
+
+    epoch: int
 
 
 class SurveyDue(Timer, frozen=True):
@@ -196,9 +208,11 @@ class LocalVolumes(Protocol):
 
     `placement_refusal` returns why a service should not run here, or "". `stored_volumes` lists the services
     whose data this node stores. `on_program_changed` reports that a local replica has changed state.
+    `may_resume` returns whether this node may run the service again although it is draining.
     """
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
+    def may_resume(self, service: ServiceId, now: Instant) -> bool: ...
     def stored_volumes(self) -> list[ServiceId]: ...
     def on_program_changed(self, service: ServiceId, now: Instant) -> None: ...
 
@@ -217,6 +231,11 @@ class LocalReplica(msgspec.Struct):
         stop_due: Whether it has drained and should stop as soon as possible.
         keys_requested_s: Since when it has lacked keys of its secrets, or None.
         key_requests: How many times it has requested those keys.
+        timed_stage: The stage to which `progress_s` refers.
+        progress_s: When it entered that stage or last made progress.
+        progress: How many times its progress was reported to the master.
+        reported_s: When that last happened.
+        fetched_bytes: The most bytes of its files that a download has reported.
     """
 
     id: ReplicaId
@@ -235,6 +254,11 @@ class LocalReplica(msgspec.Struct):
     stop_due: bool = False
     keys_requested_s: float | None = None
     key_requests: int = 0
+    timed_stage: ReplicaStage | None = None
+    progress_s: float = 0.0
+    progress: int = 0
+    reported_s: float = -inf
+    fetched_bytes: int = 0
     renew_s: float = 0.0
     """The boot clock time before which the files of its next version are not requested again."""
 
@@ -342,7 +366,7 @@ class ReplicaTable:
         if draining and phase is ReplicaPhase.READY:
             phase = ReplicaPhase.DRAINING
         detail = (local.why if local.is_stopping else local.detail)[: self._detail_chars_max]
-        return Replica(local.id, local.service, node, local.version, phase, detail)
+        return Replica(local.id, local.service, node, local.version, phase, detail, local.progress)
 
 
 def store_replica_write(
@@ -418,6 +442,7 @@ class ReplicaLifecycle:
         No replica starts meanwhile, because the next one in the queue may be about to be stopped.
         """
         self._survey_timer = DeadlineTimer(context.outbox, SurveyDue)
+        self.progress_timer = DeadlineTimer(context.outbox, ProgressDue)
         self._strays: dict[ReplicaId, None] = {}
         self._prefetches: dict[ObjectId, None] = {}
         self._changes = ReplicaChanges()
@@ -461,7 +486,11 @@ class ReplicaLifecycle:
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
             return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)  # pinned
         name, holds = self._member_name(specification), self.holds(specification.object)
-        refusal = check_capacity(self._owner(), specification, name, self.capacity(), holds)
+        owner = self._owner()
+        if self._volumes().may_resume(service, now):
+            contribution = msgspec.structs.replace(owner.contribution, draining=False)
+            owner = msgspec.structs.replace(owner, contribution=contribution)
+        refusal = check_capacity(owner, specification, name, self.capacity(), holds)
         return refusal or self._check_member_share(specification)
 
     def _check_member_share(self, wanted: SignedSpecification) -> AdmissionRefusal | None:
@@ -661,6 +690,61 @@ class ReplicaLifecycle:
                 local.renew_s = now.boot_s + SHORT_RETRY_S
                 self._fetch_ahead(wanted.object, ())
 
+    # Deadlines.
+
+    def record_progress(self, local: LocalReplica | None, now: Instant) -> None:
+        """Extend the deadline of a replica that is not ready yet, here and on its master."""
+        if local is None or PHASES[local.stage] not in (ReplicaPhase.PREPARING, ReplicaPhase.STARTING):
+            return
+        local.progress_s = now.boot_s
+        if now.boot_s - local.reported_s >= self._config.progress_report_s:
+            local.progress, local.reported_s = local.progress + 1, now.boot_s
+            self._mark_changed(local.service)
+
+    def check_deadlines(self, now: Instant) -> None:
+        """Fail the replicas that have made no progress in fetching or starting, and set the next deadline.
+
+        A queued replica needs no deadline of its own, because those ahead of it have one. The waits for keys
+        and for the primary lease have theirs in `SecretKeyFetcher` and `VolumeController`.
+        """
+        for local in self.table.all():
+            if local.timed_stage is not local.stage:
+                local.timed_stage, local.progress_s = local.stage, now.boot_s
+            if local.stage is ReplicaStage.LEAVING and local.pending and local.stop_due:
+                self._limit_pending_launch(local, now)
+            if local.stage not in IN_SLOT:
+                continue
+            fetching = local.stage is ReplicaStage.FETCHING
+            limit_s = start_deadline_s(self._config, local.specification)
+            limit_s = self._config.launch_timeout_s if fetching else limit_s
+            if now.boot_s + TIMER_SLACK_S < local.progress_s + limit_s:
+                self.progress_timer.set(local.progress_s + limit_s, now)
+            elif fetching:
+                self._fail(local, f"fetching its object made no progress for {limit_s:.0f} s", now)
+            else:
+                self._abort_start(local, f"it made no progress in starting for {limit_s:.0f} s", now)
+
+    def _limit_pending_launch(self, local: LocalReplica, now: Instant) -> None:
+        """Abort the launch of a replica that was told to stop, unless the launch ends soon."""
+        due_s = local.progress_s + self._config.start_slot_s
+        if now.boot_s + TIMER_SLACK_S < due_s:
+            self.progress_timer.set(due_s, now)
+        else:
+            local.pending = False
+            self._stop_now(local)
+
+    def restart_deadlines(self) -> None:
+        """Give all replicas their full time again, because this node was asleep."""
+        for local in self.table.all():
+            local.timed_stage = None
+
+    def _abort_start(self, local: LocalReplica, why: str, now: Instant) -> None:
+        self._report_failure(local, why, now)
+        # The launch may never end, so the stop must not wait for it. `StopReplica` aborts it.
+        local.stage, local.why, local.pending = ReplicaStage.LEAVING, why, False
+        self._stop_now(local)
+        self._fill_slots(now)
+
     # Enforcing.
 
     def enforce(self, now: Instant) -> None:
@@ -742,7 +826,16 @@ class ReplicaLifecycle:
                 local.pending = False
                 callback(local, outcome, now)
 
-        return self._context.outbox.new_id(self.wrap_callback(ended))
+        on_ended = self.wrap_callback(ended)
+
+        def on_outcome(outcome: EffectOutcome, now: Instant) -> None:
+            if isinstance(outcome, FetchProgressed) and outcome.done_bytes > local.fetched_bytes:
+                local.fetched_bytes = outcome.done_bytes
+                self.record_progress(local, now)
+                self._finished(now)
+            on_ended(outcome, now)
+
+        return self._context.outbox.new_id(on_outcome)
 
     def on_keys_received(self, local: LocalReplica, now: Instant) -> None:
         """Queue a replica to start, now that this node can decrypt all its secrets.
@@ -773,7 +866,7 @@ class ReplicaLifecycle:
     def _on_launched(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         failed = isinstance(outcome, LaunchFailed)
         if local.is_stopping:
-            if failed or local.stop_due:
+            if local.stage is ReplicaStage.LEAVING and (failed or local.stop_due):
                 self._stop_now(local)
         elif isinstance(outcome, LaunchFailed):
             self._fail(local, f"it could not be started: {outcome.why}", now)
@@ -1018,12 +1111,15 @@ class ReplicaLifecycle:
         self._context.outbox.put(StopReplica(request, local.id, grace_s))
 
     def _fail(self, local: LocalReplica, why: str, now: Instant) -> None:
+        self._report_failure(local, why, now)
+        self._remove(local, now)
+
+    def _report_failure(self, local: LocalReplica, why: str, now: Instant) -> None:
         ran_s = now.boot_s - local.ready_since_s if local.ready_since_s is not None else 0.0
         pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now)
         local.detail = f"{why} (retrying on this node in {pause_s:.0f} s)"
         report = self.table.to_report(local, self._context.me, draining=False)
         self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED))
-        self._remove(local, now)
 
     def _remove(self, local: LocalReplica, now: Instant) -> None:
         self.table.remove(local)

@@ -32,6 +32,7 @@ from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.services.connectivity import count_missing_links
+from colla.core.services.deadlines import start_deadline_s, stop_deadline_s
 from colla.core.services.mastership import (
     SERVING,
     Mastership,
@@ -187,10 +188,12 @@ class VolumeView(Protocol):
     """The interface through which a scheduler finds the best nodes for a service with a volume.
 
     `rank_nodes` returns the nodes that store the volume, best first, or None while they are still being
-    queried. See `core/volumes/status.py`.
+    queried. `resumable_nodes` returns the draining nodes that would restart the program. See
+    `core/volumes/status.py`.
     """
 
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None: ...
+    def resumable_nodes(self, service: Service, now: Instant) -> list[NodeId]: ...
 
 
 class ReplicaSupervisor:
@@ -341,7 +344,10 @@ class ReplicaSupervisor:
             return None
         begun = any(not count_missing_links(context, service.id, one) for one in mastership.occupied_nodes())
         possible = any(
-            one.fit and not one.missing_links and not self._offer_blocker(mastership, one.node, now)
+            one.fit
+            and not one.missing_links
+            and not self._offer_blocker(mastership, one.node, now)
+            and not mastership.failed_starts.is_paused(one.node, now.boot_s)
             for one in self._verdicts(mastership, service, now)
         )
         return serving[0] if begun or possible else None
@@ -404,11 +410,12 @@ class ReplicaSupervisor:
         )
 
     def _phase_timeout_s(self, replica: Replica) -> float:
-        """Return how many seconds the replica may stay in its current phase before it is replaced."""
-        phase = replica.phase
-        if phase is ReplicaPhase.STARTING and (service := self._context.catalog.service(replica.service)):
-            needed_s = service.specification.start_timeout_s(service.specification.object_bytes)
-            return max(self._config.launch_timeout_s, min(needed_s, self._config.preparing_timeout_s))
+        """Return how many seconds the replica may stay in its phase without progress."""
+        phase, service = replica.phase, self._context.catalog.service(replica.service)
+        if phase is ReplicaPhase.STARTING and service is not None:
+            return start_deadline_s(self._config, service.specification) + self._config.deadline_margin_s
+        if phase is ReplicaPhase.STOPPING and service is not None and service.specification.volume:
+            return stop_deadline_s(self._config, service.specification)
         timeouts_s = {
             ReplicaPhase.UNHEALTHY: self._config.unhealthy_timeout_s,
             ReplicaPhase.STARTING: self._config.launch_timeout_s,
@@ -425,6 +432,8 @@ class ReplicaSupervisor:
             return "offered"
         if refused is not None and now.boot_s < refused.retry_s:
             return "refused"
+        if mastership.failed_starts.is_paused(node, now.boot_s) and self._is_move(mastership):
+            return "failed"
         if node not in self._capacities:
             self._query_inventory(node, [mastership.service], now)
             return "unheard"
@@ -432,6 +441,12 @@ class ReplicaSupervisor:
             return "busy"
         contact_age_s = self._context.presence.last_contact_age_s(node, now.boot_s)
         return "doubtful" if contact_age_s is not None and self.last_contact.is_suspect(node, now) else ""
+
+    def _is_move(self, mastership: Mastership) -> bool:
+        """Return whether a new replica would only replace one that serves on a draining or vacated node."""
+        draining = any(one.replica.phase is ReplicaPhase.DRAINING for one in mastership.replicas.values())
+        moving = draining or mastership.vacated_node is not None
+        return moving and mastership.ready_count() >= mastership.wanted
 
     def _may_become_free(self, mastership: Mastership, node: NodeId, now: Instant) -> bool:
         """Return whether a blocked node may accept an offer soon, so that no replica has to stop to make
@@ -528,12 +543,22 @@ class ReplicaSupervisor:
     def _record_replica(self, mastership: Mastership, replica: Replica, ballot: Ballot, now: Instant) -> None:
         """Add or update a reported replica."""
         reported = mastership.replicas.get(replica.node)
+        if replica.phase in SERVING:
+            mastership.failed_starts.by_node.pop(replica.node, None)
         if reported is None or reported.replica.id != replica.id:
             mastership.replicas[replica.node] = ReportedReplica(replica, ballot, now.boot_s)
             return
-        if reported.replica.phase is not replica.phase:
+        if replica.phase is ReplicaPhase.STOPPING:
+            self._record_failed_start(mastership, reported, now)
+        if reported.replica.phase is not replica.phase or replica.progress > reported.replica.progress:
             reported.phase_since_s = now.boot_s
         reported.replica, reported.ballot = replica, ballot
+
+    def _record_failed_start(self, mastership: Mastership, reported: ReportedReplica, now: Instant) -> None:
+        """Remember the node of a replica that is ending, if the replica has never become ready."""
+        if reported.replica.phase in UNREADY:
+            idle_s = now.boot_s - reported.phase_since_s
+            mastership.failed_starts.record(self._config, reported.replica.node, idle_s, now.boot_s)
 
     def _forget_gone(self, mastership: Mastership) -> None:
         def present(node: NodeId) -> bool:
@@ -544,7 +569,14 @@ class ReplicaSupervisor:
             why = "is unreachable" if self._context.presence.is_present(node) else "is absent"
             why = "may not run it any more" if self._context.can_reach(node) else why
             self._add_history(mastership, f"{self._context.node_name(node)} {why}")
-        for pending in (mastership.offers, mastership.refusals, mastership.holders, mastership.prefetched):
+        failed_starts = mastership.failed_starts.by_node
+        for pending in (
+            mastership.offers,
+            mastership.refusals,
+            mastership.holders,
+            mastership.prefetched,
+            failed_starts,
+        ):
             for node in [node for node in pending if not present(node)]:
                 del pending[node]
 
@@ -584,6 +616,8 @@ class ReplicaSupervisor:
         available = [v for v in verdicts if v.fit and not self._offer_blocker(mastership, v.node, now)]
         if service.specification.volume is not None:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
+        else:
+            available = self._without_failed(mastership, available, stalled_only=True) or available
         chosen = choose_executor(available, self._context.rng, self._config.best_choices)
         if chosen is None:
             return False
@@ -611,18 +645,42 @@ class ReplicaSupervisor:
         available: list[PlacementVerdict],
         now: Instant,
     ) -> list[PlacementVerdict]:
-        """Return the available node with the most recent volume replica.
+        """Return the best available node with a volume replica. Nodes that have failed to start it come last.
 
         Nodes that would have to copy the volume are returned only if no node with a volume replica may become
-        free.
+        free, or if all those have stalled. A draining node that ran the program is preferred only to nodes
+        that have failed.
         """
+        since_s = mastership.short_since_s or now.boot_s
         fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
         data_nodes = [fit[node] for node in self._volumes.rank_nodes(service, now) or () if node in fit]
-        data_nodes.sort(key=lambda verdict: verdict.missing_links)
+        data_nodes.sort(
+            key=lambda one: (mastership.failed_starts.failed_s(one.node, since_s), one.missing_links)
+        )
         free = [verdict for verdict in data_nodes if verdict in available]
-        if free or any(self._may_become_free(mastership, verdict.node, now) for verdict in data_nodes):
+        hopeful = [
+            one for one in data_nodes if one in free or self._may_become_free(mastership, one.node, now)
+        ]
+        untried = self._without_failed(mastership, available)
+        if not untried and not mastership.replicas:
+            for node in self._volumes.resumable_nodes(service, now):
+                resumed = [
+                    PlacementVerdict(node, True, 0.0, "it is draining, but no other node can take over")
+                ]
+                if self._without_failed(mastership, resumed) and not self._offer_blocker(
+                    mastership, node, now
+                ):
+                    return resumed
+        if self._without_failed(mastership, hopeful, stalled_only=True) or (hopeful and not untried):
             return free[:1]
-        return available
+        return untried or available
+
+    def _without_failed(
+        self, mastership: Mastership, verdicts: list[PlacementVerdict], *, stalled_only: bool = False
+    ) -> list[PlacementVerdict]:
+        """Return the `verdicts` of the nodes on which no start has failed since replicas went missing."""
+        since_s, failed_s = mastership.short_since_s or inf, mastership.failed_starts.failed_s
+        return [one for one in verdicts if failed_s(one.node, since_s, stalled_only=stalled_only) == -inf]
 
     def _apply_stops(self, mastership: Mastership, decision: ReconcilePlan, now: Instant) -> None:
         for node in decision.stops:
@@ -830,7 +888,7 @@ class ReplicaSupervisor:
             if reported is None or mastership.service in listed:
                 continue
             if covers or reported.ballot.node == self._context.me:
-                del mastership.replicas[peer]
+                self._record_failed_start(mastership, mastership.replicas.pop(peer), now)
                 touched = True
                 if reported.stop_ordered_s is None:
                     self._add_history(mastership, f"replica lost on {self._context.node_name(peer)}")
@@ -839,7 +897,7 @@ class ReplicaSupervisor:
     def _record_failure(self, mastership: Mastership, peer: NodeId, replica: Replica, now: Instant) -> None:
         reported = mastership.replicas.get(peer)
         if reported is not None and reported.replica.id == replica.id:
-            del mastership.replicas[peer]
+            self._record_failed_start(mastership, mastership.replicas.pop(peer), now)
         mastership.failed.pop(peer, None)
         mastership.failed = dict([*mastership.failed.items(), (peer, (replica, now.boot_s))][-FAILURES_MAX:])
         detail = replica.detail or "failed"

@@ -7,7 +7,8 @@ hands over: it stops its program, waits until the last segment is confirmed, and
 
 Invariants: a program is launched only while this node is primary and its output gate is open. The gate is
 closed before the local voter promises to another node. No program is running when this node becomes primary
-on a state that another node wrote.
+on a state that another node wrote. A node that has won an election does not keep the votes or the lease while
+it makes no progress in taking over, or while its program fails to stop.
 """
 
 from __future__ import annotations
@@ -40,12 +41,14 @@ from colla.core.contract.events import (
     SegmentStored,
     VolumeContentsChanged,
     VolumeReplicaFailed,
+    VolumeTransferProgressed,
     WriteAcknowledged,
 )
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.services.connectivity import count_missing_links
+from colla.core.services.deadlines import stop_deadline_s
 from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
@@ -148,6 +151,12 @@ class VolumeController:
         """Why this node should not host the program, and the boot clock time until which other nodes should
         try instead.
         """
+        self.taking_over_s = self._stopping_since_s = inf
+        """The boot clock times of the last progress in taking over, and since when the program has been
+        stopping. Each is infinite in all other states.
+        """
+        self.drained_s = NEVER
+        """The boot clock time at which the program last ran here while this node was draining."""
         self.suspended_until_s = NEVER
         self.suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
@@ -296,8 +305,8 @@ class VolumeController:
         return idle or to_hub or self._context.own.contribution.draining
 
     def _may_block_successor(self, service: Service, primary_state: PrimaryState, now: Instant) -> bool:
-        """Return whether this primary has long had no program, while a node that could run it cannot ask for a
-        handover.
+        """Return whether this primary has long had no program, while a node that could run it cannot ask
+        for a handover.
         """
         if self._programs.program_phase(self.service) is not ProgramPhase.NONE:
             self._program_seen_s = now.boot_s
@@ -417,6 +426,7 @@ class VolumeController:
                 )
         if self._context.own.leaving or voter.recent_failure(now):
             self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
+        self._check_deadlines(service, now)
         if self.primary_state is not None:
             self._advance_primary(service, self.primary_state, now)
         if self._is_writing(now):
@@ -436,8 +446,40 @@ class VolumeController:
             voter.fence()
         self._run_election(service, now)
 
+    def _check_deadlines(self, service: Service, now: Instant) -> None:
+        """Make way for another node if taking over or stopping the program has made no progress."""
+        program, config = self._programs.program_phase(self.service), self._config
+        if not (self._context.own.contribution.draining and service.active):
+            self.drained_s = NEVER
+        elif program is ProgramPhase.RUNNING:
+            self.drained_s = now.boot_s
+        stopping = program is ProgramPhase.STOPPING
+        self._stopping_since_s = min(self._stopping_since_s, now.boot_s) if stopping else inf
+        if self.primary_state is not None and self._is_stop_overdue(service, now):
+            self.relinquish("its program did not stop in time", now)
+        taking_over = (self.election is not None and self.election.result is not None) or (
+            self.primary_state is not None
+            and program is ProgramPhase.WAITING
+            and now.boot_s >= self.suspended_until_s
+        )
+        self.taking_over_s = min(self.taking_over_s, now.boot_s) if taking_over else inf
+        if now.boot_s - self.taking_over_s >= config.stall_timeout_s:
+            why = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
+            self.election, self.taking_over_s, self._quiet_since_s = None, inf, now.boot_s
+            self.backoff = (why, now.boot_s + config.disk_failure_backoff_s)
+            self.relinquish(why, now)
+            self._programs.stop_program(self.service, why, now)
+            if not self._is_writing(now):
+                self.voter.fence()  # This interrupts the storage operation that hangs.
+
+    def _is_stop_overdue(self, service: Service, now: Instant) -> bool:
+        limit_s = stop_deadline_s(self._context.config.supervision, service.specification)
+        return now.boot_s - self._stopping_since_s >= limit_s
+
     def _should_campaign(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
         voter, me = self.voter, self._context.me
+        if self._is_stop_overdue(service, now):
+            return False
         if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
             return False
         if program in (ProgramPhase.WAITING, ProgramPhase.RUNNING) or (
@@ -762,6 +804,16 @@ class VolumeSubsystem:
         why, until_s = controller.backoff
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
 
+    def may_resume(self, service: ServiceId, now: Instant) -> bool:
+        """Return whether this node may restart a program that it has recently stopped while it was draining.
+
+        A drain ends only when another node has taken over, so the node stays the last resort until then.
+        """
+        controller, own = self.controllers.get(service), self._context.own
+        if controller is None or own.leaving or not own.contribution.draining:
+            return False
+        return now.boot_s - controller.drained_s < self._context.config.volumes.resume_within_s
+
     def on_program_changed(self, service: ServiceId, now: Instant) -> None:
         """Schedule an immediate check of a service's volume, because the local program has changed state.
 
@@ -833,6 +885,7 @@ class VolumeSubsystem:
             status = replace(controller.voter_status(now), lineage=())
             trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
             answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
+            answer = replace(answer, resumable=self.may_resume(query.service, now))
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed, closed = (
                 VolumePosition(primary_state.ballot, max(0, primary_state.confirmed)),
@@ -862,6 +915,14 @@ class VolumeSubsystem:
         ):
             controller.primary_state.on_segment_stored(node, position.number, now)
             controller.advance(now)
+
+    @handles(VolumeTransferProgressed)
+    def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:
+        controller = self.controllers.get(service)
+        if controller is not None and controller.taking_over_s < inf:
+            controller.taking_over_s = now.boot_s
+        if controller is not None and controller.primary_state is not None:
+            controller.primary_state.on_transfer_progressed(node, now)
 
     @handles(VolumeContentsChanged)
     def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:
@@ -976,7 +1037,7 @@ class VolumeSubsystem:
         own, self.awake_s = self._context.own, now.boot_s
         left, own.leaving = own.leaving, False
         for controller in self.controllers.values():
-            controller.election = None
+            controller.election, controller.taking_over_s = None, inf
         self.reconcile_all(now)
         return [ContributionChanged()] if left else []
 

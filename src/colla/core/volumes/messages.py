@@ -343,3 +343,5 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
     closed: ReasonText = ""
     lags: Annotated[tuple[ReplicationLag, ...], Meta(max_length=LISTED_MAX)] = ()
     switch_blocker: ReasonText = ""
+    resumable: bool = False
+    """Whether the sender is draining, but would restart the program that it has stopped for a handover."""

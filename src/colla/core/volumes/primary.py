@@ -50,6 +50,7 @@ class StandbyProgress(msgspec.Struct):
         leaving: Whether it is shutting down.
         stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
         missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
+        progress_s: When the stream to it began, or last got further.
     """
 
     last_contact_s: float
@@ -61,6 +62,7 @@ class StandbyProgress(msgspec.Struct):
     stored_segment: int = -1
     missing_segment: int = 0
     behind_since_s: float = inf
+    progress_s: float = NEVER
 
 
 class PrimaryState:
@@ -163,11 +165,17 @@ class PrimaryState:
         elif node in self._standbys:
             self.needs_replan |= self._peers[node].stored_segment < 0
             self._peers[node].stored_segment = number
+            self.on_transfer_progressed(node, now)
         for peer in self._peers.values():
             if peer.stored_segment >= self.last_segment:
                 peer.behind_since_s = inf
             elif peer.stored_segment >= peer.missing_segment:
                 peer.missing_segment, peer.behind_since_s = self.last_segment, now.boot_s
+
+    def on_transfer_progressed(self, node: NodeId, now: Instant) -> None:
+        """Record that the stream to a standby has got further, so that it does not count as stalled."""
+        if node in self._peers:
+            self._peers[node].progress_s = now.boot_s
 
     def on_write_acknowledged(self, answers: int, now: Instant) -> bool:
         """Count `answers` more responses that told clients that a write had succeeded.
@@ -211,6 +219,7 @@ class PrimaryState:
             for peer in self._peers.values():
                 # No renewals were sent during the gap, so it does not count as the peer's silence.
                 peer.last_contact_s = min(now.boot_s, peer.last_contact_s + gap_s)
+                peer.progress_s = now.boot_s
         if self.configuration.previous is not None:
             self._finish_reconfiguration(now)
         elif self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
@@ -274,6 +283,9 @@ class PrimaryState:
         )
         if standbys == self._standbys:
             return
+        for node in standbys:
+            if node not in self._standbys:
+                self.on_transfer_progressed(node, now)
         self._standbys = standbys
         self._context.outbox.put(ReplicateToStandbys(self._voter.service, self.ballot, standbys))
         for node, peer in self._peers.items():
@@ -369,7 +381,9 @@ class PrimaryState:
             return
         since_s = now.boot_s - self._config.lease_s
         failing = any(
-            peer.last_contact_s < since_s or (node in new.voters and not peer.replicating)
+            peer.last_contact_s < since_s
+            or (node in new.voters and not peer.replicating)
+            or self._is_stalled(node, now)
             for node, peer in self._peers.items()
             if node in new.voting
         )
@@ -535,7 +549,13 @@ class PrimaryState:
             and node in current_voters.voters
         ):
             return True  # With a witness, every write waits for this voter.
-        return now.boot_s - peer.last_contact_s >= self._config.voter_timeout_s
+        return now.boot_s - peer.last_contact_s >= self._config.voter_timeout_s or self._is_stalled(node, now)
+
+    def _is_stalled(self, node: NodeId, now: Instant) -> bool:
+        """Return whether a standby has long lacked data without receiving any."""
+        peer = self._peers[node]
+        waited_s = now.boot_s - max(peer.behind_since_s, peer.progress_s)
+        return node in self._standbys and waited_s >= self._config.stall_timeout_s
 
     # The output gate.
 

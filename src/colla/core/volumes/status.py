@@ -203,6 +203,11 @@ class VolumeStatusCollector:
             reverse=True,
         )
 
+    def resumable_nodes(self, service: Service, now: Instant) -> list[NodeId]:
+        """Return the draining nodes that would restart the service's program, by the cached status."""
+        answers = self._answers(service.id, now) or {}
+        return [node for node, one in answers.items() if one.resumable and self._context.can_reach(node)]
+
     def unavailable_reason(self, service: Service, now: Instant, *, ask: bool) -> str:
         """Return, as text for users, why the service's volume cannot be written, based on its cached status.
 

@@ -9,6 +9,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
 | `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
 | `warm_cache.py` | plain-file copies of large volumes, for fast failover |
+| `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py` | the multi-version SQLite file of a volume replica |
 | `snapshots/` | snapshots, export and restore |
 """

@@ -28,6 +28,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
+from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 
@@ -77,15 +78,22 @@ class ChangeIngest:
     from the replica's launch until some time after its exit.
     """
 
-    def __init__(self, volume_replica: VolumeReplica, get_socket_path: Callable[[], Awaitable[str]]) -> None:
+    def __init__(
+        self,
+        volume_replica: VolumeReplica,
+        get_socket_path: Callable[[], Awaitable[str]],
+        on_progress: Callable[[], None],
+    ) -> None:
         """Create the ingest. Nothing is captured until `resume` is called.
 
         Args:
             volume_replica: This node's stored copy of the volume.
             get_socket_path: Returns the socket path of the process that reports file changes, or raises
                 `CollaError`.
+            on_progress: Is called while materializing the volume gets further than in any earlier attempt.
         """
         self.volume_replica = volume_replica
+        self._meter = ProgressMeter(on_progress)
         self.capture_status: CaptureStatus | None = None
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
@@ -266,6 +274,7 @@ class ChangeIngest:
         self._path = self._path or await self._get_socket_path()
         connection = SidecarSocket()
         self._connected = True
+        self._meter.begin_attempt()
         try:
             await asyncio.get_running_loop().sock_connect(connection.socket, self._path)
             hello = await connection.receive()
@@ -302,16 +311,19 @@ class ChangeIngest:
     async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
         while frames := await self.volume_replica.run(lambda: wire.encode_batch(messages)):
             await connection.send(frames)
+            self._meter.advance()
 
     async def _materialize(
         self, connection: SidecarSocket, head: VolumeVersion, *, from_warm_cache: bool
     ) -> None:
         wanted, existing = (
-            await self.volume_replica.build_inventory(head, invalidate_corrupt=False),
+            await self.volume_replica.build_inventory(
+                head, invalidate_corrupt=False, on_progress=self._meter.advance
+            ),
             VolumeInventory(),
         )
         while not existing.receive(await connection.receive()):
-            pass
+            self._meter.advance()
         if from_warm_cache:
             gone = map(
                 protocol.PathDeletion, sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True)
@@ -323,6 +335,7 @@ class ChangeIngest:
         elif head.position.number:
             async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
                 await connection.send(b"".join(map(encode, portion)))
+                self._meter.advance()
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def _listen(self, connection: SidecarSocket, ballot: VolumeBallot) -> None:

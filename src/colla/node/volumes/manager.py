@@ -36,6 +36,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import (
     CoreRequest,
+    ReplicaProgressed,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
     WriteAcknowledged,
@@ -378,14 +379,16 @@ class VolumeManager:
 
     # -- running replicas -----------------------------------------------------------------------------------
 
-    async def prepare_live_directory(self, service: ServiceId) -> Path:
+    async def prepare_live_directory(
+        self, service: ServiceId, on_progress: Callable[[], None] = lambda: None
+    ) -> Path:
         """Return the directory that will hold the volume's files for a replica that is about to start.
 
         If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
-        first.
+        first. `on_progress` is called while that copy is brought up to date.
         """
         volume_replica, warm_cache = self.get_volume_replica(service), self._warm_caches.get(service)
-        volume_replica.cached_version = await warm_cache.promote() if warm_cache else None
+        volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
         return volume_replica.directory / LIVE_DIRECTORY
 
     def attach(
@@ -407,7 +410,9 @@ class VolumeManager:
             ]:
                 del self._ingests[old]
             ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
-                self.get_volume_replica(service), get_socket_path
+                self.get_volume_replica(service),
+                get_socket_path,
+                partial(self._context.post, ReplicaProgressed(replica)),
             )
             ingest.resume()
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, VolumeInventory
-from colla.core.contract.events import SegmentStored
+from colla.core.contract.events import SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
+from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.store import PlannedChange, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 from colla.node.volumes.wire import ReplicationChannel
@@ -33,6 +34,11 @@ IN_FLIGHT_MAX = 16
 RETRY_FIRST_S, RETRY_MAX_S = 0.05, 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
+
+
+def _make_meter(volume_replica: VolumeReplica, node: NodeId) -> ProgressMeter:
+    event = VolumeTransferProgressed(volume_replica.service, node)
+    return ProgressMeter(lambda: volume_replica.context.post(event))
 
 
 # -- sending -------------------------------------------------------------------------------------------------
@@ -48,6 +54,7 @@ class ReplicationSender:
         self._volume_replica, self._node, self._ballot = volume_replica, node, volume_replica.ballot
         self._sent: deque[VolumeVersion] = deque()
         """The last acknowledged version and all versions sent since. They are pinned."""
+        self._meter = _make_meter(volume_replica, node)
         self._pause_s = RETRY_FIRST_S
 
     async def run(self) -> None:
@@ -92,8 +99,13 @@ class ReplicationSender:
             (await channel.receive(wire.ReceiverDigest)).digest, *self._sent
         )
         self._unpin(len(self._sent))
+        self._meter.begin_attempt()
         await _send_first_segment(
-            self._volume_replica, channel, base and self._pin(base), self._pin(self._volume_replica.head)
+            self._volume_replica,
+            channel,
+            base and self._pin(base),
+            self._pin(self._volume_replica.head),
+            self._meter.advance,
         )
         await run_until_first_completes(self._receive_acks(channel), self._send(channel))
 
@@ -114,6 +126,7 @@ class ReplicationSender:
                         base.number,
                         head,
                         volume_replica.store.plan_changes(base.number, head.number),
+                        self._meter.advance,
                     )
             elif announced != _committed_segment(volume_replica):
                 await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
@@ -132,6 +145,7 @@ class ReplicationSender:
             if not indexes:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
             self._unpin(indexes[-1])
+            self._meter.reset()
             self._pause_s = RETRY_FIRST_S
             volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
             volume_replica.notify_waiters()
@@ -148,7 +162,7 @@ async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel
     """
     base = volume_replica.find_by_digest((await channel.receive(wire.ReceiverDigest)).digest)
     with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
-        await _send_first_segment(volume_replica, channel, base, head)
+        await _send_first_segment(volume_replica, channel, base, head, lambda: None)
     await channel.wait_closed()
 
 
@@ -157,6 +171,7 @@ async def _send_first_segment(
     channel: ReplicationChannel,
     base: VolumeVersion | None,
     head: VolumeVersion,
+    on_progress: Callable[[], None],
 ) -> None:
     await channel.send(wire.TransferStart(compare=base is None))
     if base is not None:
@@ -166,10 +181,11 @@ async def _send_first_segment(
             base.number,
             head,
             volume_replica.store.plan_changes(base.number, head.number),
+            on_progress,
         )
         return
     wanted, remote, frames = (
-        await volume_replica.build_inventory(head, invalidate_corrupt=False),
+        await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress),
         VolumeInventory(),
         CaptureFrameDecoder(),
     )
@@ -178,8 +194,8 @@ async def _send_first_segment(
         return any(map(remote.receive, frames.feed(wire.decompress(listing.frames))))
 
     while not await volume_replica.run(partial(is_last_chunk, await channel.receive(wire.InventoryChunk))):
-        pass
-    await _send_segment(volume_replica, channel, 0, head, diff_inventories(remote, wanted))
+        on_progress()
+    await _send_segment(volume_replica, channel, 0, head, diff_inventories(remote, wanted), on_progress)
 
 
 async def _send_segment(
@@ -188,6 +204,7 @@ async def _send_segment(
     base: int,
     head: VolumeVersion,
     plan: Iterator[PlannedChange],
+    on_progress: Callable[[], None],
 ) -> None:
     batches = wire.PlanBatches(plan)
     while not batches.exhausted:
@@ -197,6 +214,7 @@ async def _send_segment(
         batches.advance()
         end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None
         await channel.send(wire.SegmentChunk(*packed, end, _committed_segment(volume_replica)))
+        on_progress()
 
 
 # -- receiving -----------------------------------------------------------------------------------------------
@@ -208,6 +226,7 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
     Runs until the channel closes.
     """
     ballot, segment_complete = volume_replica.ballot, asyncio.Event()
+    meter = _make_meter(volume_replica, ballot.node)
 
     async def receive() -> None:
         while True:
@@ -219,6 +238,8 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
             elif await _apply_chunk(volume_replica, message, ballot):
                 volume_replica.mark_committed(VolumePosition(ballot, message.committed))
                 segment_complete.set()
+            elif not segment_complete.is_set():
+                meter.advance()
 
     async def acknowledge() -> None:
         await segment_complete.wait()
@@ -234,7 +255,7 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
             next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
             await channel.send(wire.SegmentAck(next_position.number - 1))
 
-    await _send_local_state(volume_replica, channel)
+    await _send_local_state(volume_replica, channel, meter.advance)
     await run_until_first_completes(receive(), acknowledge())
 
 
@@ -247,16 +268,20 @@ async def fetch(volume_replica: VolumeReplica, source: NodeId, position: VolumeP
     async with volume_replica.connect(
         source, wire.FetchStateRequest(volume_replica.service, position)
     ) as channel:
-        await _send_local_state(volume_replica, channel)
+        meter = _make_meter(volume_replica, source)
+        await _send_local_state(volume_replica, channel, meter.advance)
         while True:
             chunk = await channel.receive(wire.SegmentChunk)
             if chunk.end is not None and chunk.end.number != position.number:
                 raise MalformedMessageError("the peer sent a different state than the requested one")
             if await _apply_chunk(volume_replica, chunk, position.ballot):
                 return
+            meter.advance()
 
 
-async def _send_local_state(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+async def _send_local_state(
+    volume_replica: VolumeReplica, channel: ReplicationChannel, on_progress: Callable[[], None]
+) -> None:
     await volume_replica.refresh_and_sync()
     store = volume_replica.store
     needs_comparison = (
@@ -265,7 +290,9 @@ async def _send_local_state(volume_replica: VolumeReplica, channel: ReplicationC
     await channel.send(wire.ReceiverDigest(b"" if needs_comparison else volume_replica.head.totals.digest))
     if (await channel.receive(wire.TransferStart)).compare:
         messages = (
-            await volume_replica.build_inventory(store.open_version, invalidate_corrupt=True)
+            await volume_replica.build_inventory(
+                store.open_version, invalidate_corrupt=True, on_progress=on_progress
+            )
         ).to_messages()
         while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
             await channel.send(wire.InventoryChunk(await volume_replica.run(partial(wire.compress, frames))))

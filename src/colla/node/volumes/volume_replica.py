@@ -420,7 +420,12 @@ class VolumeReplica:
             self.pins[version.number] -= 1
 
     async def build_inventory(
-        self, version: VolumeVersion, *, invalidate_corrupt: bool, store: VolumeStore | None = None
+        self,
+        version: VolumeVersion,
+        *,
+        invalidate_corrupt: bool,
+        store: VolumeStore | None = None,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> VolumeInventory:
         """List the files and block hashes of `version`, for comparison with another copy.
 
@@ -428,13 +433,14 @@ class VolumeReplica:
             invalidate_corrupt: Give corrupt blocks a hash that matches nothing, so that they are transferred
                 again.
             store: The store to read instead of this volume replica's own.
+            on_progress: Is called after each batch of the listing.
         """
         inventory = VolumeInventory()
         listing = (store or self.store).fill_inventory(
             version, inventory, invalidate_corrupt=invalidate_corrupt
         )
         while await self.run(lambda: next(listing, False)):
-            pass
+            on_progress()
         return inventory
 
     async def read(

@@ -33,6 +33,7 @@ from colla.capture.protocol import (
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.durable_files import write_all
+from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import VERIFY_INTERVAL_S, VolumeReplica
 
@@ -85,6 +86,7 @@ class WarmCache:
         It reveals whether someone has deleted files to free space.
         """
         self._lock = asyncio.Lock()
+        self._meter = ProgressMeter(lambda: None)
         self.size_bytes = 0
 
     async def run(self) -> None:
@@ -129,15 +131,23 @@ class WarmCache:
         self.size_bytes = 0
         self._delete_in_background(self._root)
 
-    async def promote(self) -> VolumeVersion | None:
+    async def promote(self, on_progress: Callable[[], None] = lambda: None) -> VolumeVersion | None:
         """Update the plain-file copy of the volume and move it to where the service is about to run.
 
-        That directory's old contents are deleted, and the cache is empty afterward.
+        That directory's old contents are deleted, and the cache is empty afterward. `on_progress` is called
+        while the copy is updated, which includes an update that is already under way.
 
         Returns:
             The volume version that the files match. None if there is no copy, the service is already running
             here, or an error occurred. The volume must then be unpacked in full.
         """
+        self._meter = ProgressMeter(on_progress)
+        try:
+            return await self._promote()
+        finally:
+            self._meter = ProgressMeter(lambda: None)
+
+    async def _promote(self) -> VolumeVersion | None:
         async with self._lock:
             if self._cached is None or not self._is_idle():
                 return None
@@ -177,6 +187,7 @@ class WarmCache:
                     self._compared_s = time.monotonic()
                 async for batch in volume_replica.read(head, plan, store):
                     await asyncio.to_thread(self._write, batch)
+                    self._meter.advance()
                 self._directory_mtime_ns = self._directory.stat().st_mtime_ns
             except (OSError, CollaError):
                 self._discard()

@@ -1,0 +1,74 @@
+"""The deadlines of a replica's transitional phases, and a master's memory of the nodes that missed them.
+
+As with `progressDeadlineSeconds` in Kubernetes, a deadline counts from the last progress and not from the
+beginning of the phase. The executor enforces it first. The master enforces it `deadline_margin_s` later, in
+case the executor has an older version or is itself stuck.
+
+Invariant: a failed start only changes the order in which nodes are tried, and delays optional moves. It never
+keeps a service that has no replica away from its only possible node.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+import msgspec
+
+from colla.core.contract.config import SupervisionConfig
+from colla.model.ids import NodeId
+from colla.model.service import SignedSpecification
+
+
+def start_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
+    """Return for how many seconds a replica may be starting without any progress."""
+    needed_s = specification.start_timeout_s(specification.object_bytes) + config.deadline_margin_s
+    return max(config.launch_timeout_s, min(needed_s, config.preparing_timeout_s))
+
+
+def stop_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
+    """Return for how many seconds a replica may be stopping before another node takes over from it."""
+    return min(specification.stop_grace_s, config.stop_grace_max_s) + config.stop_overdue_s
+
+
+class FailedStart(msgspec.Struct, frozen=True):
+    """A replica's latest failure to become ready on one node. Times are boot clock seconds.
+
+    Attributes:
+        at_s: When it failed.
+        pause_s: For how long no serving replica is moved to the node.
+        stalled: Whether it made no progress for a long time, which points to the node and not to the program.
+    """
+
+    at_s: float
+    pause_s: float
+    stalled: bool
+
+
+class FailedStarts:
+    """Remembers the nodes on which one service has failed to start since it last served there."""
+
+    def __init__(self) -> None:
+        self.by_node: dict[NodeId, FailedStart] = {}
+
+    def record(self, config: SupervisionConfig, node: NodeId, idle_s: float, now_s: float) -> None:
+        """Record that a replica on `node` ended before it was ready, after `idle_s` seconds without progress.
+
+        The pause doubles if the node fails again after its previous pause has ended.
+        """
+        stalled, before = idle_s >= config.launch_timeout_s / 2, self.by_node.get(node)
+        pause_s = config.launch_timeout_s if stalled else config.move_backoff_first_s
+        if before is not None:
+            pause_s = max(pause_s, before.pause_s * (1 if self.is_paused(node, now_s) else 2))
+        self.by_node[node] = FailedStart(now_s, min(pause_s, config.move_backoff_max_s), stalled)
+
+    def is_paused(self, node: NodeId, now_s: float) -> bool:
+        """Return whether the node failed too recently to stop a serving replica for another attempt there."""
+        failure = self.by_node.get(node)
+        return failure is not None and now_s < failure.at_s + failure.pause_s
+
+    def failed_s(self, node: NodeId, since_s: float, *, stalled_only: bool = False) -> float:
+        """Return when the node last failed, or -inf if it has not failed since `since_s`."""
+        failure = self.by_node.get(node)
+        if failure is None or failure.at_s < since_s or (stalled_only and not failure.stalled):
+            return -inf
+        return failure.at_s

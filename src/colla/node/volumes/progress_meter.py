@@ -1,0 +1,40 @@
+"""Measures the progress of slow volume operations, for the core's deadlines.
+
+Invariant: an attempt that only repeats the work of an earlier one reports nothing, so a retry loop cannot
+extend a deadline.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from math import inf
+
+REPORT_INTERVAL_S = 1.0
+"""The minimum interval between reports."""
+
+
+class ProgressMeter:
+    """Counts the steps of an operation, and calls `report` when an attempt gets further than any other."""
+
+    def __init__(self, report: Callable[[], None], clock: Callable[[], float] = time.monotonic) -> None:
+        self._report, self._clock = report, clock
+        self._steps = self._steps_max = 0
+        self._reported_s = -inf
+
+    def advance(self) -> None:
+        """Count one finished step of bounded size, such as a batch that was read, sent or written."""
+        self._steps += 1
+        if self._steps > self._steps_max:
+            self._steps_max = self._steps
+            if self._clock() - self._reported_s >= REPORT_INTERVAL_S:
+                self._reported_s = self._clock()
+                self._report()
+
+    def begin_attempt(self) -> None:
+        """Count from the beginning again, because the operation is retried."""
+        self._steps = 0
+
+    def reset(self) -> None:
+        """Forget all attempts, because the operation has succeeded and the next one begins."""
+        self._steps = self._steps_max = 0

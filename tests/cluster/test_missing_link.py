@@ -1,0 +1,49 @@
+"""A stateful service on three real nodes, two of which cannot reach each other, without forwarding."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from waiting import eventually
+from wiki_cluster import signal_all, wiki_cluster
+
+from colla.model.service import VolumeSpec
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(400)]
+
+SUSPENSION_S = 25.0
+
+
+async def test_service_recovers_after_its_primary_was_suspended_and_why_names_the_link(
+    tmp_path: Path,
+) -> None:
+    async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:
+        await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
+        await cluster.write_until_confirmed(cluster.running_nodes[-1])
+        primary = await cluster.wait_for_primary(3)
+        hub, other = cluster.running_except(primary)
+        cluster.network.drop_between(primary.name, other.name)
+        processes = primary.find_processes()
+        signal_all(processes, signal.SIGSTOP)
+        await asyncio.sleep(SUSPENSION_S)
+        signal_all(processes, signal.SIGCONT)
+        for node in cluster.running_nodes:
+            await cluster.write_until_confirmed(node)
+        assert await cluster.wait_for_primary(3) is hub
+        assert not await cluster.find_lost_notes(hub)
+
+        async def names_the_link() -> bool:
+            command = [sys.executable, "-m", "colla", "why", "wiki", "--home", str(other.home)]
+            done = await asyncio.to_thread(
+                subprocess.run, command, capture_output=True, text=True, check=False
+            )
+            print(done.stdout, done.stderr)
+            pair = " and ".join(sorted((primary.name, other.name)))
+            return f"{pair} are both online but have no link to each other." in done.stdout
+
+        await eventually(names_the_link, "`colla why` names the missing link")

@@ -1,0 +1,62 @@
+"""Slow volume operations report their progress, and a retry loop reports none."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+from random import randbytes
+
+import pytest
+from volume_replicas import SERVICE, file, three_hosts
+
+from colla.capture import materialize
+from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
+from colla.capture.protocol import FileEntry, VolumeInventory
+from colla.core.contract.effects import FenceVolume, FetchVolumeState
+from colla.core.contract.events import ReplicaProgressed, VolumeTransferProgressed
+from colla.node.volumes import progress_meter, wire
+
+
+def test_only_steps_beyond_all_earlier_attempts_are_reported() -> None:
+    reports: list[None] = []
+    meter = progress_meter.ProgressMeter(lambda: reports.append(None), itertools.count(0, 10).__next__)
+    counts = []
+    for steps in (3, 3, 2, 5):
+        meter.begin_attempt()
+        for _ in range(steps):
+            meter.advance()
+        counts.append(len(reports))
+    assert counts == [3, 3, 3, 5]
+    meter.reset()
+    meter.advance()
+    assert len(reports) == 6
+
+
+async def test_replicating_fetching_and_materializing_report_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(progress_meter, "REPORT_INTERVAL_S", 0.0)
+    async with three_hosts(tmp_path) as (a, b, c):
+        await a.become_primary(b)
+        await (await a.launch()).commit(*file(b"photo", randbytes(5 * wire.CHUNK_BYTES)))
+        assert a.events.count(VolumeTransferProgressed(SERVICE, b.node)) >= 4
+        position = (await b.do(FenceVolume, c.node)).contents.position
+        await c.do(FetchVolumeState, b.node, position)
+        assert c.events.count(VolumeTransferProgressed(SERVICE, b.node)) >= 4
+        await c.become_primary()
+        program = await c.launch()
+        assert c.events.count(ReplicaProgressed(program.replica)) >= 4
+
+
+def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(materialize, "SCAN_PROGRESS_BLOCKS", 2)
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "video").write_bytes(bytes(6 * BLOCK_BYTES))
+    early: list[FileEntry] = []
+    materializer = materialize.VolumeMaterializer(FileTree(str(tmp_path)), VolumeScope(["data"], []))
+    listed, received = materializer.scan(early.append), VolumeInventory()
+    assert len(early) == 3
+    assert [received.receive(message) for message in (*early, *listed.to_messages())][-1]
+    assert list(received.to_messages()) == list(listed.to_messages())
