@@ -167,6 +167,10 @@ PROJECT = {
     ),
     "public": "Whether contributed gateways may serve the service to anyone.",
     "domains": "The domains under which contributed gateways serve the service.",
+    "request_timeout_s": (
+        "The seconds that the program may take to start a response. Default: one hour, or five minutes for a "
+        "WebAssembly module."
+    ),
     "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
     "runs_on": (

@@ -35,6 +35,7 @@ from colla.cli.output import (
     format_list,
     format_replicas,
     format_size,
+    parse_duration,
     parse_pairs,
     parse_size,
 )
@@ -127,6 +128,14 @@ UnsetOption = Annotated[
         help="Drop an option of an earlier deploy, such as `domain`, `memory` or `env.MODE`. Repeatable.",
     ),
 ]
+RequestTimeoutOption = Annotated[
+    str,
+    typer.Option(
+        "--request-timeout",
+        metavar="DURATION",
+        help="How long the program may take to start a response, such as 90s or 2h. Default: 1h.",
+    ),
+]
 WatchOption = Annotated[
     float,
     typer.Option(
@@ -157,6 +166,7 @@ async def deploy(
     consistency: ConsistencyOption = "",
     memory: MemoryOption = "",
     internet: InternetOption = None,
+    request_timeout: RequestTimeoutOption = "",
     inactive: Annotated[
         bool, typer.Option("--inactive", help="Create or update the service without activating it.")
     ] = False,
@@ -208,6 +218,9 @@ async def deploy(
         consistency=consistency,
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
+        request_timeout_s=parse_option(parse_duration, request_timeout, "--request-timeout")
+        if request_timeout
+        else None,
         unset=parse_unset(unset or ()),
     )
     await _deploy_path(context, path, options, values, timeout if wait and not inactive else None, watch)

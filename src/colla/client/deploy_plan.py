@@ -56,6 +56,7 @@ from colla.model.service import (
     Specification,
     check_kind,
     check_origins,
+    check_request_timeout,
     check_secret_names,
 )
 from colla.model.settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
@@ -325,6 +326,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     public: bool = False
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
+    request_timeout_s: float = 0.0
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     limits: LimitsSettings = LimitsSettings()
@@ -344,6 +346,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
         consistency: The volume's mode. `consistent` accepts writes only with a quorum, and `available`
             also without one.
         internet: Whether the service may connect to the Internet.
+        request_timeout_s: How long the program may take to start a response.
         unset: The paths of the settings whose earlier flags no longer apply.
         recalled: The paths of the settings whose values here come from the flags of earlier deploys.
     """
@@ -362,6 +365,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
     consistency: str = ""
     memory_bytes: int = 0
     internet: bool | None = None
+    request_timeout_s: float | None = None
     unset: tuple[str, ...] = ()
     recalled: tuple[str, ...] = ()
 
@@ -534,6 +538,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         limits=msgspec.convert(settings.limits, ResourceLimits, from_attributes=True),
         healthcheck=health,
         stop_grace_s=settings.stop_grace_s,
+        request_timeout_s=check_request_timeout(settings.request_timeout_s),
         public=settings.public if options.public is None else options.public,
         domains=options.domains or settings.domains,
         labels=settings.labels,
@@ -639,7 +644,9 @@ def _detect_file(
 
 
 def _apply_options(settings: CollaTomlSettings, options: DeployOptions) -> CollaTomlSettings:
-    """Return the settings with the caller's memory limit and Internet access applied."""
+    """Return the settings with the caller's memory limit, request timeout and Internet access applied."""
+    if options.request_timeout_s is not None:
+        settings = msgspec.structs.replace(settings, request_timeout_s=options.request_timeout_s)
     limits = msgspec.structs.replace(
         settings.limits, memory_bytes=options.memory_bytes or settings.limits.memory_bytes
     )

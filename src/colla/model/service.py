@@ -594,6 +594,21 @@ def check_kind(kind: str) -> str:
     return kind
 
 
+def check_request_timeout(seconds: float) -> float:
+    """Return `seconds` if it is a valid `request_timeout_s`, where 0 means the default.
+
+    Raises:
+        CollaError: `bad_option`.
+    """
+    if not 0 <= seconds <= SECONDS_MAX:
+        raise CollaError(
+            "bad_option",
+            f"A request timeout of {seconds:g} seconds is out of range.",
+            f"Choose at most {SECONDS_MAX:g} seconds (one day), or 0 for the default.",
+        )
+    return seconds
+
+
 def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
     """Return `origins` if each is a valid web origin, such as `https://example.org`.
 

@@ -515,3 +515,13 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
 def test_an_old_or_invalid_x_colla_key_is_rejected(read: Read, own: str, message: str) -> None:
     with pytest.raises(CollaError, match=message):
         read(f"{BLOG}x-colla: {{{own}}}")
+
+
+def test_request_timeout_comes_from_the_flag_or_the_file(read: Read) -> None:
+    for value in ("90", "1m30s"):
+        text = one_service("ports: [80]") + f"x-colla: {{request_timeout_s: {value}}}\n"
+        assert read(text).plan.specification.request_timeout_s == 90
+    assert read(text, options=DeployOptions(request_timeout_s=5)).plan.specification.request_timeout_s == 5
+    for value in ("soon", "-1", "25h"):
+        with pytest.raises(CollaError):
+            read(text.replace("1m30s", value))

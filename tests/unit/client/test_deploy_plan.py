@@ -317,3 +317,10 @@ def test_only_one_health_check_type_is_allowed(tmp_path: Path) -> None:
     assert (health.command, health.interval_s) == (("./check", "-q"), 5.0)
     (directory / "colla.toml").write_text('[healthcheck]\npath = "/up"\ntcp = true\n')
     assert error_code(directory) == "bad_healthcheck"
+
+
+def test_request_timeout_comes_from_the_flag_or_the_file(tmp_path: Path) -> None:
+    site = write_files(tmp_path / "site", "index.html", colla__toml="request_timeout_s = 90")
+    assert plan_deploy(site).specification.request_timeout_s == 90
+    assert plan_deploy(site, DeployOptions(request_timeout_s=0)).specification.request_timeout_s == 0
+    assert error_code(site, DeployOptions(request_timeout_s=1e6)) == "bad_option"

@@ -66,6 +66,7 @@ from colla.model.service import (
     ResourceLimits,
     Specification,
     check_origins,
+    check_request_timeout,
     secret_placeholder,
 )
 from colla.model.settings import ENV_PREFIX
@@ -73,7 +74,7 @@ from colla.model.settings import ENV_PREFIX
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "code",
+    "volume.size", "code", "request_timeout_s",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -402,6 +403,7 @@ class _ProjectReader:
             stop_grace_s=max(
                 parse_seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()
             ),
+            request_timeout_s=self._read_request_timeout(),
             uses=self._read_uses(),
             used_by=as_texts(extension["used_by"]) if "used_by" in extension else None,
             allowed_origins=(
@@ -412,6 +414,13 @@ class _ProjectReader:
             domains=requested.domains or as_texts(extension.get("domains")),
             labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
         )
+
+    def _read_request_timeout(self) -> float:
+        seconds = self.inputs.options.request_timeout_s
+        if seconds is None:
+            text = as_text(self.extension.get("request_timeout_s"))
+            seconds = parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0)
+        return check_request_timeout(seconds)
 
     def _read_uses(self) -> tuple[str, ...]:
         uses, internet = as_texts(self.extension.get("uses")), self.inputs.options.internet

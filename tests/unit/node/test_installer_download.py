@@ -1,0 +1,30 @@
+"""The installer is sent in parts, each with its own time limit."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from colla.fair_pool import FairPool
+from colla.node import installer_server
+
+
+async def test_the_parts_add_up_to_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(installer_server, "SEND_BYTES", 1000)
+    content = Random(0).randbytes(2500)
+    (tmp_path / "bundle").write_bytes(content)
+    bundle: Any = SimpleNamespace(file=tmp_path / "bundle", size_bytes=len(content))
+    server: Any = SimpleNamespace(_downloads=FairPool(1))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        there, here = socket.create_connection(listener.getsockname()), listener.accept()[0]
+    (_, writer), (reader, client) = [await asyncio.open_connection(sock=one) for one in (here, there)]
+    await installer_server.InstallerServer._send_bundle(server, bundle, writer)
+    writer.close()
+    assert await reader.read() == b"HTTP/1.0 200 OK\r\nContent-Length: 2500\r\n\r\n" + content
+    client.close()
