@@ -390,6 +390,8 @@ class WhyResponse(msgspec.Struct, frozen=True):
     """Suggestions for improving the service's configuration."""
     missing_links: tuple[tuple[str, str], ...] = ()
     """The pairs of online nodes that cannot reach each other, by name."""
+    fault_tolerance: FaultToleranceInfo | None = None
+    """Whether the service would survive a node's failure. Set if it is running and advice was requested."""
 
 
 class FailureForecastInfo(msgspec.Struct, frozen=True):
@@ -398,9 +400,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     Attributes:
         remaining_nodes: The other nodes whose replicas would keep serving.
         candidate_nodes: The nodes on which a replacement replica could start.
-        blocked_by: What would be missing for a replacement: `capacity`, `files`, `secrets`, `master` (a node
-            to schedule it), `data` (a copy of the volume) or `quorum`. It is `no_response` if the service's
-            master did not respond, and empty if nothing is missing.
+        blocked_by: What would be missing: `capacity`, `platform`, `files`, `secrets`, `master` (a node to
+            schedule it), `data` (a copy of the volume), `quorum`, `links` or `gateway`. It is `unverified` if
+            no node has confirmed that it could take over, and empty if nothing is missing.
         capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
             services that would move.
     """
@@ -412,8 +414,33 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     capacity_contended: bool = False
     data_loss: str = ""
     """What the service's volume would lose: `none`, `last_writes` or `replication_lag` (more than 2 s of
-    writes). Empty if the service has no volume or `blocked_by` is set.
+    writes). Empty if the service has no volume or would stop.
     """
+    outcome: str = "unknown"
+    """`survives` if the service would be available without a person's help, `stops`, or `unknown`."""
+    reason: str = ""
+    """Why the service would or might stop, or why its replica would not be replaced, as a clause."""
+
+
+class FaultToleranceInfo(msgspec.Struct, frozen=True):
+    """Whether a running service would survive the failure of any one online node.
+
+    Attributes:
+        outcome: The worst outcome among `forecasts`: `survives`, `unknown` or `stops`.
+        summary: The same as a sentence.
+        critical_nodes: The nodes without which the service would stop.
+        uncertain_nodes: The nodes without which it might stop.
+        forecasts: The forecast for the failure of each node that the service uses, by the node's name.
+        guarantee_warning: Why the volume is not yet in `consistent` mode, unless its owner chose `available`.
+    """
+
+    service: str
+    outcome: str
+    summary: str
+    critical_nodes: tuple[str, ...] = ()
+    uncertain_nodes: tuple[str, ...] = ()
+    forecasts: dict[str, FailureForecastInfo] = {}
+    guarantee_warning: str = ""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):
@@ -651,8 +678,6 @@ class VolumeReplicaInfo(msgspec.Struct, frozen=True):
     online: bool
     has_data: bool = False
     newest: bool = False
-    critical: bool = False
-    """Whether the service would become unavailable without this volume replica."""
     lag_writes: int = 0
     lag_s: float = 0.0
     written_at_s: float = 0.0
@@ -981,6 +1006,8 @@ class GroupStatusResponse(msgspec.Struct, frozen=True):
     nodes: tuple[NodeSummary, ...]
     services: tuple[ServiceInfo, ...]
     warnings: tuple[str, ...] = ()
+    fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
+    """Empty in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
 
 
 class InviteRequest(msgspec.Struct, frozen=True):

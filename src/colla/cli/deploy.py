@@ -29,6 +29,7 @@ from colla.cli.command import (
     parse_option,
     wait_for_replicas,
 )
+from colla.cli.fault_tolerance import note_fault_tolerance
 from colla.cli.output import (
     StatusLine,
     format_count,
@@ -326,6 +327,7 @@ async def _deploy_plan(
     _print_deploy_result(
         context, change, stored, report, None if wait_s is None else time.monotonic() - started_s
     )
+    await note_fault_tolerance(context, client, report.name)
 
 
 async def deploy_compose(

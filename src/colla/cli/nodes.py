@@ -12,6 +12,7 @@ import typer
 from colla.api.types import GroupStatusResponse, NodeSummary, ServiceInfo
 from colla.cli.command import CommandContext, NewNameArgument, ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
+from colla.cli.fault_tolerance import fetch_fault_tolerance
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS, AgentKind
@@ -147,9 +148,12 @@ async def status(context: CommandContext) -> None:
     """
     async with context.open_client() as client:
         report = await client.get_status()
-        report = msgspec.structs.replace(
-            report, warnings=(*report.warnings, *await _find_recent_failures(client, report))
+        failures, tolerance = await asyncio.gather(
+            _find_recent_failures(client, report), fetch_fault_tolerance(client)
         )
+    pending = filter(None, (one.guarantee_warning for one in tolerance))
+    warnings = (*report.warnings, *failures, *pending)
+    report = msgspec.structs.replace(report, warnings=warnings, fault_tolerance=tolerance)
     down = [item.name for item in report.services if item.active and not item.locations]
     if context.out.json:
         context.out.print_json(report)
@@ -220,6 +224,8 @@ def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
                 for item in report.services
             ],
         )
+        for tolerance in report.fault_tolerance:
+            context.out.note(tolerance.summary)
     for text in _describe_forwarding(report):
         context.out.note(text)
     for text in report.warnings:

@@ -544,6 +544,8 @@ async def explain_service(
         _show_why(context, report)
     for line in () if context.out.json else report.volume_warnings:
         context.out.print_text(f"{line[0].upper()}{line[1:]}.")
+    if report.fault_tolerance is not None:
+        context.out.note(report.fault_tolerance.summary)
     if not context.out.json:
         _show_missing_links(context, report)
         _show_failures(context, report)

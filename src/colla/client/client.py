@@ -388,8 +388,12 @@ class Client:
         """
         await self._call("POST", "placement-check", types.EmptyResponse, request)
 
+    async def get_fault_tolerance(self) -> tuple[types.FaultToleranceInfo, ...]:
+        """Return for each running service whether it would survive the failure of any one node."""
+        return await self._call("GET", "fault-tolerance", tuple[types.FaultToleranceInfo, ...])
+
     async def forecast_failure(self, node: str) -> tuple[types.FailureForecastInfo, ...]:
-        """Return what would happen to each service on `node` if that node failed now."""
+        """Return what would happen to each service that uses `node` if that node failed now."""
         return await self._call(
             "GET", f"nodes/{_quote_segment(node)}/what-if", tuple[types.FailureForecastInfo, ...]
         )

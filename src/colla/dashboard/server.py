@@ -70,7 +70,7 @@ ALLOWED_ROUTES: Final = frozenset(
         "GET events",
         "GET node/events",
         "GET environments",
-        "GET nodes/{name}/what-if",
+        "GET fault-tolerance",
         "GET services/{name}/why",
         "GET services/{name}/logs",
         "GET trash",

@@ -153,6 +153,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
         behind_segments: Its replication lag, in batches of writes.
         behind_s: The same lag in seconds.
         trouble: A problem on the node, as text for users, or "".
+        is_trusted: Whether its vote counts, which it does not after its disk has lost data.
     """
 
     node: NodeId
@@ -161,6 +162,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     behind_segments: int = 0
     behind_s: float = 0.0
     trouble: str = ""
+    is_trusted: bool = True
 
 
 class VolumeStatus(msgspec.Struct, frozen=True):
@@ -175,6 +177,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         advice: Other warnings for users, such as that the data are on only one disk.
         deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
         guarantee_warning: Why the volume is not `consistent`, or "" if it is or its owner chose `available`.
+        voter_sets: (voters, witness) for each set in which a primary needs a quorum.
     """
 
     service: ServiceId
@@ -186,3 +189,4 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     advice: tuple[str, ...] = ()
     deleted_ms: int = 0
     guarantee_warning: str = ""
+    voter_sets: tuple[tuple[tuple[NodeId, ...], NodeId | None], ...] = ()

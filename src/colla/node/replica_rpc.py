@@ -14,22 +14,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import platform
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Final, Literal
 
 import msgspec
 
 from colla.api.types import ReplicaStatsInfo, ServiceExecOutput, ServiceLogLine
+from colla.core.members.join_tokens import RELAY_PREFIX
 from colla.core.messaging.group_events import AuditExec
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
+from colla.core.services.readiness import INDIRECT_LINKS_MAX, ReadinessReport
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine
 from colla.fair_pool import FairPool
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.wheelhouse import WheelTarget
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.replicas import ReplicaFailureRecord, ReplicaManager
+from colla.node.runner import now
 from colla.tasks import spawn_awaited, spawn_linked
 
 REPLICA_RPC_STREAM: Final = "question"
@@ -37,7 +43,14 @@ REQUEST_BYTES_MAX: Final = 64 << 10
 LINE_BYTES_MAX: Final = 256 << 10
 LINES_MAX: Final = 1000
 """Limit on the past log lines that one node returns per replica."""
-CONCURRENT_REQUESTS_MAX: Final = {"logs": 16, "stats": 16, "exec": 8, "endings": 16, "room": 16}
+CONCURRENT_REQUESTS_MAX: Final = {
+    "logs": 16,
+    "stats": 16,
+    "exec": 8,
+    "endings": 16,
+    "room": 16,
+    "readiness": 16,
+}
 """Limit on the concurrent requests from other nodes, per method. Members share it fairly."""
 RESPONSE_TIMEOUT_S: Final = 5.0
 """How long a node may take to start responding and to send its past log lines."""
@@ -54,7 +67,7 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         method: The operation. `endings` lists recent failures, and `room` reports free capacity. These names
-            are part of the wire format.
+            are part of the wire format. `readiness` concerns all services, and ignores `service`.
         lines: For `logs`, how many past lines to send per replica.
         follow: For `logs`, whether to stream new lines too.
         command: For `exec`, the command, which may run for `timeout_s` seconds.
@@ -62,7 +75,7 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     service: ServiceId
-    method: Literal["logs", "stats", "exec", "endings", "room"] = msgspec.field(name="what")
+    method: Literal["logs", "stats", "exec", "endings", "room", "readiness"] = msgspec.field(name="what")
     lines: int = 0
     follow: bool = False
     command: tuple[str, ...] = ()
@@ -79,6 +92,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
         error: Why the request failed.
         failure: A recent failure of a replica.
         capacity: The node's free resources for a new version of the service.
+        readiness: Which services the node could take over.
     """
 
     log: ServiceLogLine | None = None
@@ -88,6 +102,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = msgspec.field(name="problem", default="")
     failure: ReplicaFailureRecord | None = msgspec.field(name="ending", default=None)
     capacity: ExecutorCapacity | None = msgspec.field(name="room", default=None)
+    readiness: ReadinessReport | None = None
 
 
 class ReplicaRpc:
@@ -175,6 +190,39 @@ class ReplicaRpc:
         """
         return next(
             (line.capacity for line in await self._quick_call(node, ReplicaRpcRequest(service, "room"))), None
+        )
+
+    async def fetch_readiness(self, node: NodeId) -> ReadinessReport | None:
+        """Ask `node` which services it could take over.
+
+        Returns None if the node runs an older version or does not respond within two seconds.
+        """
+        lines = await self._quick_call(node, ReplicaRpcRequest(ServiceId(b""), "readiness"))
+        return next((line.readiness for line in lines), None)
+
+    def _report_readiness(self) -> ReadinessReport:
+        core = self._core()
+        entries = filter(None, map(core.presence.entry, core.presence.present()))
+        relays = {
+            url.rstrip("/"): one.announcement.node
+            for one in entries
+            if (url := one.announcement.contribution.relay)
+        }
+        indirect = []
+        for peer in core.context.online_peers():
+            path = self._links.path(peer)
+            if path is None or path.direct:
+                continue
+            if path.forwarded:
+                indirect.append((peer, path.forwarder or NodeId(b"")))
+            elif relay := relays.get(path.address.removeprefix(RELAY_PREFIX).rstrip("/")):
+                indirect.append((peer, relay))
+        return msgspec.structs.replace(
+            core.executor.report_readiness(now()),
+            platform=WheelTarget.from_platform(
+                sys.version_info[:2], sys.platform, platform.machine()
+            ).platform,
+            indirect_links=tuple(indirect[:INDIRECT_LINKS_MAX]),
         )
 
     async def _quick_call(self, node: NodeId, rpc_request: ReplicaRpcRequest) -> list[ReplicaRpcFrame]:
@@ -389,7 +437,7 @@ class ReplicaRpc:
         owns = (
             service is not None and member is not None and may_change(core.membership, member, service.owner)
         )
-        if not owns and (rpc_request.method != "room" or member is None):
+        if not owns and (rpc_request.method not in ("room", "readiness") or member is None):
             if is_exec:
                 return "Only the service's owner and administrators may run commands in its replicas."
             return "Only the service's owner and administrators may read its logs and stats from other nodes."
@@ -419,6 +467,9 @@ class ReplicaRpc:
         name = core.node_name(core.identity.node)
         if rpc_request.method == "room":
             yield ReplicaRpcFrame(capacity=core.executor.capacity_for_update(rpc_request.service))
+            return
+        if rpc_request.method == "readiness":
+            yield ReplicaRpcFrame(readiness=self._report_readiness())
             return
         if rpc_request.method == "endings":
             for failure in self._replicas.list_failures(rpc_request.service):

@@ -13,4 +13,6 @@
 
 `dispatcher` composes the master's side. `messages` defines the wire messages, and `ballots` fences old
 masters. Volumes are in `colla.core.volumes`.
+
+`readiness` and `fault_tolerance` predict what would happen to each service if a node failed.
 """

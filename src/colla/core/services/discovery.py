@@ -129,7 +129,7 @@ class LocationServer:
                 len(self._supervisor.locations(mastership, now)),
                 tuple(self._lines(mastership, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastership.history),
-                self._supervisor.forecast(mastership, message.without, now) if message.without else None,
+                None,
                 tuple(one.replica for one in mastership.replicas.values() if one.stop_ordered_s is None),
                 tuple((replica, now.boot_s - at_s) for replica, at_s in mastership.failed.values()),
             )
@@ -213,13 +213,9 @@ class ServiceLocated(msgspec.Struct, frozen=True):
 
 
 class ExplainService(CoreRequest, frozen=True):
-    """A request for the reasons behind a service's placement. Response: `PlacementExplanation`.
-
-    If `without` is set, the response also predicts what would happen if that node failed now.
-    """
+    """A request for the reasons behind a service's placement. Response: `PlacementExplanation`."""
 
     service: ServiceId
-    without: NodeId | None = None
 
 
 class RefreshDue(Timer, frozen=True):
@@ -270,15 +266,14 @@ class CachedLocations(msgspec.Struct):
 class PendingLookup(msgspec.Struct):
     """An API request that is waiting for responses from dispatchers.
 
-    With `explain`, it asks for the reasons behind the placement instead of for locations, and `without` is
-    a node whose failure to predict. It times out at `until_s` (boot clock).
+    With `explain`, it asks for the reasons behind the placement instead of for locations. It times out at
+    `until_s` (boot clock).
     """
 
     service: ServiceId
     explain: bool
     until_s: float
     attempt: int = 0
-    without: NodeId | None = None
 
 
 class UserAgent:
@@ -449,9 +444,7 @@ class UserAgent:
         """
         self._check(request.service)
         until_s = now.boot_s + self._config.locate_timeout_s
-        self._start_lookup(
-            request_id, PendingLookup(request.service, True, until_s, without=request.without), now
-        )
+        self._start_lookup(request_id, PendingLookup(request.service, True, until_s), now)
 
     def _check(self, service: ServiceId) -> None:
         self._context.require_member()
@@ -575,9 +568,7 @@ class UserAgent:
 
     def _query_node(self, request_id: int, lookup: PendingLookup, node: NodeId, now: Instant) -> None:
         if lookup.explain:
-            self._context.outbox.send(
-                node, ExplainQuery(lookup.service, request_id, lookup.without), unbarriered=True
-            )
+            self._context.outbox.send(node, ExplainQuery(lookup.service, request_id), unbarriered=True)
         else:
             self._send_locate(lookup.service, node, now)
 

@@ -59,6 +59,7 @@ from colla.core.services.messages import (
     digest_of,
     digest_of_reports,
 )
+from colla.core.services.readiness import SERVICES_REPORTED_MAX, ReadinessReport, ServiceReadiness
 from colla.core.services.replicas import (
     SHORT_RETRY_S,
     AdmissionRefusal,
@@ -807,6 +808,32 @@ class Executor:
             and lifecycle.holds(one.specification.object)
             and lifecycle.check_admission(one.id, one.specification, now) is None
         ]
+
+    def report_readiness(self, now: Instant) -> ReadinessReport:
+        """Return this node's free capacity, and whether it runs or could take over each active service."""
+        lifecycle, entries = self._lifecycle, []
+        for service in [one for one in self._context.catalog.services() if one.active][
+            :SERVICES_REPORTED_MAX
+        ]:
+            wanted, local = service.specification, lifecycle.table.get(service.id)
+            has_replica = local is not None and not local.is_stopping
+            refusal = None if has_replica else lifecycle.check_admission(service.id, wanted, now)
+            is_temporary = refusal is not None and refusal.code in ("not_ready", "backing_off", "no_seat")
+            entries.append(
+                ServiceReadiness(
+                    service.id,
+                    wanted.version,
+                    local.version if local is not None and local.stage is ReplicaStage.READY else 0,
+                    has_replica,
+                    accepts=refusal is None,
+                    is_doubtful=is_temporary
+                    or (not refusal and lifecycle.backoff.has_failed(service.id, wanted.version)),
+                    has_object=lifecycle.holds(wanted.object),
+                    has_keys=not self.lacks_keys(service.id),
+                    accepts_volume=bool(wanted.volume) and not self._volumes().storage_refusal(service, 0),
+                )
+            )
+        return ReadinessReport(lifecycle.capacity(), tuple(entries))
 
     def capacity_for_update(self, service: ServiceId) -> ExecutorCapacity:
         """Return this node's resources and reservations as they would be for a new version of the service.

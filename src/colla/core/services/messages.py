@@ -499,8 +499,8 @@ class LocationFailed(PeerMessage, frozen=True, tag="loc-"):
 class ExplainQuery(PeerMessage, frozen=True, tag="why?"):
     """A query to a service's scheduler about why replicas run where they do, or are missing (`colla why`).
 
-    `nonce` is an id that the response, `PlacementExplanation`, repeats. If `without` is set, the scheduler
-    also predicts what would happen if that node failed now.
+    `nonce` is an id that the response, `PlacementExplanation`, repeats. Only older versions set `without`, to
+    ask for a forecast of that node's failure.
     """
 
     service: ServiceId
@@ -509,7 +509,7 @@ class ExplainQuery(PeerMessage, frozen=True, tag="why?"):
 
 
 class FailureForecast(msgspec.Struct, frozen=True):
-    """A prediction of what would happen to a service if one node failed now.
+    """A prediction of what would happen to a service if one node failed now. Only older versions send it.
 
     `staying` lists the nodes that would keep serving. `takers` lists the candidates for a new replica, best
     first, each with the fraction of its free capacity that the replica would use. `lacks` names what is
@@ -546,7 +546,7 @@ class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
         running: The number of replicas that receive requests.
         lines: For each node, why it does or does not run a replica.
         history: Recent events as text.
-        forecast: The predicted effect of a node's failure, if the query asked for it.
+        forecast: Always None. The field keeps its place in the wire format.
         replicas: The replicas that have not been told to stop.
     """
 

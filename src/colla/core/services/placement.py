@@ -421,16 +421,3 @@ def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
     """
     fit = [verdict for verdict in verdicts if verdict.fit]
     return [one for one in fit if (one.missing_links, one.spread) == (fit[0].missing_links, fit[0].spread)]
-
-
-def capacity_fraction(capacity: ExecutorCapacity | None, specification: SignedSpecification) -> float:
-    """Return the fraction of a node's free memory or free replica slots that one more replica would use.
-
-    The larger of the two is returned. It is at most 1 if the replica fits, and 0 if `capacity` is unknown.
-    """
-    if capacity is None:
-        return 0.0
-    return max(
-        1 / max(1, capacity.replicas_max - capacity.replicas),
-        specification.limits.memory_bytes / max(1, capacity.memory_bytes - capacity.memory_reserved_bytes),
-    )

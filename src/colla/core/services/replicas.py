@@ -86,7 +86,7 @@ from colla.model.contribution import AgentKind, Contribution, check_policy, chec
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.location import Replica, ReplicaPhase
 from colla.model.rendezvous import rank_nodes_by_hash
-from colla.model.service import SignedSpecification
+from colla.model.service import Service, SignedSpecification
 
 ENTRY_PREFIX = "replica/"
 PREFETCHES_MAX = 2
@@ -206,12 +206,14 @@ class ProgramPhase(enum.Enum):
 class LocalVolumes(Protocol):
     """The interface to the volume subsystem for the code that runs replicas.
 
-    `placement_refusal` returns why a service should not run here, or "". `stored_volumes` lists the services
-    whose data this node stores. `on_program_changed` reports that a local replica has changed state.
+    `placement_refusal` returns why a service should not run here, and `storage_refusal` why its volume should
+    not be stored here, or "". `stored_volumes` lists the services whose data this node stores.
+    `on_program_changed` reports that a local replica has changed state.
     `may_resume` returns whether this node may run the service again although it is draining.
     """
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
+    def storage_refusal(self, service: Service, size_bytes: int) -> str: ...
     def may_resume(self, service: ServiceId, now: Instant) -> bool: ...
     def stored_volumes(self) -> list[ServiceId]: ...
     def on_program_changed(self, service: ServiceId, now: Instant) -> None: ...
@@ -1183,6 +1185,10 @@ class RestartBackoff:
         """
         pause = self._pauses.get((service, version))
         return max(0.0, pause.until_s - now.boot_s) if pause is not None else 0.0
+
+    def has_failed(self, service: ServiceId, version: int) -> bool:
+        """Return whether this version of the service has failed here, even if its delay is over."""
+        return (service, version) in self._pauses
 
     def forget(self, service: ServiceId) -> None:
         """Forget the failures of all versions of the service, so that it may be started here again at

@@ -47,7 +47,6 @@ from colla.core.services.messages import (
     FAILURES_MAX,
     NODE_NOT_ALLOWED,
     ExecutorCapacity,
-    FailureForecast,
     InventoryEntry,
     InventoryQuery,
     KeyDeliveryOrder,
@@ -72,8 +71,6 @@ from colla.core.services.placement import (
     PlacementVerdict,
     ReconcileInput,
     ReconcilePlan,
-    best_spread,
-    capacity_fraction,
     choose_executor,
     plan_replicas,
     rank_candidates,
@@ -1030,67 +1027,6 @@ class ReplicaSupervisor:
         """
         service = self._context.catalog.service(mastership.service)
         return self._verdicts(mastership, service, now) if service is not None else []
-
-    def forecast(self, mastership: Mastership, dead: NodeId, now: Instant) -> FailureForecast | None:
-        """Predict what would happen to the service if the node `dead` failed now, without side effects.
-
-        The result names the nodes that would keep serving, and those that could take a new replica or what
-        would be lacking. It is None if the service is unknown, or if this node is still finding out which
-        replicas run.
-        """
-        context, service = self._context, self._context.catalog.service(mastership.service)
-        if service is None or mastership.phase is not MastershipPhase.ACTING:
-            return None
-        after = msgspec.structs.replace(
-            mastership,
-            replicas={node: one for node, one in mastership.replicas.items() if node != dead},
-            offers={node: one for node, one in mastership.offers.items() if node != dead},
-        )
-        staying = tuple(one.node for one in self.locations(after, now))
-        refusing = [node for node, one in mastership.refusals.items() if now.boot_s < one.retry_s]
-        taken = dict.fromkeys((dead, *after.replicas, *after.offers, *refusing))
-        # A spare is placed while the silent node still counts, and a replacement after it is gone. Either may
-        # come first.
-        takers = {
-            verdict.node: capacity_fraction(self._capacities.get(verdict.node), service.specification)
-            for known in (mastership, after)
-            for verdict in best_spread(
-                [v for v in self._verdicts(known, service, now) if v.node not in taken]
-            )
-        }
-        if service.volume_replicas:
-            # The replica goes to a node with a volume replica regardless of spread, and those nodes get the
-            # keys of secrets in advance.
-            fit = [v.node for v in self._verdicts(after, service, now) if v.fit and v.node not in taken]
-            takers = {
-                node: capacity_fraction(self._capacities.get(node), service.specification) for node in fit
-            }
-        replicas = tuple(self._observe_replica(after, node, service, now) for node in after.replicas)
-        situation = ReconcileInput(
-            after.wanted, replicas, len(after.offers), bool(takers), may_spare=False, trim_now=False
-        )
-        if not plan_replicas(situation).starts:
-            return FailureForecast(staying)
-
-        def remains(*nodes: NodeId) -> bool:
-            return any(node != dead and context.presence.is_present(node) for node in nodes)
-
-        repositories_with_copy = context.repositories_for(service.specification.object)[
-            : context.config.copies.copies
-        ]
-        holders = [node for node, holds in mastership.holders.items() if holds]
-        if not remains(*staying, *repositories_with_copy, *holders, *mastership.prefetched):
-            return FailureForecast(staying, lacks="files")
-        if not remains(*context.dispatchers_for(service.id)):
-            return FailureForecast(staying, lacks="master")
-        if service.unset_secrets or not all(
-            service.volume_replicas or remains(*staying, *(key.node for key in one.keys))
-            for one in service.secrets
-        ):
-            return FailureForecast(staying, lacks="secrets")
-        return FailureForecast(
-            staying, tuple(takers.items())[: self._config.why_lines_max], "" if takers else "room"
-        )
 
     def _verdicts(self, mastership: Mastership, service: Service, now: Instant) -> list[PlacementVerdict]:
         """Rank all executors for the service.

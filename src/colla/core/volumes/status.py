@@ -302,13 +302,19 @@ class VolumeStatusCollector:
             for node, one in statuses.items()
             if one.contents.position != NO_POSITION or one.contents.branches
         )
-        volume_replicas = []
+        volume_replicas, trusted = [], quorum.trusted_voters(statuses)
         for node in dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data)):
             answer, lag = answers.get(node), lags.get(node, ReplicationLag(node, 0, 0))
             contents, problem = (answer.status.contents, answer.trouble) if answer else (None, "")
             volume_replicas.append(
                 VolumeReplicaStatus(
-                    node, _role(configuration, node), contents, lag.segments, lag.ms / 1000, problem
+                    node,
+                    _role(configuration, node),
+                    contents,
+                    lag.segments,
+                    lag.ms / 1000,
+                    problem,
+                    node in trusted,
                 )
             )
         writes = (
@@ -332,6 +338,7 @@ class VolumeStatusCollector:
             1, service.specification.volume.max_size_bytes
         )
         advice += [nearly_full_warning(share)] if share >= NEARLY_FULL else []
+        required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
         warning = (
             ""
@@ -344,6 +351,7 @@ class VolumeStatusCollector:
             trouble=problem,
             advice=tuple(advice),
             guarantee_warning=warning,
+            voter_sets=tuple((one.voters, one.witness) for one in required),
         )
 
     def _advice(
@@ -360,9 +368,8 @@ class VolumeStatusCollector:
             )
         if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             found.append(
-                f"if {self._context.node_name(voting[0])} fails unexpectedly, {service.name} needs a forced "
-                "failover; it would fail over automatically with three nodes that are usually online, or "
-                'with consistency = "available" under [volume]'
+                "automatic failover needs three nodes that are usually online, or "
+                'consistency = "available" under [volume]'
             )
         return found
 

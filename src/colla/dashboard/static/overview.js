@@ -1,8 +1,8 @@
 // The Overview: the group's health in one sentence, a live diagram of its nodes, and the failure forecast.
 
-import { encode, request } from './api.js'
+import { request } from './api.js'
 import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref } from './components.js'
-import { formatTime, texts } from './texts.js'
+import { formatTime, texts, toSentence } from './texts.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash, useVolumes } from './volume.js'
 
@@ -23,7 +23,7 @@ const standbyNodes = (service, volumes) => (volumes[service.name]?.replicas || [
   .filter(node => !runningNodes(service).includes(node))
 
 /** Summarize the group's health as `[severity, headline, detail]`. The severity is a CSS class. */
-function assessHealth({ nodes, services }, volumes) {
+function assessHealth({ services }, tolerance) {
   const active = services.filter(service => service.active)
   const down = active.filter(service => !service.locations.length)
   if (!active.length) return ['', ...labels.noServices]
@@ -31,15 +31,12 @@ function assessHealth({ nodes, services }, volumes) {
     return ['warn', ...labels.secretsMissing(namesOf(down))]
   }
   if (down.length) return ['bad', ...labels.down(namesOf(down))]
-  if (nodes.filter(isUp).length === 1) return ['good', labels.healthy, labels.singleNode]
-  // Make no claim about redundancy until the status of every volume is known.
-  if (active.some(service => service.specification.volume && !volumes[service.name]?.replicas)) {
-    return ['good', labels.healthy, '']
-  }
-  const atRisk = active.filter(service => service.specification.volume
-    ? volumes[service.name].replicas.some(replica => replica.critical)
-    : runningNodes(service).length < 2)
-  return ['good', labels.healthy, atRisk.length ? labels.notRedundant(namesOf(atRisk)) : labels.redundant]
+  const withOutcome = outcome => (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
+  const stopping = withOutcome('stops'), uncertain = withOutcome('unknown'), surviving = withOutcome('survives')
+  if (stopping.length) return ['good', labels.healthy, labels.notRedundant(stopping)]
+  if (uncertain.length) return ['good', labels.healthy, labels.maybeRedundant(uncertain)]
+  // Make no claim until the node has assessed every service.
+  return ['good', labels.healthy, active.every(({ name }) => surviving.includes(name)) ? labels.redundant : '']
 }
 
 function describeUsage({ nodes, services }, volumes) {
@@ -82,26 +79,21 @@ function useChipAnimation(diagram, placement) {
 }
 
 /**
- * Fetch what would happen if a node failed, and fetch it again whenever `status` changes.
- * Returns `{forecasts}` (one per affected service), `{error}`, or `{}` before the first response.
+ * Fetch the fault tolerance of the running services whenever `status` changes. The headline and the forecast
+ * both show this one response. Returns `{tolerance}`, `{error}`, or `{}` before the first response.
  */
-function useForecast(nodeName, status) {
+function useFaultTolerance(status) {
   const [state, setState] = useState({})
-  const pending = useRef('')
+  const pending = useRef(false)
   useEffect(() => {
-    if (pending.current === nodeName) return
-    pending.current = nodeName
-    if (!nodeName) return
-    request('GET', `nodes/${encode(nodeName)}/what-if`)
-      .then(forecasts => ({ forecasts }), error => ({ error }))
-      .then(result => {
-        if (pending.current !== nodeName) return
-        pending.current = ''
-        setState({ nodeName, ...result })
-      })
-  }, [nodeName, status])
-  useEffect(() => setState({}), [nodeName])
-  return state.nodeName === nodeName ? state : {}
+    if (pending.current) return
+    pending.current = true
+    request('GET', 'fault-tolerance').then(tolerance => ({ tolerance }), error => ({ error })).then(result => {
+      pending.current = false
+      setState(result)
+    })
+  }, [status])
+  return state
 }
 
 export function Overview({ status, activity, trash, refresh }) {
@@ -109,12 +101,15 @@ export function Overview({ status, activity, trash, refresh }) {
   const [clicked, select] = useState('')
   const active = status.services.filter(service => service.active)
   const volumes = useVolumes(active, status)
-  const [severity, headline, detail] = assessHealth(status, volumes)
+  const { tolerance, error } = useFaultTolerance(status)
+  const [severity, headline, detail] = assessHealth(status, tolerance)
+  const warnings = (tolerance || []).map(one => one.guarantee_warning).filter(Boolean)
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
   useEffect(() => { if (clicked && !selected) select('') }, [clicked, selected])
-  const { forecasts, error } = useForecast(selected, status)
+  const forecasts = selected && tolerance
+    ? tolerance.filter(one => Object.hasOwn(one.forecasts, selected)).map(one => one.forecasts[selected]) : null
   useChipAnimation(diagram, JSON.stringify([forecasts, active.map(runningNodes)]))
   const renderNode = node => {
     const isSelected = selected === node.name
@@ -132,8 +127,9 @@ export function Overview({ status, activity, trash, refresh }) {
       onKeyDown=${event => event.key === 'Escape' && select('')}>${nodes.map(renderNode)}</section>
     <div role="status">
       ${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}
-      <${ErrorNotice} error=${error} />
+      <${ErrorNotice} error=${selected && error} />
     </div>
+    ${warnings.map(text => html`<p key=${text} class="notice">${toSentence(text)}</p>`)}
     <div class="row">
       <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
       <${Card} title=${labels.nextSteps}><div class="buttons">
@@ -144,9 +140,9 @@ export function Overview({ status, activity, trash, refresh }) {
     <${Trash} ...${{ trash, refresh }} />`
 }
 
-function forecastSeverity({ remaining_nodes, blocked_by, capacity_contended }) {
-  if (remaining_nodes.length) return blocked_by || capacity_contended ? 'warn' : 'good'
-  return blocked_by && blocked_by !== 'no_response' ? 'bad' : 'warn'
+function forecastSeverity({ outcome, remaining_nodes, blocked_by, capacity_contended }) {
+  if (outcome === 'stops') return 'bad'
+  return outcome === 'survives' && remaining_nodes.length && !blocked_by && !capacity_contended ? 'good' : 'warn'
 }
 
 function Forecast({ nodeName, forecasts }) {

@@ -42,15 +42,7 @@ export const formatLongDateTime = at_s => new Date(at_s * 1000)
 
 const formatLag = seconds => seconds < 120 ? `${Math.round(seconds)} s` : `${Math.round(seconds / 60)} min`
 
-// The keys of these two tables are the values of `blocked_by` and `data_loss` in a failure forecast.
-const BLOCKED_BY = {
-  capacity: 'No other node can run it.',
-  files: 'No other online node has its files.',
-  secrets: 'No other node has its secrets.',
-  master: 'No other node is allowed to manage it.',
-  data: 'No other online node has its volume.',
-  quorum: 'Its volume would lose quorum until a node returns or the owner forces a failover.',
-}
+// The keys are the values of `data_loss` in a failure forecast.
 const DATA_LOSS = {
   none: 'No acknowledged writes are lost.',
   last_writes: 'The most recent writes may be lost.',
@@ -58,19 +50,17 @@ const DATA_LOSS = {
 }
 
 /** Describe what would happen to one service. The text continues a sentence that starts with its name. */
-function describeOutcome({ remaining_nodes, candidate_nodes, blocked_by, capacity_contended, data_loss }) {
-  if (blocked_by === 'no_response') return 'has no forecast, because its master did not respond.'
+function describeOutcome({ outcome, reason, remaining_nodes, candidate_nodes, capacity_contended, data_loss }) {
+  const blocker = reason && toSentence(capitalize(reason)), loss = DATA_LOSS[data_loss]
+  if (outcome !== 'survives') return `${outcome === 'stops' ? 'goes down' : 'may go down'}. ${blocker}`
   const caveat = capacity_contended ? ', unless other services use up the capacity first' : ''
-  const target = `on ${list([...candidate_nodes].sort(), 'or')}${caveat}`
-  const blocker = BLOCKED_BY[blocked_by], loss = DATA_LOSS[data_loss]
+  const target = `on ${list(candidate_nodes, 'or')}${caveat}`
   if (remaining_nodes.length) {
     const replacement = candidate_nodes.length ? `A new replica starts ${target}.` : ''
     return `keeps running on ${list(remaining_nodes)}. ${blocker || loss || replacement}`
   }
-  if (blocker) return `goes down. ${blocker}`
   if (loss) return `is unavailable for a few seconds, then fails over and runs ${target}. ${loss}`
-  if (candidate_nodes.length) return `is briefly unavailable, then restarts ${target}.`
-  return 'is unavailable until the replica that is already starting becomes ready.'
+  return `is briefly unavailable, then restarts ${target}.`
 }
 
 export const texts = {
@@ -104,10 +94,11 @@ export const texts = {
     down: names => [`${list(names)} ${isOrAre(names.length)} down.`, 'colla is trying to recover.'],
     secretsMissing: names => [`${list(names)} cannot start.`, 'A required secret is not set.'],
     healthy: 'All services are running.',
-    singleNode: 'They depend on this node staying online.',
     redundant: 'They can survive a node failure.',
     notRedundant: names => `${names.length === 1 ? `${names[0]} depends` : `${names.length} services depend`}`
       + ' on a single node.',
+    maybeRedundant: names => `${names.length === 1 ? names[0] : `${names.length} services`}`
+      + ' may not survive a node failure.',
     usage: (services, nodes, members) => {
       const names = services.length > 4 ? [...services.slice(0, 3), `${services.length - 3} more`] : services
       const verb = services.length === 1 ? 'uses' : 'use'

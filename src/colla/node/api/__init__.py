@@ -8,6 +8,7 @@ from typing import Any, Final
 from colla.node.api import (
     audit,
     dashboard,
+    fault_tolerance,
     local_node,
     members,
     messaging,
@@ -26,6 +27,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *tokens.routes,
     *audit.routes,
     *services.routes,
+    *fault_tolerance.routes,
     *volumes.routes,
     *objects.routes,
     *messaging.routes,

@@ -17,7 +17,7 @@ from colla.client.diagnosis import diagnose_failure, no_capacity_error
 from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
-from colla.core.services.messages import FailureForecast, PlacementExplanation
+from colla.core.services.messages import PlacementExplanation
 from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.requests import (
     CreateService,
@@ -65,8 +65,9 @@ from colla.node.api.deploy_settings import (
     format_runs_on,
     merge_request,
 )
+from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
-from colla.node.api.volumes import forecast_volume_failover, snapshot_before_change
+from colla.node.api.volumes import snapshot_before_change
 from colla.node.runner import now
 from colla.node.volumes.snapshots.service import purge_at_s
 
@@ -213,6 +214,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         )
         for line in found.lines
     )
+    assessed = await assess_fault_tolerance(call) if call.body.advice else ()
     return types.WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),
@@ -232,6 +234,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         missing_links=tuple(
             (core.node_name(one), core.node_name(other)) for one, other in core.presence.missing_links()
         ),
+        fault_tolerance=next((one for one in assessed if one.service == core.display_name(service)), None),
     )
 
 
@@ -316,60 +319,6 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
     if all(reasons):
         raise no_capacity_error(wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)))
     return types.EmptyResponse()
-
-
-@routes.get("nodes/{name}/what-if", "not_found")
-async def _forecast_node_failure(call: ApiCall[None]) -> tuple[types.FailureForecastInfo, ...]:
-    """Predict what would happen to the services on a node if that node failed now."""
-    core, failed_node = call.core, call.resolve_node(call.path["name"])
-    forecasts = {one.service: one for one in await _collect_master_forecasts(call, failed_node)}
-    stateful = [one for one in core.catalog.services() if one.active and one.specification.volume]
-    found = await asyncio.gather(
-        *(
-            forecast_volume_failover(call, one, failed_node, forecasts.get(core.display_name(one)))
-            for one in stateful
-        )
-    )
-    return tuple((forecasts | {one.service: one for one in found if one}).values())
-
-
-async def _collect_master_forecasts(
-    call: ApiCall[None], failed_node: NodeId
-) -> tuple[types.FailureForecastInfo, ...]:
-    core = call.core
-
-    async def forecast(service: types.ServiceInfo) -> FailureForecast | None:
-        try:
-            found: PlacementExplanation = await call.submit(
-                ExplainService(ServiceId(bytes.fromhex(service.id)), failed_node)
-            )
-        except CollaError as error:
-            if error.code != "no_master":
-                raise
-            return None
-        return found.forecast
-
-    affected = [
-        one for one in await list_services(call) if any(at.node == failed_node.hex() for at in one.locations)
-    ]
-    forecasts = await asyncio.gather(*map(forecast, affected))
-    # Each master considers only its own service, so several may count on the same free capacity.
-    demand: dict[NodeId, float] = {}
-    for one in filter(None, forecasts):
-        for node, share in one.takers:
-            demand[node] = demand.get(node, 0.0) + share / len(one.takers)
-    return tuple(
-        types.FailureForecastInfo(service.name, blocked_by="no_response")
-        if one is None
-        else types.FailureForecastInfo(
-            service.name,
-            remaining_nodes=tuple(sorted(map(core.node_name, one.staying))),
-            candidate_nodes=tuple(core.node_name(node) for node, _ in one.takers),
-            blocked_by=legacy_names.FORECAST_BLOCKERS[one.lacks],
-            capacity_contended=bool(one.takers) and all(round(demand[node], 6) > 1 for node, _ in one.takers),
-        )
-        for service, one in zip(affected, forecasts, strict=True)
-    )
 
 
 @routes.get("services/{name}/logs", "not_found")

@@ -28,8 +28,6 @@ from colla.core.services.requests import (
     UpdateService,
 )
 from colla.core.services.secrets import decrypt_value, unwrap_content_key
-from colla.core.volumes import quorum
-from colla.core.volumes.messages import VoterSet
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
 from colla.model import legacy_names
 from colla.model.encryption import DecryptionKey
@@ -48,8 +46,6 @@ from colla.node.volumes.snapshots.tree_stream import TreeStream
 PRIMARY_WAIT_S: Final = 60.0
 PRIMARY_POLL_S: Final = 0.2
 CAPTURE_WAIT_S: Final = 2.0
-NEGLIGIBLE_LAG_S: Final = 2.0
-"""A volume replica that lags by more than this would lose more than the last few writes."""
 NAME_STEM_MAX: Final = 55
 """Leaves space in a clone's name for the suffix `-old` and a number."""
 
@@ -234,94 +230,11 @@ def _describe_volume_replica(
         online=volume_replica.contents is not None,
         has_data=contents.position.number > 0,
         newest=volume_replica.node == next(iter(_replicas_with_data(status)), None),
-        critical=volume_replica.contents is not None and bool(_failover_blocker(status, volume_replica.node)),
         lag_writes=volume_replica.behind_segments,
         lag_s=volume_replica.behind_s,
         written_at_s=contents.written_ms / 1000,
         disk_bytes=contents.disk_bytes,
         error=volume_replica.trouble,
-    )
-
-
-def _failover_candidates(status: VolumeStatus, failed_node: NodeId) -> list[VolumeReplicaStatus]:
-    """Return the volume replicas that could become primary if `failed_node` failed, preferring voters."""
-    survivors = [
-        volume_replica
-        for volume_replica in status.replicas
-        if volume_replica.node != failed_node and volume_replica.node in _replicas_with_data(status)
-    ]
-    return [volume_replica for volume_replica in survivors if volume_replica.role == "voter"] or [
-        volume_replica for volume_replica in survivors if volume_replica.role == "copy"
-    ]
-
-
-def _failover_blocker(status: VolumeStatus, failed_node: NodeId) -> str:
-    """Return what would block a failover if `failed_node` failed: "data", "quorum", or "" for nothing."""
-    if not _failover_candidates(status, failed_node):
-        return "data"
-    voters = tuple(
-        volume_replica.node for volume_replica in status.replicas if volume_replica.role == "voter"
-    )
-    witness = next(
-        (volume_replica.node for volume_replica in status.replicas if volume_replica.role == "witness"), None
-    )
-    survivors = [
-        volume_replica.node
-        for volume_replica in status.replicas
-        if volume_replica.contents and volume_replica.node != failed_node
-    ]
-    has_quorum = status.consistency == "available" or quorum.has_quorum(
-        VoterSet(voters=voters, witness=witness, consistency=status.consistency), survivors
-    )
-    return "" if has_quorum else "quorum"
-
-
-async def forecast_volume_failover(
-    call: ApiCall[Any],
-    service: Service,
-    failed_node: NodeId,
-    master_forecast: types.FailureForecastInfo | None,
-) -> types.FailureForecastInfo | None:
-    """Predict what would happen to a service with a volume if `failed_node` failed now. Nothing is changed.
-
-    Args:
-        master_forecast: The prediction of the node that schedules the service, which says where it could
-            restart but ignores the volume. None if the service does not run on `failed_node`.
-
-    Returns:
-        A prediction that also says whether the volume would keep a quorum and whether writes could be lost.
-        None if the service does not run on `failed_node`, and either the volume has no primary or that node
-        has no part in it.
-    """
-    status, name = await _fetch_volume_status(call, service), call.core.node_name
-    if master_forecast is None:
-        if not status.primary or all(
-            volume_replica.node != failed_node or volume_replica.role == "former"
-            for volume_replica in status.replicas
-        ):
-            return None
-        blocker = _failover_blocker(status, failed_node)
-        staying = () if blocker else (name(status.primary),)
-        return types.FailureForecastInfo(
-            call.core.display_name(service), staying, blocked_by=blocker, data_loss="" if blocker else "none"
-        )
-    if blocker := _failover_blocker(status, failed_node) or master_forecast.blocked_by:
-        return types.FailureForecastInfo(master_forecast.service, blocked_by=blocker)
-    candidates = _failover_candidates(status, failed_node)
-    data_loss = (
-        "replication_lag"
-        if min(volume_replica.behind_s for volume_replica in candidates) > NEGLIGIBLE_LAG_S
-        else "last_writes"
-    )
-    candidate_nodes = tuple(
-        name(volume_replica.node)
-        for volume_replica in candidates
-        if name(volume_replica.node) in master_forecast.candidate_nodes
-    )
-    return replace(
-        master_forecast,
-        candidate_nodes=candidate_nodes or master_forecast.candidate_nodes,
-        data_loss="none" if status.consistency == "consistent" else data_loss,
     )
 
 

@@ -1,0 +1,409 @@
+"""Computes what would happen to each service if one node failed now. Every claim about that comes from here.
+
+`forecast_failure` is a pure function of what the online nodes have reported. It evaluates each service twice:
+once from confirmed facts only, and once with every doubt resolved in the service's favor. A service
+`survives` if the first evaluation finds a way, and `stops` if not even the second does. Otherwise the outcome
+is `unknown`, for example because a node did not report or several services compete for the same capacity.
+
+Invariant: missing information never leads to `survives` or `stops`. tests/scenarios/test_fault_tolerance.py
+checks both outcomes by killing each node of generated groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+from colla.core.contract.context import Context
+from colla.core.services.placement import PlacementCandidate, unfit_reason
+from colla.core.services.readiness import ReadinessReport, ServiceReadiness
+from colla.core.volumes import quorum
+from colla.core.volumes.messages import VoterSet
+from colla.model import legacy_names
+from colla.model.contribution import AgentKind, Contribution
+from colla.model.ids import NodeId, ServiceId
+from colla.model.service import Service
+from colla.model.volume import NO_POSITION, VolumeStatus
+
+PORTABLE_ENVIRONMENTS = ("static", "wasm")
+"""The environments whose services run on every processor architecture."""
+CONTAINER_ENVIRONMENT = "container"
+"""An image is built for one architecture, and a node of another one refuses it."""
+NEGLIGIBLE_LAG_S = 2.0
+"""A volume replica that lags by more than this would lose more than the last few writes."""
+
+Outcome = Literal["survives", "stops", "unknown"]
+Blocker = Literal[
+    "",
+    "data",
+    "quorum",
+    "master",
+    "capacity",
+    "platform",
+    "files",
+    "secrets",
+    "links",
+    "gateway",
+    "unverified",
+]
+DataLoss = Literal["", "none", "last_writes", "replication_lag"]
+
+
+class GroupObservation(msgspec.Struct, frozen=True):
+    """The facts from which fault tolerance is computed, in addition to this node's own views.
+
+    Attributes:
+        reports: The reports of the online nodes that responded.
+        volumes: The status of each active service's volume.
+        locations: For each active service, the nodes to which its master routes requests.
+    """
+
+    reports: Mapping[NodeId, ReadinessReport]
+    volumes: Mapping[ServiceId, VolumeStatus]
+    locations: Mapping[ServiceId, tuple[NodeId, ...]]
+
+
+class ServiceForecast(msgspec.Struct, frozen=True):
+    """What would happen to one running service if one node failed now.
+
+    Attributes:
+        outcome: Whether the service would be available again without a person's help.
+        remaining: The nodes whose replicas would keep serving.
+        candidates: The nodes on which a replacement could start.
+        blocked_by: What would be missing, or could not be confirmed. If the service survives, this says why
+            its lost replica would not be replaced.
+        is_contended: Whether other services may use up the candidates' capacity first.
+        data_loss: What its volume would lose, or "" if it has none or would stop.
+    """
+
+    service: ServiceId
+    outcome: Outcome
+    remaining: tuple[NodeId, ...] = ()
+    candidates: tuple[NodeId, ...] = ()
+    blocked_by: Blocker = ""
+    is_contended: bool = False
+    data_loss: DataLoss = ""
+
+
+class _Recovery(msgspec.Struct, frozen=True):
+    """One evaluation of a service. `blocked_by` prevents a replacement, and `outage` prevents all use."""
+
+    remaining: tuple[NodeId, ...]
+    candidates: tuple[NodeId, ...] = ()
+    blocked_by: Blocker = ""
+    outage: Blocker = ""
+
+
+def forecast_failure(context: Context, observed: GroupObservation, failed: NodeId) -> list[ServiceForecast]:
+    """Return what would happen to each service that is running now if the node `failed` failed.
+
+    Services that have no ready replica are left out.
+    """
+    certain, possible = (_SurvivingGroup(context, observed, failed, strict) for strict in (True, False))
+    running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
+    best = {one.id: possible.evaluate(one) for one in running}
+    moving = [(one, best[one.id].candidates) for one in running if best[one.id].candidates]
+    forecasts = []
+    for service in running:
+        sure, hoped = certain.evaluate(service), best[service.id]
+        contended = bool(sure.candidates) and certain.is_contended(service, sure.candidates, moving)
+        if hoped.outage:
+            forecast = ServiceForecast(service.id, "stops", hoped.remaining, blocked_by=hoped.outage)
+        elif sure.outage:
+            forecast = ServiceForecast(service.id, "unknown", sure.remaining, (), certain.doubt(sure.outage))
+        else:
+            forecast = ServiceForecast(
+                service.id,
+                "unknown" if contended and not sure.remaining else "survives",
+                sure.remaining,
+                hoped.candidates if sure.candidates else (),
+                hoped.blocked_by or (sure.blocked_by and "unverified"),
+                contended,
+                _predict_data_loss(observed.volumes.get(service.id), failed, bool(sure.remaining)),
+            )
+        forecasts.append(forecast)
+    return forecasts
+
+
+def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:
+    if volume is None:
+        return ""
+    if keeps_primary or volume.consistency == "consistent":
+        return "none"
+    lags = [one.behind_s for one in volume.replicas if one.node != failed and one.role in ("voter", "copy")]
+    return "replication_lag" if min(lags, default=0.0) > NEGLIGIBLE_LAG_S else "last_writes"
+
+
+class _SurvivingGroup:
+    """The group without the node `failed`. If `strict` is true, only confirmed facts count."""
+
+    def __init__(self, context: Context, observed: GroupObservation, failed: NodeId, strict: bool) -> None:
+        self._context = context
+        self._observed = observed
+        self._failed = failed
+        self._strict = strict
+        self._nodes = [node for node in context.presence.present() if node != failed]
+        # Without the primary's response, the list of volume replicas may be incomplete.
+        self._volumes = {service: one for service, one in observed.volumes.items() if one.primary}
+        self._readiness = {
+            (node, one.service): one for node, report in observed.reports.items() for one in report.services
+        }
+        self._intermediaries = {
+            pair: via
+            for node, report in observed.reports.items()
+            for peer, via in report.indirect_links
+            for pair in ((node, peer), (peer, node))
+        }
+
+    def doubt(self, blocker: Blocker) -> Blocker:
+        """Return how to explain to users that `blocker` could not be ruled out."""
+        silent = any(node not in self._observed.reports for node in self._nodes)
+        return blocker if blocker in ("platform", "links") and not silent else "unverified"
+
+    def _contribution(self, node: NodeId) -> Contribution:
+        entry = self._context.presence.entry(node)
+        return entry.announcement.contribution if entry is not None else Contribution(agents=())
+
+    def _report(self, node: NodeId, service: Service) -> ServiceReadiness | None:
+        found = self._readiness.get((node, service.id))
+        return found if found is not None and found.version == service.specification.version else None
+
+    # Links.
+
+    def _is_linked(self, one: NodeId, other: NodeId) -> bool:
+        if not self._context.presence.has_link(one, other):
+            return False
+        via = self._intermediaries.get((one, other))
+        if via is None or (via and via != self._failed):
+            return True
+        spare = [node for node in self._nodes if node not in (one, other)]
+        if not self._strict and (not via or any(self._contribution(node).relay for node in spare)):
+            return True
+        return any(
+            self._contribution(node).is_forwarding and all(self._is_direct(node, end) for end in (one, other))
+            for node in spare
+        )
+
+    def _is_direct(self, one: NodeId, other: NodeId) -> bool:
+        is_known = one in self._observed.reports or other in self._observed.reports or not self._strict
+        return (
+            is_known
+            and self._context.presence.has_link(one, other)
+            and (one, other) not in self._intermediaries
+        )
+
+    def _neighbors(self, node: NodeId) -> list[NodeId]:
+        """Return the surviving nodes that `node` could talk to, including itself."""
+        return [other for other in self._nodes if self._is_linked(node, other)]
+
+    def _has_master(self, service: Service, host: NodeId) -> bool:
+        """Return whether a dispatcher that can reach `host` would be the service's master."""
+        dispatchers = [node for node in self._context.dispatchers_for(service.id) if node != self._failed]
+        linked = [node for node in dispatchers if self._is_linked(host, node)]
+        return bool(linked) and (not self._strict or linked == dispatchers)
+
+    def _find_access_blocker(self, service: Service, hosts: Sequence[NodeId], *, any_host: bool) -> Blocker:
+        """Return why clients that reach the service now could not reach it on `hosts`.
+
+        Args:
+            any_host: Whether one reachable host is enough, which it is not if the master picks one of them.
+        """
+        presence, current = self._context.presence, self._observed.locations[service.id]
+
+        def has_access(node: NodeId) -> bool:
+            return (any if any_host else all)(self._is_linked(node, host) for host in hosts)
+
+        users = [node for node in self._nodes if any(presence.has_link(node, host) for host in current)]
+        if not all(map(has_access, users)):
+            return "links"
+        gateways = [
+            node
+            for node in (presence.present() if service.specification.public else ())
+            if (address := self._contribution(node).gateway)
+            and not address.startswith(legacy_names.LAN_GATEWAY_PREFIXES)
+        ]
+        return "gateway" if self._failed in gateways and not any(node in users for node in gateways) else ""
+
+    # Volumes.
+
+    def _find_volume_blocker(self, volume: VolumeStatus, host: NodeId) -> Blocker:
+        """Return why `host` could not be the volume's primary."""
+        replicas = [
+            one
+            for one in volume.replicas
+            if one.node in self._nodes
+            and self._is_linked(host, one.node)
+            and not (self._strict and (one.contents is None or one.trouble or not one.is_trusted))
+        ]
+        roles = ("voter", "copy") if self._strict else ("voter", "copy", "former")
+        if not any(
+            one.role in roles and (one.contents is None or one.contents.position != NO_POSITION)
+            for one in replicas
+        ):
+            return "data"
+        votes = [one.node for one in replicas]
+        voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
+        return "" if all(quorum.has_quorum(one, votes) for one in voter_sets) else "quorum"
+
+    # Executors.
+
+    def _count_disk_bytes(self, service: Service, node: NodeId) -> int:
+        """Return the disk space that a replica of the service would newly take on `node`."""
+        report, volume = self._report(node, service), self._volumes.get(service.id)
+        needed = 0 if report is not None and report.has_object else service.specification.object_bytes
+        if volume is None or any(one.node == node and one.role == "voter" for one in volume.replicas):
+            return needed
+        return needed + max((one.contents.size_bytes for one in volume.replicas if one.contents), default=0)
+
+    def _accepts(self, service: Service, node: NodeId) -> bool:
+        context, report = self._context, self._report(node, service)
+        entry, member = context.presence.entry(node), context.membership.owner_of(node)
+        if entry is None or member is None:
+            return False
+        # The master applies constraints that the executor does not check, such as labels.
+        offer, owner = entry.announcement, context.membership.member(service.owner)
+        candidate = PlacementCandidate(node, member, offer.contribution, offer.environments, None, True, 0)
+        if unfit_reason(candidate, service.specification, owner.name if owner else ""):
+            return False
+        if report is None:
+            return not self._strict
+        if not self._strict:
+            return report.accepts or report.is_doubtful
+        needed, volume = self._count_disk_bytes(service, node), self._volumes.get(service.id)
+        needs_copy = volume and not any(one.node == node and one.role == "voter" for one in volume.replicas)
+        if needs_copy and (not report.accepts_volume or self._contribution(node).share is not None):
+            return False
+        fits = not needed or needed <= self._observed.reports[node].capacity.disk_free_bytes
+        return report.accepts and not report.is_doubtful and fits
+
+    def _is_compatible(self, service: Service, node: NodeId) -> bool:
+        environment, reports = service.specification.environment, self._observed.reports
+        proven = [reports[one].platform for one in self._observed.locations[service.id] if one in reports]
+        if environment in PORTABLE_ENVIRONMENTS or (node in reports and reports[node].platform in proven):
+            return True
+        is_refused = environment == CONTAINER_ENVIRONMENT and bool(proven) and node in reports
+        return not self._strict and not is_refused
+
+    def _can_get_files(self, service: Service, host: NodeId) -> bool:
+        reports = {node: self._report(node, service) for node in self._neighbors(host)}
+        if not self._strict:
+            return any(one is None or one.has_object for one in reports.values())
+        # An executor is certain to ask only repositories and the nodes that have a replica.
+        return any(
+            node == host or one.has_replica or self._contribution(node).has_agent(AgentKind.REPOSITORY)
+            for node, one in reports.items()
+            if one is not None and one.has_object
+        )
+
+    def _can_get_keys(self, service: Service, host: NodeId) -> bool:
+        reports = {node: self._report(node, service) for node in self._neighbors(host)}
+        if service.unset_secrets or not service.secrets:
+            return not service.unset_secrets
+        if any(
+            one.has_keys and (node == host or one.serving_version) for node, one in reports.items() if one
+        ):
+            return True
+        if not self._strict and None in reports.values():
+            return True
+        # The master asks only these nodes, and those that run a replica, to pass on a key.
+        return all(any(reports.get(key.node) for key in secret.keys) for secret in service.secrets)
+
+    def _is_proven(self, service: Service) -> bool:
+        """Return whether the current version is known to start, which it is not after a failed update."""
+        reports = (self._report(node, service) for node in self._observed.locations[service.id])
+        return any(one is not None and one.serving_version == one.version for one in reports)
+
+    def _find_candidates(self, service: Service, hosts: list[NodeId]) -> tuple[tuple[NodeId, ...], Blocker]:
+        """Return those of `hosts` that could start a replica, or else the first check that none passes."""
+        executors, volume = self._context.executors_for(service.id), self._volumes.get(service.id)
+        if volume is not None:
+            blockers = {node: self._find_volume_blocker(volume, node) for node in hosts}
+            hosts = [node for node in hosts if not blockers[node]]
+            if not hosts:
+                return (), "quorum" if "quorum" in blockers.values() else "data"
+        checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
+            ("capacity", lambda service, node: node in executors and self._accepts(service, node)),
+            ("master", self._has_master),
+            ("files", self._can_get_files),
+            ("secrets", self._can_get_keys),
+            ("platform", self._is_compatible),
+            ("unverified", lambda service, node: not self._strict or self._is_proven(service)),
+        )
+        for blocker, passes in checks:
+            hosts = [node for node in hosts if passes(service, node)]
+            if not hosts:
+                return (), blocker
+        return tuple(hosts), ""
+
+    def evaluate(self, service: Service) -> _Recovery:
+        """Return where the service would run after the failure, or what would prevent that."""
+        current, volume = self._observed.locations[service.id], self._volumes.get(service.id)
+        if service.volume_replicas and self._strict and (volume is None or volume.trouble):
+            return _Recovery((), outage="unverified")
+        if service.volume_replicas and self._strict and volume and (volume.primary,) != current:
+            return _Recovery((), outage="unverified")  # A failover is under way.
+        remaining = tuple(
+            node
+            for node in current
+            if node in self._nodes and not (volume and self._find_volume_blocker(volume, node))
+        )
+        candidates: tuple[NodeId, ...] = ()
+        blocker: Blocker = ""
+        others = [node for node in self._nodes if node not in remaining]
+        if remaining != current:
+            candidates, blocker = self._find_candidates(service, others)
+        elif not self._strict and any(map(self._context.presence.unlinked_from, current)):
+            # A new master that cannot reach a replica starts a spare, which competes for capacity.
+            candidates, _ = self._find_candidates(service, others)
+        if not remaining and not candidates:
+            return _Recovery((), (), blocker, blocker)
+        if remaining and not any(self._has_master(service, node) for node in remaining):
+            return _Recovery(remaining, (), "master", "master")  # Gateways find replicas through the master.
+        any_host = bool(remaining) or not self._strict
+        outage = self._find_access_blocker(service, remaining or candidates, any_host=any_host)
+        return _Recovery(remaining, candidates, blocker, outage)
+
+    def is_contended(
+        self, service: Service, hosts: Sequence[NodeId], moving: Sequence[tuple[Service, Sequence[NodeId]]]
+    ) -> bool:
+        """Return whether other services that move could fill all `hosts` before this one is placed.
+
+        Masters do not coordinate, so this assumes the worst order. Each rival can fill only one host.
+
+        Args:
+            moving: Each service that would start a replica, with the nodes on which it might.
+        """
+        rivals = [
+            (one, nodes)
+            for one, nodes in moving
+            if one is not service and any(node in hosts for node in nodes)
+        ]
+        needed = 0
+        for host in hosts:
+            count = self._count_rivals_to_fill(service, host, [one for one, nodes in rivals if host in nodes])
+            if count is None:
+                return False
+            needed += count
+        return needed <= len(rivals)
+
+    def _count_rivals_to_fill(self, service: Service, host: NodeId, rivals: list[Service]) -> int | None:
+        """Return the fewest rivals that could leave `host` no room for the service, or None if all fit."""
+        capacity, report = self._observed.reports[host].capacity, self._report(host, service)
+        if not rivals or (report is not None and report.has_replica):
+            return None
+        if self._contribution(host).share is not None:
+            return 1  # The report does not say how much of a member's share is left.
+        everyone = [service, *rivals]
+        memory = [one.specification.limits.memory_bytes for one in everyone]
+        disk = [self._count_disk_bytes(one, host) for one in everyone]
+        for count in range(1, len(everyone)):
+            memory_bytes, disk_bytes = (one[0] + sum(sorted(one[1:])[-count:]) for one in (memory, disk))
+            if (
+                capacity.replicas + count >= capacity.replicas_max
+                or capacity.memory_reserved_bytes + memory_bytes > capacity.memory_bytes
+                or (disk[0] and disk_bytes > capacity.disk_free_bytes)
+            ):
+                return count
+        return None

@@ -1,0 +1,57 @@
+"""What a node reports about its ability to take over services, as input for `fault_tolerance`.
+
+A report reserves and changes nothing. It comes from the same admission checks that decide on a real offer.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.services.messages import ExecutorCapacity
+from colla.model.ids import NodeId, ServiceId
+
+SERVICES_REPORTED_MAX = 512
+INDIRECT_LINKS_MAX = 256
+
+
+class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
+    """One node's state with respect to one service.
+
+    Attributes:
+        version: The version of the specification to which the other fields refer.
+        serving_version: The version of the node's ready replica, or 0 if it has none.
+        has_replica: Whether it has a replica that is not stopping, and so has reserved the capacity.
+        accepts: Whether it has a replica or would accept one now.
+        is_doubtful: Whether it refuses only for the moment, or this version has failed to start there.
+        has_object: Whether it has the service's files.
+        has_keys: Whether it can decrypt all of the service's secrets.
+        accepts_volume: Whether its owner lets it store the service's volume, regardless of the size.
+    """
+
+    service: ServiceId
+    version: int
+    serving_version: int = 0
+    has_replica: bool = False
+    accepts: bool = False
+    is_doubtful: bool = False
+    has_object: bool = False
+    has_keys: bool = False
+    accepts_volume: bool = False
+
+
+class ReadinessReport(msgspec.Struct, frozen=True):
+    """One node's free capacity and its state with respect to each active service.
+
+    Attributes:
+        platform: The operating system and processor architecture, such as `linux-x86_64`.
+        indirect_links: (peer, intermediary) for each connection that passes through another node of the
+            group, which is a forwarder or runs a relay. The intermediary is empty if it is not known.
+    """
+
+    capacity: ExecutorCapacity
+    services: Annotated[tuple[ServiceReadiness, ...], Meta(max_length=SERVICES_REPORTED_MAX)]
+    platform: Annotated[str, Meta(max_length=64)] = ""
+    indirect_links: Annotated[tuple[tuple[NodeId, NodeId], ...], Meta(max_length=INDIRECT_LINKS_MAX)] = ()

@@ -1,0 +1,148 @@
+"""API routes for fault tolerance: they collect the nodes' reports and put `forecast_failure` into words.
+
+This module decides nothing itself, so the dashboard, `status`, `why` and `deploy` cannot disagree.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+from colla.api import types
+from colla.core.services.discovery import LocateService
+from colla.core.services.fault_tolerance import GroupObservation, ServiceForecast, forecast_failure
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.service import Service
+from colla.model.volume import VolumeStatus
+from colla.node.api.routes import ApiCall, RouteTable
+
+NODES_ASKED_MAX: Final = 32
+"""In a larger group, the other nodes count as silent, so no service is assumed to move there."""
+NODES_NAMED_MAX: Final = 3
+STOP_REASONS: Final = {
+    "capacity": "no other node can run it",
+    "platform": "no other node that can run it has the same processor architecture",
+    "files": "no other online node has its files",
+    "secrets": "no other online node has the keys to its secrets",
+    "master": "no other node that is allowed to run it is a dispatcher",
+    "data": "no other online node has its volume",
+    "quorum": "its volume would have no quorum until a node returns or its owner forces a failover",
+    "links": "some of the remaining nodes could not reach it",
+    "gateway": "no other node serves it to the public",
+}
+DOUBT_REASONS: Final = {
+    "platform": "the other nodes have a processor architecture on which it has not run",
+    "links": "some of the remaining nodes may not reach each other",
+    "unverified": "no other node has confirmed that it could take over. A node may be busy, still be copying "
+    "data, or run an older version of colla",
+    "": "other services may use up the remaining capacity first",
+}
+
+routes = RouteTable()
+
+
+@routes.get("fault-tolerance")
+async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleranceInfo, ...]:
+    """Report for each running service whether it would survive the failure of any one node."""
+    core, observed = call.core, await _observe_group(call)
+    by_service: dict[bytes, dict[NodeId, ServiceForecast]] = {}
+    for node in sorted(core.presence.present(), key=core.node_name):
+        for forecast in forecast_failure(core.context, observed, node):
+            by_service.setdefault(forecast.service, {})[node] = forecast
+        await asyncio.sleep(0)  # A large group must not stall the node.
+    reports = [
+        _describe_tolerance(call, observed, service, by_service[service.id])
+        for service in core.catalog.services()
+        if service.id in by_service
+    ]
+    return tuple(sorted(reports, key=lambda report: report.service))
+
+
+@routes.get("nodes/{name}/what-if", "not_found")
+async def _forecast_node_failure(call: ApiCall[None]) -> tuple[types.FailureForecastInfo, ...]:
+    """Predict what would happen to the services that depend on a node if that node failed now."""
+    name = call.core.node_name(call.resolve_node(call.path["name"]))
+    return tuple(one.forecasts[name] for one in await assess_fault_tolerance(call) if name in one.forecasts)
+
+
+async def _observe_group(call: ApiCall[Any]) -> GroupObservation:
+    core = call.core
+    active = [one for one in core.catalog.services() if one.active]
+
+    async def locate(service: Service) -> None:
+        with contextlib.suppress(CollaError):  # The service was removed meanwhile.
+            await call.submit(LocateService(service.id))
+
+    async def describe(service: Service) -> VolumeStatus | None:
+        with contextlib.suppress(CollaError):  # Without a status, the outcome is unknown.
+            status: VolumeStatus = await call.submit(DescribeVolume(service.id))
+            return status
+        return None
+
+    await asyncio.gather(*(locate(one) for one in active if not core.user.is_watching(one.id)))
+    locations = {one.id: tuple(at.node for at in core.user.locations(one.id)) for one in active}
+    preferred = [
+        *(node for nodes in locations.values() for node in nodes),
+        *(node for one in active for node in core.context.repositories_for(one.specification.object)[:2]),
+    ]
+    asked = list(dict.fromkeys((*preferred, *core.presence.present())))[: NODES_ASKED_MAX if active else 0]
+    reports, volumes = await asyncio.gather(
+        asyncio.gather(*map(call.node.replica_rpc.fetch_readiness, asked)),
+        asyncio.gather(*(describe(one) for one in active if one.volume_replicas)),
+    )
+    return GroupObservation(
+        {node: report for node, report in zip(asked, reports, strict=True) if report is not None},
+        {one.service: one for one in volumes if one is not None},
+        locations,
+    )
+
+
+def _describe_tolerance(
+    call: ApiCall[Any], observed: GroupObservation, service: Service, forecasts: dict[NodeId, ServiceForecast]
+) -> types.FaultToleranceInfo:
+    name, node_name = call.core.display_name(service), call.core.node_name
+    volume = observed.volumes.get(service.id)
+    involved = [*observed.locations[service.id]]
+    involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
+    infos = {
+        node_name(node): types.FailureForecastInfo(
+            name,
+            tuple(sorted(map(node_name, one.remaining))),
+            tuple(sorted(map(node_name, one.candidates))),
+            one.blocked_by,
+            one.is_contended,
+            one.data_loss,
+            one.outcome,
+            _explain(one),
+        )
+        for node, one in forecasts.items()
+        if node in involved or one.outcome != "survives"
+    }
+    critical = [node for node, one in infos.items() if one.outcome == "stops"]
+    uncertain = [node for node, one in infos.items() if one.outcome == "unknown"]
+    if at_risk := critical or uncertain:
+        verb = "would stop" if critical else "may stop"
+        nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
+        where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
+        summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
+    else:
+        lossy = any(one.data_loss not in ("", "none") for one in infos.values())
+        summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
+    return types.FaultToleranceInfo(
+        name,
+        "stops" if critical else "unknown" if uncertain else "survives",
+        summary,
+        tuple(critical),
+        tuple(uncertain),
+        infos,
+        f"{name}: {volume.guarantee_warning}." if volume and volume.guarantee_warning else "",
+    )
+
+
+def _explain(forecast: ServiceForecast) -> str:
+    if forecast.outcome == "unknown" or forecast.blocked_by == "unverified":
+        return DOUBT_REASONS[forecast.blocked_by]
+    return STOP_REASONS[forecast.blocked_by] if forecast.blocked_by else ""

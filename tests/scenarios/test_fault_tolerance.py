@@ -1,0 +1,133 @@
+"""The fault tolerance that colla reports matches what happens when each node fails."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from colla.core.contract.views import ElectionKind
+from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
+from colla.core.services.requests import CreateService
+from colla.model.contribution import AgentKind, Contribution
+from colla.model.service import VolumeSpec
+from sim.consistency import watch_active_services
+from sim.fault_tolerance import check_each_failure, observe_group
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
+
+
+def make_group(*others: Contribution, names: str = "a", **specification: Any) -> SimGroup:
+    """Return a group whose first node runs one replica of each service, and which the `others` then join."""
+    group = SimGroup(1, ElectionKind.HASHING)
+    first = group[0]
+    for name in names:
+        wanted = replace(group.make_specification(name, first), **specification)
+        first.put_object(wanted.object, wanted.object_bytes)
+        group.call(first, CreateService(wanted, 1, True))
+    group.run(2.0)
+    for contribution in others:
+        group.join(contribution)
+    watch_active_services(group, renew=True)
+    group.run(10.0)
+    return group
+
+
+def forecast(group: SimGroup, victim: SimHost, observed: GroupObservation | None = None) -> list[str]:
+    found = forecast_failure(group[0].core.context, observed or observe_group(group, group[0]), victim.node)
+    return [f"{one.outcome} {one.blocked_by}".strip() for one in found]
+
+
+def with_report(group: SimGroup, host: SimHost, **changes: Any) -> GroupObservation:
+    observed = observe_group(group, group[0])
+    report = replace(observed.reports[host.node], **changes)
+    return replace(observed, reports={**observed.reports, host.node: report})
+
+
+def with_agents(*agents: AgentKind) -> Contribution:
+    return replace(DEFAULT_CONTRIBUTION, agents=(AgentKind.USER, *agents))
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (DEFAULT_CONTRIBUTION, "survives"),
+        (with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER), "stops capacity"),
+        (with_agents(AgentKind.REPOSITORY, AgentKind.EXECUTOR), "stops master"),
+    ],
+)
+def test_single_replica_needs_an_executor_and_a_dispatcher(other: Contribution, expected: str) -> None:
+    group = make_group(other)
+    assert forecast(group, group[0]) == [expected]
+    assert forecast(group, group[1]) == ["survives"]
+
+
+def test_replicated_volume_does_not_survive_if_no_standby_can_run_the_program() -> None:
+    storage = with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER)
+    group = make_group(storage, storage, volume=VolumeSpec())
+    assert forecast(group, group[0]) == ["stops capacity"]
+
+
+def test_tie_breaker_of_two_voters_is_critical() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, volume=VolumeSpec(consistency="consistent"))
+    assert forecast(group, group[0]) + forecast(group, group[1]) == ["stops quorum", "survives"]
+
+
+@pytest.mark.parametrize(("slots", "expected"), [(1, "unknown"), (2, "survives")])
+def test_services_compete_for_the_same_capacity(slots: int, expected: str) -> None:
+    group = make_group(replace(DEFAULT_CONTRIBUTION, replicas_max=slots), names="ab")
+    assert forecast(group, group[0]) == [expected, expected]
+
+
+def test_node_that_does_not_report_supports_no_claim() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION)
+    observed = observe_group(group, group[0])
+    silent = replace(observed, reports={group[0].node: observed.reports[group[0].node]})
+    assert forecast(group, group[0], silent) == ["unknown unverified"]
+
+
+@pytest.mark.parametrize(
+    ("portable", "container", "expected"),
+    [(("static",), "", "survives"), ((), "", "unknown platform"), ((), "static", "stops platform")],
+)
+def test_other_architecture(
+    portable: tuple[str, ...], container: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The simulator has only one kind of environment.
+    monkeypatch.setattr("colla.core.services.fault_tolerance.PORTABLE_ENVIRONMENTS", portable)
+    monkeypatch.setattr("colla.core.services.fault_tolerance.CONTAINER_ENVIRONMENT", container)
+    group = make_group(DEFAULT_CONTRIBUTION)
+    assert forecast(group, group[0], with_report(group, group[1], platform="linux-aarch64")) == [expected]
+
+
+@pytest.mark.parametrize(("public", "expected"), [(True, "stops gateway"), (False, "survives")])
+def test_public_service_needs_a_gateway(public: bool, expected: str) -> None:
+    group = make_group(replace(DEFAULT_CONTRIBUTION, gateway="0.0.0.0:80"), public=public)
+    assert forecast(group, group[1]) == [expected]
+
+
+def test_intermediary_between_two_nodes_is_critical() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
+    observed = with_report(group, group[2], indirect_links=((group[0].node, group[1].node),))
+    assert forecast(group, group[1]) == ["survives"]
+    assert forecast(group, group[1], observed) == ["stops links"]
+    group.join(replace(DEFAULT_CONTRIBUTION, forwarding=True))
+    group.run(2.0)
+    observed = with_report(group, group[2], indirect_links=((group[0].node, group[1].node),))
+    assert forecast(group, group[1], observed) == ["survives"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "seed",
+    [
+        0,
+        1,
+        2,
+        pytest.param(3, id="a label"),
+        *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 200)),
+    ],
+)
+def test_forecasts_hold_when_each_node_of_a_generated_group_is_killed(seed: int) -> None:
+    check_each_failure(seed)
