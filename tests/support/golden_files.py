@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from colla.client.app_catalog import AppCatalog
+from colla.client.recovery_file import RecoveryFile
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
@@ -86,6 +87,7 @@ _TYPES: dict[str, Any] = {
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
     "json/app-catalog": AppCatalog,
     "json/origins": StoredOrigins,
+    "json/recovery-file": RecoveryFile,
 }
 
 

@@ -1008,6 +1008,8 @@ class GroupStatusResponse(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
     """Empty in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
+    recovery_warning: str = ""
+    """The one of `warnings` that says that the group depends on its only administrator's node, or ""."""
 
 
 class InviteRequest(msgspec.Struct, frozen=True):
@@ -1021,6 +1023,7 @@ class InviteRequest(msgspec.Struct, frozen=True):
         member: Invite a node for the member of this name, for example one who lost their only node.
         external_relay: The URL of a relay outside the group. From now on this node listens there and names it
             in its invites. The value `none` turns that off.
+        recovery: Create the lasting token of a recovery file instead, and ignore the first five fields.
     """
 
     own_node: bool = False
@@ -1029,6 +1032,7 @@ class InviteRequest(msgspec.Struct, frozen=True):
     uses: int = 1
     member: str = ""
     external_relay: str = ""
+    recovery: bool = False
 
 
 class InstallCommandInfo(msgspec.Struct, frozen=True):
@@ -1064,6 +1068,8 @@ class InviteResponse(msgspec.Struct, frozen=True):
     install: InstallCommandInfo | None = None
     connectivity_warning: str = ""
     """What may prevent nodes outside this LAN from connecting. Empty if no obstacle is known."""
+    id: str = ""
+    """The ID with which the invite is listed and revoked."""
 
 
 # -- membership: roles, removals, names, invites and service ownership
@@ -1218,6 +1224,8 @@ class InviteInfo(msgspec.Struct, frozen=True):
     expires_at_s: float
     status: str
     mine: bool
+    recovery: bool = False
+    """Whether the join token is kept in a recovery file."""
 
 
 class FormerMemberInfo(msgspec.Struct, frozen=True):

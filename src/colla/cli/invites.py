@@ -168,6 +168,7 @@ async def list_invites(
 
 def _format_invite_row(invite: InviteInfo) -> tuple[str, ...]:
     invitees = f"nodes of {invite.member}" if invite.member else invite.role
+    invitees = f"recovery file of {invite.member}" if invite.recovery else invitees
     return (
         invite.id[:10],
         invite.status,

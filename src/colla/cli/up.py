@@ -234,7 +234,7 @@ async def join(
         echo colla1… | colla join --contribute all --node-name nas
         colla join --contribute nothing < invite.txt
     """
-    from colla.node.group_directory import extract_join_token, prepare_join
+    from colla.node.group_directory import extract_join_token
 
     if words:
         raise CollaError(
@@ -247,6 +247,26 @@ async def join(
     if sys.stdin.isatty():
         context.out.note("Paste the invite, then press Enter:")
     text = extract_join_token(sys.stdin)
+    await join_with_token(
+        context, text, options, member, node_name, port, gateway_port, lan, timeout, external_relay
+    )
+
+
+async def join_with_token(
+    context: CommandContext,
+    text: str,
+    options: ContributionOptions,
+    member: str | None,
+    node_name: str | None,
+    port: int,
+    gateway_port: int | None,
+    lan: bool,
+    timeout: float,
+    external_relay: bool | None,
+) -> None:
+    """Join a group with the join token `text`, and start this node. The other arguments are as for `join`."""
+    from colla.node.group_directory import prepare_join
+
     resources = inspect_host(context.home)
     if options.is_specified or context.out.json or not _attach_terminal():
         contribution = apply_contribution_options(options, NO_CONTRIBUTION, resources)

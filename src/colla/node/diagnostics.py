@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from colla.api.types import DoctorCheck
 from colla.core.contract.effects import LocalEvent
+from colla.core.members.recovery import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
 from colla.model.errors import disk_full_error
@@ -43,7 +44,8 @@ def diagnose_core(core: Core) -> list[DoctorCheck]:
     """Return the problems that the node's state machine (`core`) knows of, for `colla doctor`.
 
     They are full disks on this or another online node, two computers that use the same node key, clocks that
-    are wrong, and stored objects of which no copy can be found. The list is empty if all is well.
+    are wrong, stored objects of which no copy can be found, and an administrator who could not be replaced.
+    The list is empty if all is well.
     """
     checks = [DISK_FULL] if core.own.disk_full else []
     for node in filter(core.context.disk_full, core.context.online_peers()):
@@ -59,7 +61,7 @@ def diagnose_core(core: Core) -> list[DoctorCheck]:
         )
     for loss in map(core.repository.loss_error, core.repository.lost_objects()[:FINDINGS_MAX]):
         checks.append(DoctorCheck("problem", "lost", loss.message, loss.hint))
-    return checks
+    return checks + check_administrators(core)
 
 
 async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[DoctorCheck]:
@@ -75,6 +77,21 @@ async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> 
         hint = f"Its log is in {replicas.runtime_directory(kind)}."
         checks.append(DoctorCheck("warning", f"environment {kind}", escape_controls(text), hint))
     return checks
+
+
+def check_administrators(core: Core) -> list[DoctorCheck]:
+    """Return a warning if the loss of one node would leave the group without an administrator for good."""
+    node = find_irreplaceable_node(core.membership, time.time())
+    if node is None:
+        return []
+    name = core.member_name(node.member)
+    text = (
+        f"If {node.name} is lost, nobody can manage the group's members again, because it is the only node "
+        f"of the only administrator, {name}."
+    )
+    action = "Run" if node.id == core.identity.node else f"Ask {name} to run"
+    hint = f"{action} `colla group recovery export FILE` or `colla member role NAME administrator`."
+    return [DoctorCheck("warning", "administrator", text, hint)]
 
 
 class CorruptionMonitor:

@@ -25,7 +25,12 @@ from colla.core.contract.views import ElectionKind
 from colla.core.members.admission import CLOCKS_DIFFER, NO_RESPONSE, TRANSIENT_CODES
 from colla.core.members.bootstrap import bootstrap_group
 from colla.core.members.facts import group_id_of
-from colla.core.members.join_tokens import RELAY_PREFIX, JoinTokenPayload, decode_join_token
+from colla.core.members.join_tokens import (
+    RELAY_PREFIX,
+    JoinTokenPayload,
+    decode_join_token,
+    encode_join_token,
+)
 from colla.core.members.requests import JoinGroup
 from colla.core.records.record_set import storage_key
 from colla.model.contribution import Contribution, check_contribution
@@ -226,6 +231,26 @@ def extract_join_token(lines: Iterable[str]) -> str:
         raise CollaError("bad_usage", "No join token was given.", "Example: echo colla1… | colla join")
     decode_join_token(text)
     return text
+
+
+def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
+    """Return the first join token with the addresses and the external relay of the second.
+
+    Raises:
+        CollaError: `other_group` if they are for different groups, or an `invite_*` code if one is invalid.
+    """
+    join_token, invite = decode_join_token(join_token_text), decode_join_token(invite_text)
+    if invite.group != join_token.group:
+        hint = f"Ask a member of {join_token.group_name} for an invite."
+        raise CollaError("other_group", "The invite is for another group.", hint)
+    return encode_join_token(
+        msgspec.structs.replace(
+            join_token,
+            contacts=invite.contacts,
+            reachable=invite.reachable,
+            external_relay=invite.external_relay,
+        )
+    )
 
 
 def read_external_relay(join_token_text: str) -> str:

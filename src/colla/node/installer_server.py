@@ -24,6 +24,7 @@ import msgspec
 from colla.api.types import InstallCommandInfo
 from colla.client.bundle import SAFE_ADDRESS, build_install_command, find_bundle, read_requirements
 from colla.core.members.join_tokens import decode_join_token, join_token_state
+from colla.core.members.recovery import is_recovery_token
 from colla.core.node import Core
 from colla.fair_pool import FairPool, identify_client
 from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
@@ -172,6 +173,7 @@ class InstallerServer:
             join_token
             for author, join_token, token_state in core.membership.join_tokens()
             if (serves_all or author == core.identity.node)
+            and not is_recovery_token(token_state)
             and join_token_state(core.membership, author, token_state, time.time()) == "open"
         ]
 

@@ -81,6 +81,7 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
         member: With `own_node`, the member who will own the node, such as one who lost all nodes. Empty means
             the inviter.
         past: The digests of the latest role changes, removals and revocations that the author knew.
+        recovery: Whether the token is kept in a recovery file. This does not affect its validity.
     """
 
     join_token: JoinTokenKey
@@ -91,6 +92,7 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
     uses: Annotated[int, Meta(ge=1, le=USES_MAX)] = 1
     member: Annotated[MemberId, Meta(max_length=32)] = MemberId(b"")
     past: CausalHeads = ()
+    recovery: bool = False
 
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):

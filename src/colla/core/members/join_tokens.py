@@ -51,6 +51,9 @@ CHECKSUM_BYTES = 5
 HEADER_BYTES = 3
 RELAY_PREFIX = "relay:"
 NO_MEMBER = MemberId(b"")
+RECOVERY_LIFETIME_S = 100 * 365 * 24 * 3600.0
+RECOVERY_USES = 8
+"""A recovery file has several uses, because a restore can fail after the node was admitted."""
 
 _ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _RFC4648 = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
@@ -130,6 +133,8 @@ def make_invitation(
     role: Role = Role.MEMBER,
     uses: int = 1,
     member: MemberId = NO_MEMBER,
+    *,
+    recovery: bool = False,
 ) -> Invitation:
     """Create an invite: the text for the invited person, and the record body that the caller writes.
 
@@ -142,6 +147,7 @@ def make_invitation(
         role: The role that new members get.
         uses: How many nodes may join with the invite.
         member: With `own_node`, the member who will own the node. Empty means this node's owner.
+        recovery: Whether the token is for a recovery file, to which the limit on the lifetime does not apply.
     Raises:
         CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `invite_too_long`.
     """
@@ -150,7 +156,7 @@ def make_invitation(
         raise CollaError(
             "not_a_member", "This node is not in the group.", "Join the group first. Use `colla join`."
         )
-    if not 0 < valid_s <= MembershipConfig().join_token_expiry_max_s:
+    if not recovery and not 0 < valid_s <= MembershipConfig().join_token_expiry_max_s:
         raise CollaError(
             "bad_expiry", "An invite can be valid for at most one year.", "Choose a shorter time."
         )
@@ -168,7 +174,7 @@ def make_invitation(
     secret = SecretKey(rng.randbytes(32))
     expires_s = now.wall_s + valid_s
     past = membership.heads()[:HEADS_MAX]
-    body = JoinTokenBody(secret.public, inviter, expires_s, own_node, role, uses, member, past)
+    body = JoinTokenBody(secret.public, inviter, expires_s, own_node, role, uses, member, past, recovery)
     text = JoinTokenPayload(
         identity.group,
         membership.group_name,

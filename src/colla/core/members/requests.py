@@ -26,7 +26,14 @@ from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.members.admission import AdmissionController
 from colla.core.members.facts import MembershipBody, add_node_signature, membership_key
-from colla.core.members.join_tokens import JoinContact, decode_join_token, list_contacts, make_invitation
+from colla.core.members.join_tokens import (
+    RECOVERY_LIFETIME_S,
+    RECOVERY_USES,
+    JoinContact,
+    decode_join_token,
+    list_contacts,
+    make_invitation,
+)
 from colla.core.members.membership import Membership, MembershipAdmin
 from colla.core.presence.presence import Presence
 from colla.core.records.gossip import RecordWriter
@@ -53,6 +60,10 @@ class CreateJoinToken(WriteRequest, frozen=True):
     role: str = "member"
     uses: int = 1
     member: MemberId = MemberId(b"")
+
+
+class CreateRecoveryToken(WriteRequest, frozen=True):
+    """Request to create the join token of a recovery file. The response is `JoinTokenIssued`."""
 
 
 class JoinTokenIssued(msgspec.Struct, frozen=True):
@@ -274,6 +285,36 @@ class MemberRequests:
             role,
             request.uses,
             request.member,
+        )
+        self._write(request_id, invitation.body, lambda copies: JoinTokenIssued(invitation.text, copies), now)
+
+    @handles(CreateRecoveryToken)
+    def create_recovery_token(self, request_id: int, request: CreateRecoveryToken, now: Instant) -> None:
+        """Create a lasting join token for new nodes of this node's owner, and respond with its text.
+
+        Raises:
+            CollaError: `not_allowed` if the owner is not an administrator, or an error of `make_invitation`.
+        """
+        context, presence = self._context, self._presence
+        if self._membership.role(context.require_member()) is not Role.ADMINISTRATOR:
+            raise CollaError(
+                "not_allowed",
+                "Only an administrator can write a recovery file.",
+                "If you lose your nodes, an administrator can invite a new one with `colla invite --member`.",
+            )
+        # This node will be gone when the token is used, so it comes last.
+        contacts = list_contacts(context.me, self._membership, presence)
+        contacts.append(JoinContact(context.me, presence.addresses(context.me)))
+        invitation = make_invitation(
+            context.identity,
+            self._membership,
+            contacts,
+            True,
+            RECOVERY_LIFETIME_S,
+            context.rng,
+            now,
+            uses=RECOVERY_USES,
+            recovery=True,
         )
         self._write(request_id, invitation.body, lambda copies: JoinTokenIssued(invitation.text, copies), now)
 

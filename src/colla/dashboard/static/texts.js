@@ -274,7 +274,8 @@ export const texts = {
       + (works_outside_lan ? '' : ' The download may work only on this LAN.')
       + ' To send a file instead, run “colla invite --file”.',
     listTitle: 'Open invites',
-    audience: ({ member, uses }) => member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
+    audience: ({ member, uses, recovery }) => recovery ? `Recovery file of ${member}`
+      : member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
     summary: (inviter, time) => `Created by ${inviter}, expires ${time}`,
   },
   connectBack: {

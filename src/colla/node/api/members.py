@@ -18,6 +18,7 @@ from colla.core.members.facts import JoinTokenBody
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.members.requests import (
     CreateJoinToken,
+    CreateRecoveryToken,
     GroupChanged,
     JoinTokenIssued,
     RemoveMember,
@@ -33,12 +34,13 @@ from colla.model import legacy_names
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
+from colla.model.keys import SecretKey
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
-from colla.node.diagnostics import diagnose_core
+from colla.node.diagnostics import check_administrators, diagnose_core
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16
@@ -109,8 +111,13 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
     warnings.extend(warn_about_missing_links(call.core))
+    recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
     return types.GroupStatusResponse(
-        await get_local_node(call), await list_nodes(call), services, tuple(warnings)
+        await get_local_node(call),
+        await list_nodes(call),
+        services,
+        tuple(warnings),
+        recovery_warning=recovery_warning,
     )
 
 
@@ -189,11 +196,13 @@ async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResp
     member = call.resolve_member(body.member) if body.member else MemberId(b"")
     await prepare_invite(call.node, body.external_relay)
     issued: JoinTokenIssued = await call.submit(
-        CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
+        CreateRecoveryToken()
+        if body.recovery
+        else CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
     )
     issued = msgspec.structs.replace(issued, text=add_reachability(call.node, issued.text))
     join_token = decode_join_token(issued.text)
-    install = await call.node.installer_server.build_install_command(issued.text)
+    install = None if body.recovery else await call.node.installer_server.build_install_command(issued.text)
     return types.InviteResponse(
         issued.text,
         join_token.group_name,
@@ -201,6 +210,7 @@ async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResp
         issued.copies,
         install=install,
         connectivity_warning=connectivity_warning(call.node),
+        id=SecretKey(join_token.seed).public.hex()[:JOIN_TOKEN_ID_HEX],
     )
 
 
@@ -324,6 +334,7 @@ def _describe_invite(
         expires_at_s=offer.expires_s,
         status=join_token_state(core.membership, author, token_state, time.time()),
         mine=core.membership.owner_of(core.identity.node) == offer.inviter,
+        recovery=offer.recovery,
     )
 
 

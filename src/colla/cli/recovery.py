@@ -1,0 +1,161 @@
+"""`colla group recovery export` and `restore`.
+
+Invariant: a failed export revokes its join token, so the group does not count on a file that does not exist.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colla.api.types import InviteRequest, InviteResponse
+from colla.cli.command import CommandContext
+from colla.cli.contribution import ContributionOptions
+from colla.cli.up import (
+    ExternalRelayOption,
+    GatewayPortOption,
+    JoinTimeoutOption,
+    LanOption,
+    NodeNameOption,
+    PortOption,
+    join_with_token,
+)
+from colla.client.recovery_file import RecoveryFile, read_recovery_file
+from colla.model.errors import CollaError
+
+RESTORE_TIMEOUT_S = 120.0
+
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The recovery file.")]
+
+
+async def export_recovery_file(context: CommandContext, file: FileArgument) -> None:
+    """Write a file with which you can administer the group again if this computer is lost.
+
+    Anyone who has the file can act as you, so store it like a password, and not on this computer. It works
+    until you revoke it with `colla invite revoke` or this node is removed. No file is overwritten.
+
+    Examples:
+        colla group recovery export /media/stick/club.recovery
+    """
+    from colla.node.durable_files import sync_directory, translate_disk_errors, write_all
+
+    async with context.open_client() as client:
+        node, others = await client.get_node(), len(await client.list_nodes()) - 1
+        descriptor = _create_private_file(file)
+        invite: InviteResponse | None = None
+        try:
+            invite = await client.create_invite(InviteRequest(recovery=True))
+            if others and invite.durable_nodes < 2:
+                raise CollaError(
+                    "unreachable",
+                    "No other node has confirmed the recovery file, so the group might not accept it.",
+                    "Try again when another node is online.",
+                )
+            content = RecoveryFile(
+                group=node.group_name, member=node.member_name, id=invite.id, join_token=invite.join_token
+            )
+            with translate_disk_errors(file):
+                write_all(descriptor, content.encode())
+                os.fsync(descriptor)
+                sync_directory(file.absolute().parent)
+                is_private = not stat.S_IMODE(os.fstat(descriptor).st_mode) & 0o077
+            if read_recovery_file(file) != content:
+                raise CollaError("disk_failed", f"{file} differs from what was written.", "Use another disk.")
+        except BaseException:
+            file.unlink(missing_ok=True)
+            if invite is not None:
+                await client.revoke_invite(invite.id)
+            raise
+        finally:
+            os.close(descriptor)
+    context.out.print_result({"file": str(file), "id": content.id}, f"Wrote and verified {file}.")
+    if not is_private:
+        context.out.warn("This file system ignores permissions, so other users may be able to read the file.")
+    context.out.note(
+        f"Store it away from this computer. Anyone who has it can act as {node.member_name}; if it is lost "
+        f"or stolen, run `colla invite revoke {content.id}`. It holds no data of services."
+    )
+    if not others:
+        context.out.note("The file is of use only once another node has joined the group.")
+
+
+def _create_private_file(path: Path) -> int:
+    """Create `path` with mode 0600 and return its descriptor. Raises `file_exists` or `not_writable`."""
+    try:
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    except FileExistsError:
+        raise CollaError("file_exists", f"{path} already exists.", "Choose another name.") from None
+    except OSError as error:
+        hint = "Choose a directory that exists and that you may write to."
+        raise CollaError("not_writable", f"{path} cannot be created: {error.strerror}.", hint) from None
+
+
+async def restore_recovery_file(
+    context: CommandContext,
+    file: FileArgument,
+    options: ContributionOptions,
+    with_invite: Annotated[
+        bool,
+        typer.Option(
+            "--with-invite",
+            help="Find the group at the addresses in any member's invite, which is read from stdin.",
+        ),
+    ] = False,
+    node_name: NodeNameOption = None,
+    port: PortOption = 0,
+    gateway_port: GatewayPortOption = None,
+    lan: LanOption = True,
+    timeout: JoinTimeoutOption = RESTORE_TIMEOUT_S,
+    external_relay: ExternalRelayOption = None,
+) -> None:
+    """Add this computer to the group as a new node of the member who exported a recovery file.
+
+    Another node of the group must be online. If the addresses in the file are outdated, ask any member for an
+    invite and use --with-invite.
+
+    Examples:
+        colla group recovery restore club.recovery
+        colla group recovery restore club.recovery --with-invite < invite.txt
+    """
+    from colla.node.group_directory import extract_join_token, use_contacts_of_invite
+
+    content = read_recovery_file(file)
+    if with_invite and sys.stdin.isatty():
+        context.out.note("Paste the invite, then press Enter:")
+    invite = extract_join_token(sys.stdin) if with_invite else content.join_token
+    try:
+        token = use_contacts_of_invite(content.join_token, invite)
+        await join_with_token(
+            context,
+            token,
+            options,
+            content.member,
+            node_name,
+            port,
+            gateway_port,
+            lan,
+            timeout,
+            external_relay,
+        )
+    except CollaError as error:
+        if error.code.startswith("invite_"):
+            raise CollaError("bad_recovery_file", f"{file} is damaged.", "Use another copy of it.") from None
+        if error.code == "timeout":
+            hint = (
+                "Another node must be online. If its address has changed, ask any member to run `colla "
+                f"invite`, and run `colla group recovery restore {file} --with-invite`."
+            )
+            raise CollaError(error.code, error.message, hint) from None
+        if error.code == "join_refused":
+            hint = "A recovery file stops working when it is revoked or the node that wrote it is removed."
+            raise CollaError(error.code, f"The group refused {file}: {error.message}", hint) from None
+        raise
+    context.out.note(
+        "Remove the lost node with `colla node rm NAME`. That also revokes this file, so then write a new "
+        "one with `colla group recovery export FILE`."
+    )

@@ -1,0 +1,92 @@
+"""A group outlives the only node of its only administrator, with the real command line and real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from real_nodes import NODE_MARKER_ENV, RealNode, deploy, get_replica_locations, make_group
+from waiting import eventually
+
+from colla.api import types
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
+
+ADVICE = "colla group recovery export"
+
+
+async def colla(node: RealNode, *words: str, stdin: str = "", succeeds: bool = True) -> str:
+    """Run a command, and return its output with whitespace collapsed."""
+    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+    env = os.environ | {NODE_MARKER_ENV: str(node.home)}
+    done = await asyncio.to_thread(
+        subprocess.run, command, input=stdin, env=env, capture_output=True, text=True
+    )
+    print(f"$ colla {' '.join(words)}\n{done.stdout}{done.stderr}")
+    assert (done.returncode == 0) == succeeds, done.stderr
+    return " ".join((done.stdout + done.stderr).split())
+
+
+async def is_warning(node: RealNode, expected: bool) -> bool:
+    status = await node.ask(lambda client: client.get_status())
+    checks = await node.ask(lambda client: client.run_diagnostics())
+    texts = (status.recovery_warning, " ".join(status.warnings), " ".join(one.hint for one in checks))
+    return all((ADVICE in text) == expected for text in texts)
+
+
+async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
+    anna, ben, cleo = nodes = await make_group(tmp_path, "hashing", 3)
+    laptop = RealNode(tmp_path, "laptop")
+    laptop.directory = laptop.home / "circle"
+    revoked, file = tmp_path / "revoked.recovery", tmp_path / "circle.recovery"
+    restore = ("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
+    try:
+        (site := tmp_path / "site").mkdir()
+        (site / "index.html").write_text("hello")
+        await deploy(anna, site, "site", 1)
+        await eventually(lambda: get_replica_locations(anna, "site"))
+        assert ADVICE in await colla(anna, "status")
+        assert await is_warning(ben, True)
+
+        await colla(anna, "group", "recovery", "export", str(revoked))
+        assert await is_warning(anna, False)
+        await anna.ask(lambda client: client.revoke_invite(json.loads(revoked.read_text())["id"]))
+        assert await is_warning(anna, True)
+        before = revoked.read_bytes()
+        assert "already exists" in await colla(
+            anna, "group", "recovery", "export", str(revoked), succeeds=False
+        )
+        assert revoked.read_bytes() == before
+        assert await is_warning(anna, True)
+        await colla(anna, "group", "recovery", "export", str(file))
+        assert stat.S_IMODE(file.stat().st_mode) == 0o600
+        for node in nodes:
+            await eventually(lambda one=node: is_warning(one, False))
+
+        anna.cut_power()
+        assert "refused" in await colla(laptop, *restore, str(revoked), succeeds=False)
+        invite = await cleo.ask(lambda client: client.create_invite(types.InviteRequest()))
+        assert "member: anna" in await colla(
+            laptop, *restore, str(file), "--with-invite", stdin=invite.join_token
+        )
+        await colla(laptop, "node", "rm", anna.name, "--yes")
+        await eventually(lambda: is_warning(ben, True), "the file is void without the node that wrote it")
+        await colla(laptop, "member", "role", "member-of-home2", "administrator")
+
+        async def has_accepted(node: RealNode) -> bool:
+            members = await node.ask(lambda client: client.list_members())
+            found = {one.name: one.nodes for one in members if one.role == "administrator"}
+            return found == {"anna": ("laptop",), "member-of-home2": (ben.name,)}
+
+        for node in (ben, cleo):
+            await eventually(lambda one=node: has_accepted(one))
+            assert await is_warning(node, False)
+    finally:
+        for node in (*nodes, laptop):
+            node.cut_power()

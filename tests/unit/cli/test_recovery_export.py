@@ -1,0 +1,50 @@
+"""`colla group recovery`: what happens when the file or the group is not as expected."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from colla.api import types
+
+
+def prepare_invite(node: Any, durable_nodes: int) -> None:
+    node.respond("POST invites", types.InviteResponse("colla1qq", "club", 0.0, durable_nodes, id="abcdef"))
+    node.respond("DELETE invites/abcdef", types.GroupChangeResponse(1))
+
+
+def test_export_writes_a_private_versioned_file(colla: Any, node: Any, tmp_path: Path) -> None:
+    prepare_invite(node, 2)
+    result = colla("group", "recovery", "export", file := tmp_path / "file")
+    assert result.exit_code == 0 and "colla invite revoke abcdef" in result.stderr
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert json.loads(file.read_text())["format_version"] == 1
+
+
+def test_token_that_no_other_node_has_is_revoked(colla: Any, node: Any, tmp_path: Path) -> None:
+    prepare_invite(node, 1)
+    assert colla("group", "recovery", "export", file := tmp_path / "file").exit_code
+    assert not file.exists() and len(node.bodies("DELETE invites/abcdef")) == 1
+
+
+def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:
+    (file := tmp_path / "file").symlink_to(tmp_path / "target")
+    assert "already exists" in colla("group", "recovery", "export", file).stderr
+    assert file.is_symlink() and not file.exists() and not node.bodies("POST invites")
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("", "not a recovery file"),
+        ('{"format_version": 2}', "newer colla"),
+        ('{"group": "a", "member": "b", "id": "c", "join_token": "colla1qq"}', "is damaged"),
+    ],
+)
+def test_restore_refuses_a_bad_file(colla: Any, tmp_path: Path, content: str, message: str) -> None:
+    (file := tmp_path / "file").write_text(content)
+    result = colla("group", "recovery", "restore", file)
+    assert result.exit_code and message in result.stderr
