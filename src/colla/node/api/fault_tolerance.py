@@ -45,8 +45,13 @@ routes = RouteTable()
 
 
 @routes.get("fault-tolerance")
-async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleranceInfo, ...]:
+async def _get_fault_tolerance(call: ApiCall[None]) -> tuple[types.FaultToleranceInfo, ...]:
     """Report for each running service whether it would survive the failure of any one node."""
+    return await assess_fault_tolerance(call)
+
+
+async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleranceInfo, ...]:
+    """Ask the online nodes, and return the fault tolerance of each running service, sorted by name."""
     core, observed = call.core, await _observe_group(call)
     by_service: dict[bytes, dict[NodeId, ServiceForecast]] = {}
     for node in sorted(core.presence.present(), key=core.node_name):
