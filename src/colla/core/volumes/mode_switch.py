@@ -160,7 +160,7 @@ class ModeSwitch:
         """
         if configuration.switch == "acknowledged":
             text = (
-                f"{service.name}: the volume is now in consistent mode, which all its volume replicas have "
+                "the volume is now in consistent mode, which all its volume replicas have "
                 "acknowledged. Responses wait until a quorum has stored the writes"
             )
             self._context.outbox.notify("volume_consistent", text, service=service.id, node=self._context.me)
