@@ -134,9 +134,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[StreamCluster]:
 
 async def test_two_thousand_streams_and_stalled_uploads_leave_room_for_others(cluster: StreamCluster) -> None:
     cluster.print_memory("idle")
-    streams: list[asyncio.StreamReader] = []
-    while len(streams) < STREAMS:
-        streams += await asyncio.gather(*(cluster.open_stream("wiki") for _ in range(50)))
+    streams = await asyncio.gather(*(cluster.open_stream("wiki") for _ in range(STREAMS)))
     cluster.print_memory(f"{STREAMS} streams")
     assert await cluster.fetch("wiki", "/call") == b"0", "the program can still connect to another service"
     for _ in range(300):

@@ -259,7 +259,7 @@ SERVICE_PORTS = range(20_000, 30_000)
 
 It is below the usual ephemeral ports, so outgoing connections do not take them.
 """
-BACKLOG = 512
+BACKLOG = 4096
 PORT_TRIES_MAX = 8
 
 

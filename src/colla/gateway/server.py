@@ -1038,9 +1038,8 @@ class Gateway:
             max_field_size=16 * 1024,
         )
 
-        listening = await asyncio.get_running_loop().create_server(
-            clients.create_protocol, sock=listener, backlog=BACKLOG
-        )
+        listening = await asyncio.get_running_loop().create_server(clients.create_protocol, sock=listener)
+        listener.listen(BACKLOG)  # asyncio has set it to the 100 connections that it accepts at a time.
         self._listeners.append(listening)
         return listening
 

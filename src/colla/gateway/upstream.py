@@ -45,6 +45,7 @@ from colla.gateway.interface import (
     TunnelOpener,
     UpstreamLocation,
 )
+from colla.gateway.pacing import RequestPacer
 from colla.gateway.url_rewrite import UrlRewriter
 from colla.model.ids import ReplicaId, ServiceId, digest
 from colla.tasks import spawn, spawn_awaited
@@ -461,6 +462,7 @@ class UpstreamRequest:
         "head",
         "method",
         "name",
+        "on_sent",
         "port",
         "replayable",
         "rewriter",
@@ -484,6 +486,7 @@ class UpstreamRequest:
     ) -> None:
         self.caller = caller
         self.method = method
+        self.on_sent: Callable[[], None] = lambda: None
         self.port: int | None = None
         self.rewriter = rewriter
         self.head = encode_request(
@@ -714,6 +717,7 @@ class UpstreamAttempt:
         request = self._request
         self.phase = AttemptPhase.SENT
         self.sent = True
+        request.on_sent()
         if request.upload is None and len(request.body) <= INLINE_BYTES_MAX:
             await connection.stream.write(request.head + request.body if request.body else request.head)
         else:
@@ -886,6 +890,7 @@ class UpstreamClient:
         self.balancer = balancer
         self.timeouts = timeouts or UpstreamTimeouts()
         self._polling_count = 0
+        self._pacer = RequestPacer()
 
     async def wait_poll_interval(self) -> None:
         """Sleep until a request that has no replica should check for one again.
@@ -919,6 +924,13 @@ class UpstreamClient:
             UpstreamError: No replica responded.
         """
         request.port = located.port
+        arrived_s = asyncio.get_running_loop().time()
+        request.on_sent = await self._pacer.wait_for_turn((located.service, type(request.caller)))
+        waited = asyncio.get_running_loop().time() - arrived_s > REPLACEMENT_POLL_S
+        if waited and (current := self.resolver.locate(request.name)) and current.service == located.service:
+            located = current  # The replicas may have moved while the request waited.
+        if not located.locations:
+            request.on_sent()
         if located.stateful and request.method not in SAFE_METHODS:
             # This includes PUT. Replayed after a failover, it could overwrite another client's later write.
             request.replayable = False
@@ -930,6 +942,7 @@ class UpstreamClient:
         try:
             return await delivery.run()
         finally:
+            request.on_sent()
             delivery.cancel_losers()
 
     async def close(self) -> None:
