@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import aiohttp
+import gitea
 import oci
 import pytest
 import registry
@@ -237,6 +238,32 @@ async def test_python_with_postgresql_and_redis() -> None:
         (last,) = (node for node in cluster.nodes if node.name == name)
         await cluster.colla(last, "group", "leave", "--now", "--force", "--delete", "--yes")
         assert not list(last.home.rglob("pg_control"))
+
+
+@pytest.mark.skipif(bool(gitea.MISSING), reason=gitea.MISSING)
+async def test_gitea_from_its_compose_file(tmp_path: Path) -> None:
+    registry.manifest("gitea")
+    directory = oci.write_directory(tmp_path / "gitea", {"compose.yaml": gitea.COMPOSE_FILE})
+    async with container_cluster(0, 7006, 7007) as cluster:
+        await cluster.colla(cluster.nodes[0], "deploy", str(directory), "--timeout=900")
+        writer, other = await wait_for_primary_and_standby(cluster, "gitea")
+        url = await other.url("gitea")
+        async with other.browser() as browser:
+
+            async def post(path: str, body: object) -> None:
+                async with browser.post(url + path, json=body) as answer:
+                    assert answer.status == 201, await answer.text()
+
+            form = gitea.fill_in_installer(await get_until_ok(browser, url))
+            async with browser.post(url, data=form) as answer:
+                assert answer.status == 200 and "flash-error" not in await answer.text()
+            browser.headers.update(gitea.LOGIN)
+            await get_until_ok(browser, f"{url}/api/v1/user")
+            await post("/api/v1/user/repos", gitea.NEW_REPOSITORY)
+            await post(f"{gitea.FILES}/before.txt", {"content": "YQ=="})
+            await asyncio.to_thread(writer.cut_power)
+            assert "before.txt" in await get_until_ok(browser, url + gitea.FILES)
+            await post(f"{gitea.FILES}/after.txt", {"content": "Yg=="})
 
 
 async def log_in(browser: aiohttp.ClientSession, url: str) -> Callable[[str], Awaitable[bool]]:

@@ -19,6 +19,7 @@ PACKAGES = {
     "mariadb": "mariadb-server",
     "redis": "redis-server",
     "nginx": "nginx",
+    "gitea": "git",
     "wordpress": "apache2 libapache2-mod-php php-mysql wordpress wordpress-theme-twentytwentyone",
     "python": "python3 python3-psycopg2 python3-redis",
 }

@@ -10,6 +10,7 @@ PARTS = {
     "volume-faults": ("tests/cluster/test_volume_faults.py",),
     "volume-apps": (
         "tests/cluster/test_stateful_apps.py",
+        "tests/cluster/test_self_hosted_apps.py",
         "tests/cluster/test_volume_moves.py",
         "tests/cluster/test_snapshots.py",
     ),

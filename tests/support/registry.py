@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import debian_layers
+import gitea
 import oci
 
 AS_ITS_USER = """
@@ -59,6 +60,10 @@ if [ ! -d /var/lib/mysql/mysql ]; then
     SET PASSWORD = PASSWORD('${{MYSQL_ROOT_PASSWORD:?}}')"
   kill $!; wait
 fi
+"""
+GITEA = f"""
+OWN="/data/gitea /data/git"; export HOME=/data/git USER=gitea GITEA_WORK_DIR=/data/gitea
+{AS_ITS_USER}
 """
 WORDPRESS = """
 if [ ! -e index.php ]; then
@@ -124,6 +129,10 @@ IMAGES: dict[str, dict[str, Any]] = {
                             "display_errors=0\nlog_errors=1\n"),
         },
     },
+    "gitea": {
+        "script": GITEA, "Cmd": ["gitea", "web"], "port": 3000, "Volumes": {"/data": {}},
+        "program": gitea.PROGRAM,
+    },
     "python": {"Cmd": ["python3"]},
 }  # fmt: skip
 MEDIA = "application/vnd.oci.image."
@@ -155,6 +164,8 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
         settings["ExposedPorts"] = {f"{settings.pop('port')}/tcp": {}}
     top = io.BytesIO()
     with tarfile.open(fileobj=top, mode="w") as archive:
+        if program := settings.pop("program", None):
+            archive.add(program, f"usr/local/bin/{name}")
         for path, text in files.items():
             about = tarfile.TarInfo(path)
             about.size, about.mode = len(text), 0o755
