@@ -49,6 +49,17 @@ pytestmark = [
 ]
 
 
+async def drop(tab: Page, directory: Path) -> None:
+    """Drag a directory onto the Deploy view."""
+    box = await tab.locator(".drop-zone").bounding_box()
+    hand = await tab.context.new_cdp_session(tab)
+    held = {"items": [], "files": [str(directory)], "dragOperationsMask": 1}
+    for step in ("dragEnter", "dragOver", "drop"):
+        await hand.send(
+            "Input.dispatchDragEvent", {"type": step, "x": box["x"] + 50, "y": box["y"] + 50, "data": held}
+        )
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def club(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[DashboardGroup]:
     async with dashboard_group(tmp_path_factory.mktemp("club")) as made:
@@ -160,13 +171,7 @@ async def test_dropped_site_is_deployed_updated_and_removed(
 ) -> None:
     await club.visit("")
     await tab.get_by_role("link", name="Deploy a service").click()
-    box = await tab.locator(".drop-zone").bounding_box()
-    hand = await tab.context.new_cdp_session(tab)
-    held = {"items": [], "files": [str(make_site(tmp_path, "Notes"))], "dragOperationsMask": 1}
-    for step in ("dragEnter", "dragOver", "drop"):
-        await hand.send(
-            "Input.dispatchDragEvent", {"type": step, "x": box["x"] + 50, "y": box["y"] + 50, "data": held}
-        )
+    await drop(tab, make_site(tmp_path, "Notes"))
     await button(tab, "Deploy").click()
     await wait_for_response(club, "notes", "Notes")
 
@@ -190,6 +195,31 @@ async def test_dropped_site_is_deployed_updated_and_removed(
     await wait_for_text(tab, "Running on")
     await confirm(tab, "Remove")
     await wait_for_text(tab, "There is no service named notes")
+
+
+@pytest.mark.nightly
+async def test_dropped_project_keeps_empty_directories_and_needs_grants(
+    club: DashboardGroup, tab: Page, tmp_path: Path
+) -> None:
+    site, attic = make_site(tmp_path, "clone"), club.nodes["attic"]
+    (site / "cache").mkdir()
+    (site / "_redirects").touch()
+    (site / "colla.toml").write_text("public = true")
+    for button_name in ("Deploy", "Replace clone"):
+        await club.visit("")
+        await tab.get_by_role("link", name="Deploy a service").click()
+        await drop(tab, site)
+        await button(tab, "Deploy").click()
+        if button_name == "Deploy":  # The second time, the service already has the privilege.
+            await tab.get_by_label("Grant public").check()
+            assert "clone" not in [one.name for one in await attic.ask(lambda client: client.list_services())]
+        await button(tab, button_name).click()
+        await wait_for_text(tab, "colla does not apply _redirects")
+    assert (await attic.ask(lambda client: client.get_service("clone"))).specification.public
+    await wait_for_response(club, "clone", "clone")
+    pages = [path for node in club.nodes.values() for path in node.home.rglob("_redirects")]
+    assert pages and all(list((path.parent / "cache").iterdir()) == [] for path in pages)
+    await attic.ask(lambda client: client.remove_service("clone"))
 
 
 @pytest.mark.nightly

@@ -176,7 +176,7 @@ def test_framework_quickstart_deploys(
     attic: RealNode, name: str, cache: pytest.Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(quickstart(name, cache))
-    result = colla(attic, "deploy", ".")
+    result = colla(attic, "deploy", ".", "--grant", "build")
     assert result.exit_code == 0
     assert "--volume ." in result.stderr if name == "django" else "warning" not in result.stderr
     for path, text in QUICKSTARTS[name][2].items():

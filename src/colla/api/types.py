@@ -628,6 +628,8 @@ class DashboardDeployRequest(msgspec.Struct, frozen=True):
     internet: bool = False
     memory_bytes: int = 0
     """For a Compose file, the service's memory limit, or 0 for the default."""
+    grants: tuple[str, ...] = ()
+    """The privileges that the user grants to the uploaded project, as `colla deploy --grant` names them."""
 
 
 class ScaleRequest(msgspec.Struct, frozen=True):

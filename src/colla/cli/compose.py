@@ -17,12 +17,14 @@ from colla.client.client import Client
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import (
     ComposeProject,
+    derive_project_name,
     find_max_container_memory,
     read_compose,
     read_project_name,
     stage_project,
 )
 from colla.client.deploy_plan import DeployPlan
+from colla.client.grants import request_name, require_grants
 from colla.client.redeploy import recall_compose_inputs
 from colla.model.errors import CollaError
 
@@ -49,7 +51,11 @@ async def prepare_compose_plan(
     if inputs.options.command or inputs.options.environment not in (None, "container"):
         text = "--command and --environment cannot be used with a Compose file, which defines both."
         raise CollaError("bad_option", text, "Remove these options.")
-    inputs = await _add_group_state(client, read_project_name(path, inputs), inputs)
+    name = read_project_name(path, inputs)
+    require_grants(
+        name, request_name(name, inputs.options.name or derive_project_name(path)), inputs.options.grants
+    )
+    inputs = await _add_group_state(client, name, inputs)
     project = read_compose(path, inputs)
     while context.out.can_ask and (
         answers := {

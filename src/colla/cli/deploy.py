@@ -49,7 +49,7 @@ from colla.model.settings import FLAG, OWN_RECORD_SETTINGS, format_setting, pars
 
 if TYPE_CHECKING:
     from colla.client.compose.context import ComposeInputs
-    from colla.client.deploy_plan import DeployOptions, DeployPlan
+    from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory
 
 WATCH_S = 1.0
 """How long a program must stay up by default. Many programs open their port and fail a moment later."""
@@ -137,6 +137,15 @@ RequestTimeoutOption = Annotated[
         help="How long the program may take to start a response, such as 90s or 2h. Default: 1h.",
     ),
 ]
+GrantOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--grant",
+        metavar="REQUEST",
+        help="Confirm a request of the project's files without a prompt, such as `public`, `build` or "
+        "`read:/srv/shared`. Repeatable.",
+    ),
+]
 WatchOption = Annotated[
     float,
     typer.Option(
@@ -178,6 +187,7 @@ async def deploy(
         typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
     ] = None,
     unset: UnsetOption = None,
+    grant: GrantOption = None,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
     watch: WatchOption = WATCH_S,
@@ -201,6 +211,7 @@ async def deploy(
         colla deploy ./draft --inactive
         colla deploy ./shop --unset domain --unset env.MODE
     """
+    from colla.cli.grant_prompt import deploy_with_grants
     from colla.client.deploy_plan import DeployOptions
 
     values = read_secret_values([], None, secrets) if secrets is not None else {}
@@ -223,8 +234,12 @@ async def deploy(
         if request_timeout
         else None,
         unset=parse_unset(unset or ()),
+        grants=tuple(grant or ()),
     )
-    await _deploy_path(context, path, options, values, timeout if wait and not inactive else None, watch)
+    wait_s = timeout if wait and not inactive else None
+    await deploy_with_grants(
+        context, path, options, lambda granted: _deploy_path(context, path, granted, values, wait_s, watch)
+    )
 
 
 async def _deploy_path(
@@ -236,9 +251,11 @@ async def _deploy_path(
     watch_s: float,
 ) -> None:
     from colla.client.compose import find_compose
-    from colla.client.deploy_plan import read_service_name
+    from colla.client.deploy_plan import derive_name, read_service_name
+    from colla.client.grants import request_linked_project, request_name, require_grants
     from colla.client.redeploy import plan_redeploy, recall_directory_options
 
+    require_grants("", request_linked_project(path, options.grants), options.grants)
     file = find_compose(path)
     before = None if file == path else await _find_deployed(context, read_service_name(path, options))
     chosen = recall_directory_options(path, options, before) if before else options
@@ -251,6 +268,11 @@ async def _deploy_path(
         )
         await deploy_compose(context, file, inputs, wait_s, watch_s)
         return
+    name = read_service_name(path, options)
+    requests = list(request_name(name, options.name or derive_name(path)))
+    if before is None:  # The project creates the service, so it may also update it later.
+        options = msgspec.structs.replace(options, grants=(*options.grants, *(one.name for one in requests)))
+    require_grants(name, requests, options.grants)
     plan = plan_redeploy(path, options, before)
     for text in plan.warnings:
         context.out.warn(text)
@@ -266,6 +288,7 @@ async def _deploy_plan(
     secrets: Mapping[str, str] = NO_SECRETS,
     watch_s: float = WATCH_S,
 ) -> None:
+    from colla.cli.grant_prompt import remember_grants
     from colla.client.deploy_plan import stage_plan
 
     started_s = time.monotonic()
@@ -284,10 +307,7 @@ async def _deploy_plan(
             progress.update(f"{plan.specification.name}: {text}")
 
         with stage_plan(plan, show_progress) as ready:
-            for text in ready.notes:
-                out.note(text)
-            for text in ready.warnings:
-                out.warn(text)
+            _print_remarks(context, ready)
             plan = plan.with_image_volumes(ready.volumes)
             if wait_s is not None:
                 await client.check_placement(
@@ -297,6 +317,7 @@ async def _deploy_plan(
         progress.update(f"{plan.specification.name}: publishing the new version")
         request = plan.build_request(stored.object, stored.size_bytes)
         change = await client.deploy(msgspec.structs.replace(request, secrets=dict(secrets)))
+        remember_grants(context, plan.options, change.service)
         _print_changes(context, change, plan.options, before)
         report = await client.get_service(change.name)
         if change.warning:
@@ -349,6 +370,13 @@ async def deploy_compose(
         ),
     ):
         await _deploy_plan(context, client, plan, wait_s, secrets, watch_s)
+
+
+def _print_remarks(context: CommandContext, staged: StagedDirectory) -> None:
+    for text in staged.notes:
+        context.out.note(text)
+    for text in staged.warnings:
+        context.out.warn(text)
 
 
 def _print_changes(

@@ -28,6 +28,7 @@ import msgspec
 from colla.api.types import DeployRequest
 from colla.client.compose import COMPOSE_NAMES
 from colla.client.frameworks import MIB, BuildSteps, RunRecipe, detect_persistent_writes, detect_recipes
+from colla.client.grants import GrantRequest, request_build, request_privileges, require_grants
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import read_image_volumes, unpack_image
 from colla.client.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
@@ -217,8 +218,8 @@ def stage_plan(
             is rejected.
 
     Raises:
-        CollaError: `bad_image`, `not_built`, or an error of `wheels.bundle_wheels`, `project_build.run_build`
-            or `engine.build_image`.
+        CollaError: `bad_image`, `not_built`, `grant_required`, or an error of `wheels.bundle_wheels`,
+            `project_build.run_build` or `engine.build_image`.
     """
     path, packages = plan.path, plan.packages
     if not may_build and (plan.build or plan.from_dockerfile):
@@ -227,6 +228,7 @@ def stage_plan(
             "This project needs a build step, which the dashboard cannot run.",
             "Deploy it with `colla deploy`.",
         )
+    require_grants(plan.specification.name, _request_build(plan), plan.options.grants)
     if plan.build is not None:
         path = run_build(path, plan.build, plan.specification.name, report)
     environment = plan.specification.environment
@@ -253,7 +255,7 @@ def stage_plan(
             copy_project_files(path, directory, is_program=False)
             blank_denied_files(directory, review.denied)
         elif packages is not None:
-            packages = msgspec.structs.replace(packages, may_build=may_build)
+            packages = msgspec.structs.replace(packages, may_build=may_build, grants=plan.options.grants)
             notes.append(bundle_wheels(path, packages, directory, report))
         else:
             copy_project_files(path, directory)
@@ -282,6 +284,8 @@ SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
 """The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
 DEFAULT_RECIPE = RunRecipe("", "")
 IMAGE_RECIPE = RunRecipe("", "Dockerfile", memory_bytes=256 * MIB)
+LARGE_EXECUTABLE_BYTES = 32 * MIB
+"""A larger executable is a whole application, such as Gitea, and gets higher limits."""
 LARGE_START_S, LARGE_PROCESSES = 30.0, 256
 """The limits for programs with dependencies, which load slowly on small machines and start a thread
 per core.
@@ -368,6 +372,11 @@ class DeployOptions(msgspec.Struct, frozen=True):
     request_timeout_s: float | None = None
     unset: tuple[str, ...] = ()
     recalled: tuple[str, ...] = ()
+
+    grants: tuple[str, ...] = ()
+    """The names of the project's requests that the user has granted (see `client.grants`)."""
+    project: Path | None = None
+    """The path for which the command line remembers these grants."""
 
     def list_flags(self) -> list[str]:
         """Return the paths of the settings that these options specify."""
@@ -473,10 +482,15 @@ class DeployPlan(msgspec.Struct, frozen=True):
         )
 
 
+def derive_name(path: Path) -> str:
+    """Return the service name that a path suggests, or "" if it has no valid characters."""
+    return to_dns_label(path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name)
+
+
 def read_service_name(path: Path, options: DeployOptions) -> str:
     """Return the name that `plan_deploy` would give the service. Raises `CollaError` like `plan_deploy`."""
     has_settings = not options.name and os.path.lexists(path / SETTINGS_NAME)
-    return options.name or (_read_settings(path).name if has_settings else "") or _derive_name(path)
+    return options.name or (_read_settings(path).name if has_settings else "") or _require_derived_name(path)
 
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
@@ -488,7 +502,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     Raises:
         CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,
             `bad_name`, `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`,
-            `bad_healthcheck` or `bad_volume`.
+            `bad_healthcheck`, `bad_volume` or `grant_required`.
     """
     content = EMPTY_CONTENT if path.is_file() else scan_directory(path)
     settings = _apply_options(
@@ -525,7 +539,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         or (volume_settings.consistency and environment != CONTAINER)
     )
     specification = Specification(
-        name=check_name("service", options.name or settings.name or _derive_name(path)),
+        name=check_name("service", options.name or settings.name or _require_derived_name(path)),
         environment=environment,
         command=command,
         env={key: _format_env_value(value) for key, value in settings.env.items()} | options.env,
@@ -556,7 +570,14 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         options=options,
         defaults=("environment",) * (not wanted) + ("command",) * (not (options.command or settings.command)),
     )
-    return _complete_plan(plan, content, settings, recipe, options.memory_bytes)
+    plan = _complete_plan(plan, content, settings, recipe, options.memory_bytes)
+    require_grants(specification.name, request_privileges(plan), options.grants, _request_build(plan))
+    return plan
+
+
+def _request_build(plan: DeployPlan) -> Iterator[GrantRequest]:
+    if plan.build is not None:
+        yield request_build(f"`{' && '.join(map(shlex.join, plan.build.commands))}`")
 
 
 def _complete_plan(
@@ -575,12 +596,15 @@ def _complete_plan(
         )
     limits: dict[str, Any] = {"memory_bytes": recipe.memory_bytes}
     health: dict[str, Any] = {}
+    has_large_program = program and any(_is_large_executable(path / name) for name in content.top_level)
     if (
         packages
+        or has_large_program
         or recipe.memory_bytes > DEFAULT_RECIPE.memory_bytes
         or (program and "node_modules" in content.top_level)
     ):
-        limits = {"memory_bytes": max(recipe.memory_bytes, 256 * MIB), "processes": LARGE_PROCESSES}
+        memory_bytes = (512 if has_large_program else 256) * MIB
+        limits = {"memory_bytes": max(recipe.memory_bytes, memory_bytes), "processes": LARGE_PROCESSES}
         health = {"start_period_s": LARGE_START_S}
     if requested_memory_bytes:
         del limits["memory_bytes"]
@@ -609,6 +633,10 @@ def _complete_plan(
         uses_procfile=recipe.source == "Procfile",
         proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
     )
+
+
+def _is_large_executable(path: Path) -> bool:
+    return path.is_file() and os.access(path, os.X_OK) and path.stat().st_size > LARGE_EXECUTABLE_BYTES
 
 
 def _volume_hint(path: Path, content: DirectoryContent, specification: Specification) -> str:
@@ -865,7 +893,7 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
         return CollaError("not_recognized", f"{path} is a Compose project.", hint)
     for name in sorted(COMPILE_COMMANDS.keys() & content.top_level):
         hint = (
-            f"Run `{COMPILE_COMMANDS[name]}`, then: colla deploy out --name {_derive_name(path)} "
+            f"Run `{COMPILE_COMMANDS[name]}`, then: colla deploy out --name {_require_derived_name(path)} "
             "--command 'bin/*'"
         )
         return CollaError("not_recognized", f"{path} is a program that has to be compiled ({name}).", hint)
@@ -916,10 +944,9 @@ def _format_names(names: tuple[str, ...], shown: int = 3) -> str:
     return ", ".join(names[:shown]) + more
 
 
-def _derive_name(path: Path) -> str:
+def _require_derived_name(path: Path) -> str:
     """Derive a service name from a path. Raises `CollaError` (`bad_name`) if no valid characters remain."""
-    name = to_dns_label(path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name)
-    if not name:
+    if not (name := derive_name(path)):
         raise CollaError(
             "bad_name", f"A service name cannot be derived from {path}.", "Pass one with --name."
         )

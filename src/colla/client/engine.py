@@ -27,6 +27,7 @@ _FROM: Final = re.compile(
 )
 _COPY_FROM: Final = re.compile(r"^(\s*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
 _STAGE: Final = re.compile(r"^\s*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
+_FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
 _HINTS: Final = (
     (
         "toomanyrequests|rate limit",
@@ -49,8 +50,14 @@ def qualify_image_name(name: str) -> str:
 
     A name that already has a registry is unchanged. This is needed because Podman on Debian rejects short
     names.
+
+    Raises:
+        CollaError: `bad_image` for a name such as `tarball:/path`, from which Podman would read local files.
     """
     first, slash, _ = name.partition("/")
+    if slash and ":" in first and first.partition(":")[0] in _FILE_TRANSPORTS:
+        hint = "Name an image in a registry, or load the archive with `podman load` and use its name."
+        raise CollaError("bad_image", f"The image {name!r} refers to a file on this computer.", hint)
     if not slash:
         return f"docker.io/library/{name}"
     return name if first == "localhost" or "." in first or ":" in first else f"docker.io/{name}"

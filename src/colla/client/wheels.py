@@ -23,13 +23,20 @@ import tomllib
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from colla.client.grants import BUILD, request_build, require_grants
 from colla.client.project_build import copy_project_files
+from colla.client.requirement_sources import (
+    make_resolver_environment,
+    request_package,
+    request_sources,
+    to_local_path,
+)
 from colla.model.errors import CollaError
 from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, write_lock
 from colla.uv_program import UV_HINT, find_uv
@@ -59,6 +66,7 @@ RESOLVE_HINT: Final = (
 BUILD_HINT: Final = (
     "Install the package's build dependencies (a compiler, headers), or choose a version that has a wheel."
 )
+_NEEDS_BUILD: Final = re.compile(r"(?i)building [\w ]{0,40}disabled|no usable wheels|--no-build")
 _VERSION: Final = re.compile(r"3\.\d{1,2}(\.\d{1,3})?")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
@@ -82,13 +90,15 @@ class PackageRequirements(msgspec.Struct, frozen=True):
         source: The file or virtual environment that lists the packages. May be empty.
         targets: The Python versions and platforms to bundle them for.
         extra_packages: The packages that colla adds, such as a WSGI server.
-        may_build: Whether source-only packages may be built locally.
+        may_build: Whether source-only packages may be built locally, if the user grants that.
+        grants: The names of the project's requests that the user has granted.
     """
 
     source: str
     targets: tuple[WheelTarget, ...]
     extra_packages: tuple[str, ...] = ()
     may_build: bool = False
+    grants: tuple[str, ...] = ()
 
 
 class _LockedFile(msgspec.Struct, frozen=True):
@@ -228,8 +238,8 @@ def bundle_wheels(
         A sentence for the user that summarizes what was bundled.
 
     Raises:
-        CollaError: `uv_missing`, `packages_missing` (with uv's message), `fetch_failed` or
-            `packages_too_large`.
+        CollaError: `uv_missing`, `packages_missing` (with uv's message), `fetch_failed`,
+            `packages_too_large` or `grant_required`.
     """
     uv = find_uv()
     if uv is None:
@@ -247,11 +257,13 @@ def bundle_wheels(
     fetched: dict[str, int] = {}
     with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
         source, hashes = _source(uv, directory, requirements.source, Path(temporary))
+        require_grants("", request_sources(directory, source, requirements.grants), requirements.grants)
 
         def bundle_for(target: WheelTarget) -> str:
             report(f"resolving {requirements.source} for {target}")
             wheels = []
             for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
+                _check_grants(package, requirements, directory, Path(temporary))
                 # The packages that colla adds for the start command have no hash in the project's file.
                 named = re.sub(r"[-_.]+", "[-_.]+", package.name)
                 own = hashes and (
@@ -276,6 +288,24 @@ def bundle_wheels(
     return summary + "".join(dict.fromkeys(remarks))
 
 
+def _check_grants(
+    package: _LockedPackage, requirements: PackageRequirements, directory: Path, temporary: Path
+) -> None:
+    """Raise `GrantRequiredError` if the package comes from outside the project or has to be built."""
+    grants, requests = requirements.grants, []
+    file = (*package.wheels, package.vcs or package.sdist or package.archive or package.directory)[0]
+    location = to_local_path(file.url or file.path) if file else ""
+    if "://" not in location:
+        # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
+        paths = [
+            base / location for base in (directory, temporary) if location and (base / location).exists()
+        ]
+        requests += [one for path in paths for one in request_package(path, directory, grants)]
+    if not package.wheels and not location.endswith(".whl") and requirements.may_build:
+        requests.append(request_build(f"the build script of the Python package {package.name}"))
+    require_grants("", requests, grants)
+
+
 def _write_locks(target: WheelTarget, bundle_for: Callable[[WheelTarget], str], wheelhouse: Path) -> str:
     """Write the lock files for a target, and return a remark for the user, or "".
 
@@ -291,7 +321,7 @@ def _write_locks(target: WheelTarget, bundle_for: Callable[[WheelTarget], str], 
     try:
         lock = bundle_for(first)
     except CollaError as error:
-        if error.code != "packages_missing":
+        if error.code not in ("packages_missing", "grant_required"):
             raise
         (wheelhouse / first.lock).write_text(bundle_for(later))
         return f" Nodes with an early patch release of Python {first.python} cannot install them."
@@ -348,10 +378,13 @@ def _resolve(
     command += [str(source), str(temporary / "more.txt")]
     what = f"resolve {requirements.source or 'packages'} for {target}"
     try:
-        _run([*command, "--no-build"], directory, what)
-    except CollaError:
-        if not requirements.may_build:
+        _run([*command, "--no-build"], directory, what, env=make_resolver_environment(requirements.grants))
+    except CollaError as error:
+        if not requirements.may_build or not (
+            BUILD in requirements.grants or _NEEDS_BUILD.search(error.message)
+        ):
             raise
+        require_grants("", [request_build("the build scripts of Python packages")], requirements.grants)
         _run(command, directory, what)
     try:
         return msgspec.toml.decode(lock.read_bytes(), type=_PyLock)
@@ -361,13 +394,19 @@ def _resolve(
         ) from None
 
 
-def _run(command: list[str], directory: Path, what: str, hint: str = RESOLVE_HINT) -> None:
+def _run(
+    command: list[str],
+    directory: Path,
+    what: str,
+    hint: str = RESOLVE_HINT,
+    env: Mapping[str, str] = os.environ,
+) -> None:
     cannot = f"{Path(command[0]).name} cannot {what}"
     try:
         done = subprocess.run(
             command,
             cwd=directory,
-            env=REPRODUCIBLE_BUILD_ENV | os.environ,
+            env={**REPRODUCIBLE_BUILD_ENV, **env},
             capture_output=True,
             text=True,
             timeout=RESOLVE_TIMEOUT_S,

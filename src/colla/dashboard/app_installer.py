@@ -61,6 +61,7 @@ def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
         env=body.values,
         internet=body.internet or None,
         memory_bytes=body.memory_bytes,
+        grants=body.grants,
     )
 
 

@@ -1,6 +1,7 @@
 """Dashboard uploads: files are staged until the upload is complete, then deployed like `colla deploy`.
 
-A browser sends only file names and contents, which are written to one directory per upload.
+A browser sends only file names and contents, which are written to one directory per upload. It sends an empty
+directory as the marker file that also stands for it in an object.
 
 Invariants: no file name can cause a write outside that directory. An upload is limited in files and bytes,
 leaves free disk space, and is deleted once it is deployed or rejected. An abandoned upload is deleted when a
@@ -35,13 +36,14 @@ from colla.client.deploy_plan import (
     stage_plan,
     to_dns_label,
 )
+from colla.client.grants import GrantRequiredError, is_local, list_new_requests
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.redeploy import DeployedService, plan_redeploy
 from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
 from colla.model.errors import CollaError
-from colla.model.manifest import is_excluded
+from colla.model.manifest import is_directory_marker, is_excluded
 from colla.node.api.routes import ApiCall, NodeComponents
-from colla.node.api.services import deploy
+from colla.node.api.services import deploy, list_services
 from colla.node.durable_files import translate_disk_errors
 from colla.node.object_service import PutOptions
 
@@ -139,6 +141,7 @@ class UploadManager:
                 async for chunk in chunks:
                     self._account_bytes(upload, len(chunk))
                     await asyncio.to_thread(file.write, chunk)
+            await asyncio.to_thread(_restore_executable_bit, path)
         upload.incomplete.discard(path)
         return types.EmptyResponse()
 
@@ -165,16 +168,40 @@ class UploadManager:
             if upload.incomplete:
                 text = f"Nothing was deployed, because {min(upload.incomplete).name!r} arrived only in part."
                 raise CollaError("bad_request", text, "Upload the files again.")
-            if file := await asyncio.to_thread(_find_compose_file, upload.directory):
-                options = deploy_options_from(
-                    msgspec.structs.replace(body, name=to_dns_label(body.name) or DEFAULT_SERVICE_NAME)
-                )
-                return await self.app_installer.install(
-                    file, ComposeInputs(options, confined_to=upload.directory), replacing=body.replace
-                )
-            return await self._deploy(upload.directory, body)
+            return await self._deploy_with_grants(upload.directory, body)
         finally:
             await asyncio.to_thread(shutil.rmtree, upload.directory, ignore_errors=True)
+
+    async def _deploy_with_grants(
+        self, directory: Path, body: types.DashboardDeployRequest
+    ) -> types.ServiceChangeResponse | AppInstallResult:
+        """Deploy with the user's grants and with the privileges that the service already has."""
+
+        async def find_service(name: str) -> types.ServiceInfo | None:
+            services = await list_services(ApiCall(self._node, None, {}))
+            return next((one for one in services if one.name == name), None)
+
+        replace = msgspec.structs.replace
+        # An upload never gets access to the node's own files.
+        body = replace(body, grants=tuple(one for one in body.grants if not is_local(one)))
+        while True:
+            try:
+                if file := await asyncio.to_thread(_find_compose_file, directory):
+                    options = deploy_options_from(
+                        replace(body, name=to_dns_label(body.name) or DEFAULT_SERVICE_NAME)
+                    )
+                    inputs = ComposeInputs(options, confined_to=directory)
+                    return await self.app_installer.install(file, inputs, replacing=body.replace)
+                return await self._deploy(directory, body)
+            except GrantRequiredError as error:
+                names = [one.name for one in error.requests if not is_local(one.name)]
+                if set(names) <= set(body.grants):
+                    text = f"The dashboard cannot let the project {error.requests[0].description}."
+                    raise CollaError("not_built", text, "Deploy it with `colla deploy`.") from None
+                if new := [one for one in await list_new_requests(error, find_service) if one.name in names]:
+                    text = GrantRequiredError(error.service, new).message
+                    raise CollaError(error.code, text, "Grant them below, and deploy again.") from None
+                body = replace(body, grants=(*body.grants, *names))
 
     async def _get_or_create_upload(self, upload_id: str) -> PendingUpload:
         if not ID_PATTERN.fullmatch(upload_id):
@@ -209,7 +236,7 @@ class UploadManager:
     ) -> types.ServiceChangeResponse:
         core = self._node.core
         deployed = {one.name: one for one in core.catalog.services() if one.has_short_name}
-        plan = await asyncio.to_thread(plan_upload, directory, body.name, deployed)
+        plan = await asyncio.to_thread(plan_upload, directory, body.name, deployed, body.grants)
         existing = core.catalog.by_name(plan.specification.name)
         if existing is not None and not body.replace:
             text = f"A service named {plan.specification.name} already exists."
@@ -224,7 +251,16 @@ class UploadManager:
         request = plan.with_image_volumes(ready.volumes).build_request(
             done.stored.object.hex(), done.stored.content_bytes
         )
-        return await deploy(ApiCall(self._node, request, {}))
+        change = await deploy(ApiCall(self._node, request, {}))
+        remarks = filter(None, (change.warning, *plan.warnings, *ready.warnings, *ready.notes))
+        return msgspec.structs.replace(change, warning="\n".join(remarks))
+
+
+def _restore_executable_bit(path: Path) -> None:
+    """Make a script or a binary executable, because a browser does not send file modes."""
+    with path.open("rb") as file:
+        if file.read(4).startswith((b"#!", b"\x7fELF")):
+            path.chmod(0o755)
 
 
 def _find_compose_file(directory: Path) -> Path | None:
@@ -233,7 +269,10 @@ def _find_compose_file(directory: Path) -> Path | None:
 
 
 def plan_upload(
-    directory: Path, name: str = "", deployed: Mapping[str, DeployedService] | None = None
+    directory: Path,
+    name: str = "",
+    deployed: Mapping[str, DeployedService] | None = None,
+    grants: tuple[str, ...] = (),
 ) -> DeployPlan:
     """Detect what kind of service the uploaded files are and return a deploy plan.
 
@@ -245,6 +284,7 @@ def plan_upload(
     Args:
         name: The service's name, or empty to derive it from the files.
         deployed: The existing services by name, whose earlier flags still apply.
+        grants: The names of the project's requests that the user has granted.
     Raises:
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
@@ -258,6 +298,7 @@ def plan_upload(
         )
 
     def plan_path(path: Path, options: DeployOptions) -> DeployPlan:
+        options = msgspec.structs.replace(options, grants=grants)
         return plan_redeploy(path, options, (deployed or {}).get(read_service_name(path, options)))
 
     entries = sorted(directory.iterdir())
@@ -307,6 +348,8 @@ def render_index_page(directory: Path, title: str) -> str:
         if not path.is_file() or is_excluded(path.relative_to(directory).as_posix()):
             continue
         text = path.relative_to(directory).as_posix()
+        if is_directory_marker(text, path.stat().st_size):
+            continue
         link, caption = escape(quote(text)), escape(text)
         if path.suffix.lower() in IMAGE_FILE_SUFFIXES:
             images.append(f'<a href="{link}"><img src="{link}" alt="{caption}" loading="lazy"></a>')

@@ -397,7 +397,9 @@ def test_a_repository_is_fetched_to_be_built(
 
     monkeypatch.setattr(engine, "build_image", build)
     project = read(
-        one_service(f"build: 'file://{tmp_path}/far#new:app'"), {"../far/app/Dockerfile": "FROM afar"}
+        one_service(f"build: 'file://{tmp_path}/far#new:app'"),
+        {"../far/app/Dockerfile": "FROM afar"},
+        options=DeployOptions(grants=(f"read:file://{tmp_path}/far",)),
     )
     line = "git init -b new && git add . && git -c user.name=a -c user.email=a@b commit -m a"
     subprocess.run(line, shell=True, cwd=tmp_path / "far", check=True)

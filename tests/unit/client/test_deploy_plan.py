@@ -102,7 +102,8 @@ def test_options_override_colla_toml(tmp_path: Path) -> None:
         path = "/up"
         """
     directory = write_files(tmp_path, "wiki.py", colla__toml=text)
-    plan = plan_deploy(directory)
+    grants = ("public", "domain:wiki.example.org", "uses:api", "origin:https://a.example")
+    plan = plan_deploy(directory, DeployOptions(grants=grants))
     request, limits = plan.specification, plan.specification.limits
     assert (request.name, request.command, plan.replicas) == ("wiki", ("python3", "wiki.py"), 2)
     assert request.env == {"DEBUG": "false", "SIZE": "3"} and request.uses == ("api",)
@@ -110,7 +111,7 @@ def test_options_override_colla_toml(tmp_path: Path) -> None:
     assert (request.public, request.domains, request.healthcheck.path) == (True, ("wiki.example.org",), "/up")
     assert (limits.cpus, limits.memory_bytes, limits.processes) == (0.5, 1_000_000, 64)
     said = DeployOptions(
-        name="pedia", replicas=5, command="python3 wiki.py -v", env={"SIZE": "4"}, public=False
+        name="pedia", replicas=5, command="python3 wiki.py -v", env={"SIZE": "4"}, public=False, grants=grants
     )
     plan = plan_deploy(directory, said)
     request = plan.specification

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ def plan_of(directory: Path, files: dict[str, str]) -> DeployPlan:
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
         (directory / name).chmod(0o755)
-    return plan_deploy(directory, DeployOptions(name="it"))
+    return plan_deploy(directory, DeployOptions(name="it", grants=("build",)))
 
 
 def package(**scripts: str) -> dict[str, str]:
@@ -75,6 +76,13 @@ def test_explicit_limits_win_and_sites_reserve_little_memory(tmp_path: Path) -> 
         == 128 << 20
     )
     assert plan_of(tmp_path / "b", {"index.html": ""}).specification.limits.memory_bytes == 16 << 20
+
+
+def test_a_large_executable_gets_higher_limits(tmp_path: Path) -> None:
+    assert plan_of(tmp_path, {"Procfile": "web: ./run", "run": ""}).specification.limits.processes == 64
+    os.truncate(tmp_path / "run", 100 << 20)
+    limits = plan_of(tmp_path, {}).specification.limits
+    assert (limits.memory_bytes, limits.processes) == (512 << 20, 256)
 
 
 def test_a_dockerfile_is_never_a_web_site(tmp_path: Path) -> None:

@@ -32,6 +32,7 @@ from colla.node.api.services import _build_specification
 
 ADA = MemberId(b"a" * 32)
 ONLY_ADA = AllowedNodes((ADA.hex(),))
+GRANTS = ("public", "internet", "domain:a.example.org")
 FLAGS: dict[str, dict[str, Any]] = {
     "allow": {"runs_on": ("mine",)},
     "command": {"command": "python3 app.py $PORT"},
@@ -94,13 +95,15 @@ class DeployedProject:
 
     def deploy(self, toml: str = "", unset: tuple[str, ...] = (), **flags: Any) -> None:
         (self.directory / "colla.toml").write_text(toml)
-        plan = plan_redeploy(self.directory, DeployOptions(**flags, unset=parse_unset(unset)), self.service)
+        plan = plan_redeploy(
+            self.directory, DeployOptions(**flags, unset=parse_unset(unset), grants=GRANTS), self.service
+        )
         self.submit(plan.build_request("00" * 32, 1))
 
     def deploy_compose(self, text: str, unset: tuple[str, ...] = (), **flags: Any) -> dict[str, str]:
         """Deploy a Compose file, and return the variables of its first container."""
         (path := self.directory / "compose.yaml").write_text(text)
-        inputs = ComposeInputs(DeployOptions(**flags, unset=parse_unset(unset)))
+        inputs = ComposeInputs(DeployOptions(**flags, unset=parse_unset(unset), grants=GRANTS))
         if self.service:
             inputs = recall_compose_inputs(inputs, self.service, self.secrets)
         project = read_compose(path, inputs)
@@ -131,7 +134,7 @@ def shop(tmp_path: Path) -> DeployedProject:
 def test_every_option_names_a_setting() -> None:
     """An option that fails here would be forgotten by the next deploy. Add it to `OPTION_SETTINGS`."""
     others = set(DeployOptions.__struct_fields__) - set(OPTION_SETTINGS)
-    assert others == {"name", "activate", "env", "unset", "recalled"}
+    assert others == {"name", "activate", "env", "unset", "recalled", "grants", "project"}
 
 
 @pytest.mark.parametrize("has_origins", [True, False])

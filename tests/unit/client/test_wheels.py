@@ -12,7 +12,7 @@ import pytest
 import wheels as support
 
 from colla.client import wheels
-from colla.client.deploy_plan import DeployPlan, StagedDirectory, stage_plan
+from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory, stage_plan
 from colla.client.wheels import PackageRequirements
 from colla.environments.packages import read_bundle
 from colla.model.errors import CollaError
@@ -44,9 +44,8 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def staged(
     directory: Path, wanted: PackageRequirements, tell: wheels.ProgressCallback = print
 ) -> AbstractContextManager[StagedDirectory]:
-    plan = DeployPlan(
-        directory, "", Specification(name="it", environment="process"), 1, True, False, packages=wanted
-    )
+    specification, options = Specification(name="it", environment="process"), DeployOptions(grants=("build",))
+    plan = DeployPlan(directory, "", specification, 1, True, False, packages=wanted, options=options)
     return stage_plan(plan, tell, may_build=wanted.may_build)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -27,6 +28,15 @@ async def pieces(*texts: bytes) -> AsyncIterator[bytes]:
 def upload_store(tmp_path: Path) -> UploadManager:
     node: Any = SimpleNamespace(directory=tmp_path)
     return UploadManager(node)
+
+
+async def test_uploaded_scripts_are_executable(upload_store: UploadManager) -> None:
+    async def send(data: bytes) -> AsyncIterator[bytes]:
+        yield data
+
+    for name, data in (("run", b"#!/bin/sh"), ("notes", b"# Notes")):
+        await upload_store.receive_file("0" * 8, [name], send(data))
+        assert os.access(upload_store._uploads["0" * 8].directory / name, os.X_OK) == (name == "run")
 
 
 async def test_uploads_cannot_escape_their_directory(upload_store: UploadManager, tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ from colla.client.compose.context import (
     parse_size_bytes,
 )
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
+from colla.client.grants import GrantRequest
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -188,6 +189,12 @@ def read_image_source(
     ]:
         raise ComposeValueError(
             f"colla cannot build with {', '.join(unsupported)}; build the image yourself and set `image`"
+        )
+    if remote and not where.startswith(("https://", "http://")):
+        # Git would read a local repository, or a private one with the user's SSH key.
+        repository = where.partition("#")[0]
+        compose_context.require_grants(
+            [GrantRequest(f"read:{repository}", "build and upload this repository")]
         )
     args = {
         key: variables.resolve(key) if raw is None else as_text(raw) for key, raw in build["args"].items()

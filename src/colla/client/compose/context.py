@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions
+from colla.client.grants import GrantRequest, request_read
 from colla.client.sizes import parse_size
 from colla.model.errors import CollaError
 from colla.model.service import SettingOrigins, Specification
@@ -87,6 +88,8 @@ class ComposeContext:
         self.inputs = inputs
         self.errors: dict[str, None] = {}
         self.warnings: dict[str, None] = {}
+        self.requests: list[GrantRequest] = []
+        """The paths outside the project that were not read, because the user has not granted them."""
         self.secret_files: set[Path] = set()
         """The files whose contents became secrets."""
         self._notes: dict[str, dict[str, None]] = {}
@@ -145,12 +148,20 @@ class ComposeContext:
 
         Raises:
             ComposeValueError: The Compose file is untrusted, and the result is outside the directory that it
-                may read.
+                may read. Or it exists outside the project and is not granted, which adds to `requests`.
         """
         path, confined_to = ((directory or self.directory) / named).resolve(), self.inputs.confined_to
         if confined_to is not None and not path.is_relative_to(confined_to.resolve()):
             raise ComposeValueError(f"{named} is outside the app's own files")
+        if confined_to is None and os.path.lexists(path):
+            self.require_grants(request_read(path, self.directory, self.inputs.options.grants))
         return path
+
+    def require_grants(self, requests: Iterable[GrantRequest]) -> None:
+        """Add those of `requests` that are not granted to `self.requests`, and raise `ComposeValueError`."""
+        if missing := [one for one in requests if one.name not in self.inputs.options.grants]:
+            self.requests += missing
+            raise ComposeValueError(f"{missing[0].name} is not granted")
 
     def display_path(self, path: Path) -> str:
         """Return `path` relative to the project's directory, for use in messages."""

@@ -29,6 +29,7 @@ from colla.client.compose.context import (
     parse_bool,
 )
 from colla.client.compose.variables import ComposeVariables
+from colla.client.grants import require_grants
 from colla.model.errors import CollaError, install_hint
 
 VALUES_MAX: Final = 200_000
@@ -74,9 +75,11 @@ class ComposeLoader:
                 for name in overrides
                 if (compose_context.directory / name).is_file()
             ][:1]
+            compose_context.resolve_path(path.name)  # The file itself may be a link to another project.
             document = self._load_project([compose_context.directory / path.name, *found], [], 0)
             document["services"] = self._select_services(document["services"])
         except ComposeValueError as why:
+            require_grants("", compose_context.requests, ())
             raise bad_compose_error(path, str(why)) from None
         if found:
             compose_context.add_note(found[0].name, "this override file is also applied, as in Compose")

@@ -46,6 +46,7 @@ from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.client.deploy_plan import CONTAINER, DeployPlan, to_dns_label
+from colla.client.grants import request_privileges, require_grants
 from colla.client.images import read_exposed_ports, read_image_volumes
 from colla.client.volumes import VolumeSettings, build_volume_spec
 from colla.model import legacy_names
@@ -160,9 +161,14 @@ def read_project_name(path: Path, inputs: ComposeInputs) -> str:
     )
 
 
+def derive_project_name(path: Path) -> str:
+    """Return the service name that the path of a Compose file suggests, which may be empty."""
+    stem = path.name.partition(".")[0]
+    return to_dns_label(path.parent.resolve().name if "compose" in stem else stem)
+
+
 def _choose_name(compose_context: ComposeContext, document: YamlMapping) -> str:
-    stem = compose_context.path.name.partition(".")[0]
-    named = document.get("name") or (compose_context.directory.name if "compose" in stem else stem)
+    named = document.get("name") or derive_project_name(compose_context.path)
     return check_name("service", compose_context.inputs.options.name or to_dns_label(named))
 
 
@@ -171,7 +177,7 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
 
     Raises:
         CollaError: `bad_compose` (with the line), `compose_unsupported` (with every offending key),
-            `bad_name`, `bad_volume` or `not_installed`.
+            `bad_name`, `bad_volume`, `grant_required` or `not_installed`.
     """
     try:
         reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=False)
@@ -313,7 +319,8 @@ class _ProjectReader:
 
     def build_project(self) -> ComposeProject:
         compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
-        compose_context.raise_errors()
+        if not compose_context.requests:  # Otherwise the user first gets all requests in one list.
+            compose_context.raise_errors()
         volume_replicas, bytes_max = (
             requested.replicas or parse_int(extension.get("volume.replicas")),
             parse_size_bytes(extension.get("volume.size")),
@@ -336,7 +343,6 @@ class _ProjectReader:
                 "services",
                 f"the variables and commands exceed {SPECIFICATION_BYTES_MAX >> 10} KiB in total",
             )
-        compose_context.raise_errors()
         replicas = requested.replicas or self._read_replicas()
         self._note_ports(specification)
         plan = DeployPlan(
@@ -353,6 +359,8 @@ class _ProjectReader:
             defaults=("base_url",) * ("base_url" not in extension)
             + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
         )
+        require_grants(self.name, [*compose_context.requests, *request_privileges(plan)], requested.grants)
+        compose_context.raise_errors()
         return ComposeProject(
             plan,
             images={directory: image for image, directory in self.images.items()},
@@ -530,6 +538,11 @@ def _build(image: ImageSource, context: Path, directory: Path, report: engine.Pr
             report(f"Fetching {image.repository}")
             _check_out(image.repository, source := Path(temporary) / "source")
             context = source / str(context).lstrip("/")
+            is_inline = isinstance(image.dockerfile, str)
+            for path in (context,) if is_inline else (context, context / (recipe or "Dockerfile")):
+                if not path.resolve().is_relative_to(source.resolve()):
+                    text = f"The build of {image.repository} refers to a path outside that repository."
+                    raise CollaError("image_not_built", text, "Correct `context` or `dockerfile`.")
         engine.build_image(context, directory, report, recipe, dict(image.args), image.target, image.platform)
 
 

@@ -11,6 +11,8 @@ import { html, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = texts.deploy
 const PARALLEL_UPLOADS = 4
+// The node stores an empty file of this name as an empty directory.
+const EMPTY_DIRECTORY_MARKER = '.colla-empty'
 
 /** List all files of a drop event recursively, as `{path, file}`. */
 async function listDroppedFiles(dataTransfer) {
@@ -25,8 +27,12 @@ async function listDroppedFiles(dataTransfer) {
     // `readEntries` returns the entries in batches, and an empty batch at the end.
     const reader = entry.createReader()
     const readBatch = () => new Promise((resolve, reject) => reader.readEntries(resolve, reject))
+    const before = files.length
     for (let batch; (batch = await readBatch()).length;) {
       for (const child of batch) await walk(child)
+    }
+    if (files.length === before && !entries.includes(entry)) {
+      files.push({ path: `${entry.fullPath.replace(/^\//, '')}/${EMPTY_DIRECTORY_MARKER}`, file: new Blob() })
     }
   }
   for (const entry of entries) await walk(entry)
@@ -49,6 +55,10 @@ const isCompose = files => files.some(({ path }) => /^([^/]+\/)?(docker-)?compos
 /** Extract the variables from a `values_missing` error, which has one `- NAME: description` line for each. */
 const parseMissingVariables = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)]
   .map(([, name, description]) => ({ name, description, required: true }))
+
+/** Extract the requests from a `grant_required` error, which has one `- NAME: description` line for each. */
+const parseRequests = error => [...error.message.matchAll(/^- (\S+): (.*)$/gm)]
+  .map(([, name, description]) => ({ name, description }))
 
 /** Upload the files and return the upload's ID. `onProgress` receives a percentage. */
 async function upload(files, onProgress) {
@@ -73,15 +83,21 @@ export function DeployView({ status, refresh }) {
   const [name, setName] = useState('')
   const [percent, setPercent] = useState(null)
   const [variables, setVariables] = useState([])
+  const [requests, setRequests] = useState([])
   const [deploy, busy, error, result, resetAction] = useAction(async (form, replace = false) => {
+    const grants = new FormData(form).getAll('grant')
     setPercent(0)
     const id = await upload(files, setPercent)
-    return request('POST', `uploads/${id}`, { name, replace, ...readInstallForm(form) }).catch(failure => {
+    const body = { name, replace, grants, ...readInstallForm(form) }
+    return request('POST', `uploads/${id}`, body).catch(failure => {
+      if (failure.code === 'grant_required') {
+        setRequests([...requests.filter(({ name }) => grants.includes(name)), ...parseRequests(failure)])
+      }
       if (failure.code === 'values_missing') setVariables([...variables, ...parseMissingVariables(failure)])
       throw failure
     })
   }, refresh)
-  const reset = () => { resetAction(); setFiles(null); setVariables([]) }
+  const reset = () => { resetAction(); setFiles(null); setVariables([]); setRequests([]) }
   if (result?.generated) return html`<${InstallResult} ...${{ result, status }} />`
   if (result && files) {
     const url = status.services.find(service => service.name === result.name)?.url
@@ -90,7 +106,8 @@ export function DeployView({ status, refresh }) {
         <a class="button primary" href=${serviceHref(result.name)}>${labels.viewService}</a>
         <button type="button" onClick=${reset}>${labels.deployAnother}</button>
       </p>
-      <p class="muted">${url && html`<a href=${url} target="_blank" rel="noopener">${url}</a>`}</p>`
+      <p class="muted">${url && html`<a href=${url} target="_blank" rel="noopener">${url}</a>`}</p>
+      ${result.warning && html`<ul>${result.warning.split('\n').map(line => html`<li>${line}</li>`)}</ul>`}`
   }
   const isUploading = percent < 100
   return html`
@@ -101,9 +118,13 @@ export function DeployView({ status, refresh }) {
       <${AppCatalog} />` : html`
       <form class="card deploy-form" onSubmit=${handleSubmit(deploy)}>
         <p>${labels.files(files.length, formatSize(files.reduce((sum, { file }) => sum + file.size, 0)))}</p>
+        ${files[0].file.webkitRelativePath && html`<p class="muted">${labels.noEmptyDirectories}</p>`}
         <${NameField} ...${{ name, setName, busy }} />
         <p class="muted">${labels.url} http://${slugify(name) || '…'}.localhost:${location.port}/</p>
         ${isCompose(files) && html`<${VariableFields} variables=${variables} /><${InstallOptions} />`}
+        ${requests.map(({ name, description }) => html`<label class="choice" key=${name}>
+          <input type="checkbox" name="grant" value=${name} />${labels.grant(name, description)}
+        </label>`)}
         ${busy ? html`
           <p role="status">${isUploading ? labels.uploading(percent) : labels.replicating}</p>
           <progress max="100" value=${isUploading ? percent : undefined}></progress>` : html`

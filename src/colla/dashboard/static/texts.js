@@ -346,6 +346,8 @@ export const texts = {
     chooseDirectory: 'Choose a directory',
     chooseFiles: 'Choose files',
     files: (files, size) => `${count(files, 'file')}, ${size}`,
+    noEmptyDirectories: 'Browsers leave out empty directories here. To include them, drop the directory.',
+    grant: (name, description) => `Grant ${name}: ${description}`,
     name: 'Service name',
     url: 'URL:',
     submit: 'Deploy',

@@ -1,0 +1,164 @@
+"""The things that a project's files can request, but that only the user who deploys them can grant.
+
+The author of a project is not trusted. Its files may therefore not widen access to or from the service, read
+anything outside the project, or run code on the deploying machine, unless the user grants that by name. A
+grant's name is what `colla deploy --grant` takes:
+
+| name | allows |
+| --- | --- |
+| `public`, `domain:NAME`, `internet` | the setting of that name |
+| `uses:NAME`, `used-by:NAME`, `origin:URL`, `runs-on:WHO` | that entry of the service's access lists |
+| `replace:NAME` | updating the existing service whose name a file gives |
+| `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
+| `build` | running the project's code on the deploying machine |
+
+Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches
+`GrantRequiredError` repeats the deploy with more names in `DeployOptions.grants` (decision 0071).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from colla.api.types import ServiceInfo
+from colla.model.errors import CollaError
+from colla.model.service import EGRESS_USE
+
+if TYPE_CHECKING:
+    from colla.client.deploy_plan import DeployPlan
+
+BUILD: Final = "build"
+ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
+"""Returns the service of the given name, or None if there is none."""
+
+
+class GrantRequest(NamedTuple):
+    """One thing that a project requests: the name by which it is granted, and what it would allow."""
+
+    name: str
+    description: str
+
+    def __str__(self) -> str:
+        text = f"{self.name}: {self.description}"
+        return text if text.isprintable() else repr(text)
+
+
+class GrantRequiredError(CollaError):
+    """A project requests things that the user has not granted (`grant_required`).
+
+    Attributes:
+        service: The name of the service, or "" if it is not known yet.
+    """
+
+    def __init__(self, service: str, requests: Iterable[GrantRequest]) -> None:
+        self.service, self.requests = service, tuple(dict.fromkeys(requests))
+        lines = ["The project requests permissions that you have not granted:"]
+        flags = " ".join(f"--grant {shlex.quote(one.name)}" for one in self.requests)
+        super().__init__(
+            "grant_required",
+            "\n".join([*lines, *(f"- {one}" for one in self.requests)]),
+            f"Nothing was deployed. If you trust the project with them, add: {flags}",
+        )
+
+
+def is_local(name: str) -> bool:
+    """Return whether a grant concerns the deploying machine, so that no specification shows it."""
+    return name.partition(":")[0] in (BUILD, "read", "env", "replace")
+
+
+def require_grants(
+    service: str,
+    requests: Iterable[GrantRequest],
+    grants: Collection[str],
+    later: Iterable[GrantRequest] = (),
+) -> None:
+    """Raise `GrantRequiredError` unless `grants` has the names of all `requests`.
+
+    Args:
+        later: Requests of a later step, which the error also lists, so that the user is asked only once.
+    """
+    if missing := [one for one in requests if one.name not in grants]:
+        raise GrantRequiredError(service, [*missing, *(one for one in later if one.name not in grants)])
+
+
+def request_build(what: str) -> GrantRequest:
+    """Return the request to run a build, which `what` describes, on the deploying machine."""
+    return GrantRequest(BUILD, f"run {what} on this computer, with access to all your files")
+
+
+def request_read(path: Path, project: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
+    """Yield the request to read `path`, unless it is inside the directory `project` or a granted one."""
+    real = Path(os.path.realpath(path))
+    granted = (Path(one.removeprefix("read:")) for one in grants if one.startswith("read:/"))
+    if not any(map(real.is_relative_to, (project.resolve(), *granted))):
+        yield GrantRequest(f"read:{real}", "read and upload this path, which is outside the project")
+
+
+def request_linked_project(path: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
+    """Yield a request if the path that the user typed leaves a project through a symbolic link.
+
+    A project's instructions can say to deploy one of its subdirectories, which may be such a link.
+    """
+    for link in (path, *(() if path.is_absolute() else path.parents)):
+        if link.is_symlink():
+            yield from request_read(path, link.parent, grants)
+
+
+def request_name(name: str, path_name: str) -> Iterator[GrantRequest]:
+    """Yield a request if a file names the service `name`, and the project's path would give another name."""
+    if name != path_name:
+        yield GrantRequest(f"replace:{name}", f"replace the service {name}, and get its data and secrets")
+
+
+def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
+    """Yield a request for each privilege of the planned service that the user's own options did not give."""
+    specification, options = plan.specification, plan.options
+    if specification.public and options.public is None:
+        yield GrantRequest("public", "let anyone on the Internet use the service")
+    for domain in () if options.domains else specification.domains:
+        yield GrantRequest(f"domain:{domain}", "serve this domain")
+    if specification.needs_egress and options.internet is None:
+        yield GrantRequest("internet", "let the service connect to the Internet")
+    for name in (one for one in specification.uses if one != EGRESS_USE):
+        yield GrantRequest(f"uses:{name}", "let the service call this other service")
+    for name in specification.used_by or ():
+        yield GrantRequest(f"used-by:{name}", "let this other service call the service")
+    for origin in specification.allowed_origins:
+        if not re.fullmatch(rf"http://(\d+\.)?{specification.name}\.localhost", origin):
+            yield GrantRequest(f"origin:{origin}", "let this site's pages use the service as their visitor")
+    for who in () if options.runs_on else plan.runs_on:
+        if who != "mine":  # The owner's nodes are always allowed.
+            yield GrantRequest(
+                f"runs-on:{who}", "let these nodes run the service, and read its data and secrets"
+            )
+
+
+async def list_new_requests(error: GrantRequiredError, find_service: ServiceFinder) -> list[GrantRequest]:
+    """Return the requests of `error` that would allow something that the service does not have already."""
+    service = await find_service(error.service) if error.service else None
+    return [one for one in error.requests if not await _is_held(one.name, service, find_service)]
+
+
+async def _is_held(name: str, service: ServiceInfo | None, find_service: ServiceFinder) -> bool:
+    kind, _, value = name.partition(":")
+    if service is None:
+        # Any node may run a service by default, so the first list only restricts.
+        return kind in ("replace", "runs-on")
+    specification = service.specification
+    if kind == "used-by" and (caller := await find_service(value)):
+        used_by = specification.used_by
+        return caller.owner == service.owner if used_by is None else caller.id in used_by
+    held = {
+        "public": specification.public,
+        "domain": value in specification.domains,
+        "internet": specification.needs_egress,
+        "uses": value in specification.uses,
+        "origin": value in specification.allowed_origins,
+        "runs-on": not {"any", value, value.removeprefix("member:")}.isdisjoint(service.runs_on),
+    }
+    return held.get(kind, False)
