@@ -198,6 +198,10 @@ VOLUME = {
         "Patterns of files that are not replicated, relative to each path (`logs`, `*.log`, `*/cache`). "
         "They are lost with the node and never delay a response."
     ),
+    "reads": (
+        "`relaxed`: responses to GET and HEAD do not wait for replication while the volume is lagging behind "
+        "a bulk write. `strict`: every response waits. See the guarantees of volumes."
+    ),
     "size": ('The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB.'),
 }
 

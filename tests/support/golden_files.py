@@ -82,6 +82,7 @@ _TYPES: dict[str, Any] = {
     "snapshot/index": packs.SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,
+    "stream/replication-chunk": store.ChunkWrite,
     "stream/tunnel": TunnelHeader,
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,

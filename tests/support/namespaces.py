@@ -124,6 +124,16 @@ class Network:
             words = ("replace", *entry, "lladdr", "02:00:00:00:00:01") if dropped else ("del", *entry)
             _run([*self.prefixes[source], "ip", "neigh", *words])
 
+    def limit_uplink(self, name: str, bits_per_s: int) -> None:
+        """Limit what a node sends, with the 100 ms queue of a home router."""
+        shape = ("tbf", "rate", str(bits_per_s), "burst", "16k", "latency", "100ms")
+        _run([*self.prefixes[name], "tc", "qdisc", "replace", "dev", "home0", "root", *shape])
+
+    def count_sent_bytes(self, name: str) -> int:
+        """Return how many bytes a node has sent on its link, including all packet headers."""
+        listing = subprocess.check_output([*self.prefixes[name], "cat", "/proc/net/dev"], text=True)
+        return int(listing.partition("home0:")[2].split()[8])
+
     def delay_partition_traffic(self, round_trip_s: float) -> None:
         """Connect the two sides of any partition through a link with this round-trip time."""
         command = [*self._enter(self._outer), sys.executable, "-IS", "-c", DELAY_LINE, str(round_trip_s / 2)]

@@ -9,6 +9,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -68,7 +69,7 @@ def file(path: bytes, data: bytes) -> list[FileChange]:
 class VolumeHost:
     """The volume storage of one node.
 
-    `on_write` observes the target and the data of each write on outgoing streams. A write is committed once
+    `on_write` observes the target and the data of each write to another node. A write is committed once
     `quorum_size` volume replicas have it.
     """
 
@@ -114,16 +115,17 @@ class VolumeHost:
             self.data.perform(SetOutputGate(SERVICE, GateState(at.ballot, at.number, math.inf, "")))
 
     async def _open(self, node: NodeId) -> MemoryStream:
-        async def written(data: bytes) -> bytes:
-            if self.on_write:
-                await self.on_write(self.hosts[node], data)
-            self.sent_bytes += len(data)
-            return data
-
         ours, theirs = stream_pair()
-        ours.on_write = written
+        ours.on_write = partial(self._on_sent, self.hosts[node])
+        theirs.on_write = partial(self.hosts[node]._on_sent, self)
         self.background_tasks.spawn(self.hosts[node].data.serve(self.node, theirs))
         return ours
+
+    async def _on_sent(self, to: VolumeHost, data: bytes) -> bytes:
+        if self.on_write:
+            await self.on_write(to, data)
+        self.sent_bytes += len(data)
+        return data
 
     def events_of(self, kind: Any) -> list[Any]:
         return [event for event in self.events if isinstance(event, kind)]

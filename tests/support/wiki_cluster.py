@@ -111,11 +111,13 @@ class WikiCluster:
                 lambda one=node: sees_nodes(one, len(self.running_nodes)), f"{node.name} sees all"
             )
 
-    async def deploy_wiki(self, volume: VolumeSpec | None, name: str = "wiki", **more: Any) -> None:
-        """Deploy the wiki, or a new version of it."""
+    async def deploy_wiki(
+        self, volume: VolumeSpec | None, name: str = "wiki", program: str = wiki.__file__, **more: Any
+    ) -> None:
+        """Deploy the wiki, or a new version of it. `program` is the file of a compatible program."""
         directory = self.base / "wiki"
         directory.mkdir(exist_ok=True)
-        shutil.copy(wiki.__file__, directory)
+        shutil.copy(program, directory / "wiki.py")
         command = ("python3", "wiki.py")
         await deploy(
             self.running_nodes[0],

@@ -39,6 +39,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         replicas: The number of nodes that store the volume, or None to leave it unspecified.
         exclude: Patterns of files that are not replicated.
         size: The size limit, in bytes or as text such as `10G`.
+        reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
     """
 
     paths: str | tuple[str, ...] = "/data"
@@ -46,6 +47,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replicas: int | None = None
     exclude: tuple[str, ...] = ()
     size: str | int | None = None
+    reads: str = DEFAULT_VOLUME.reads
 
     @property
     def directories(self) -> tuple[str, ...]:
@@ -103,6 +105,9 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
             "network partition)."
         )
         raise CollaError("bad_volume", f"{settings.consistency!r} is not a valid consistency mode.", hint)
+    if settings.reads not in ("relaxed", "strict"):
+        hint = "Use `relaxed` (reads go on during bulk writes) or `strict` (every response waits)."
+        raise CollaError("bad_volume", f"{settings.reads!r} is not a valid value for `reads`.", hint)
     if settings.consistency and not settings.directories:
         raise CollaError(
             "bad_volume", "--consistency applies only to a service with a volume.", "Add --volume DIRECTORY."
@@ -128,6 +133,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "replicas": DEFAULT_VOLUME.replicas if settings.replicas is None else settings.replicas,
         "exclude": [posixpath.normpath(path) for path in settings.exclude],
         "max_size_bytes": max_size_bytes,
+        "reads": settings.reads,
     }
     try:
         return from_public(fields, VolumeSpec)

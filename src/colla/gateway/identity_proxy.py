@@ -25,6 +25,7 @@ import re
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from http import HTTPStatus
+from typing import NamedTuple
 
 from colla.gateway.http1 import HEAD_BYTES_MAX, ChunkedDecoder
 from colla.gateway.interface import ByteStream
@@ -126,10 +127,35 @@ Raises `RequestRejectedError`.
 """
 
 
+class RequestSummary(NamedTuple):
+    """What the proxy knows about a request before it forwards any of it.
+
+    Attributes:
+        length: The length of the body in bytes, or None if it is chunked.
+        upgrade: Whether the request asks for a WebSocket.
+    """
+
+    method: str
+    headers: HeaderList
+    length: int | None
+    upgrade: bool
+
+
 class _SanitizedRequest:
     """A parsed request whose `head` has no identity or connection headers. Raises `RequestRejectedError`."""
 
-    __slots__ = ("_content", "chunks", "has_body", "head", "last", "left_bytes", "method", "sent", "upgrade")
+    __slots__ = (
+        "_content",
+        "chunks",
+        "has_body",
+        "head",
+        "last",
+        "left_bytes",
+        "method",
+        "sent",
+        "summary",
+        "upgrade",
+    )
 
     def __init__(self, raw: bytes) -> None:
         try:
@@ -156,6 +182,9 @@ class _SanitizedRequest:
         self.has_body = not self.is_complete
         self.last |= any("close" in value for value in removed.get("connection", ()))
         self.upgrade = removed.get("upgrade") == ["websocket"] and not (self.has_body or self.last)
+        self.summary = RequestSummary(
+            method, forwarded, None if self.chunks else self.left_bytes, self.upgrade
+        )
 
     def _frame(self, lengths: list[str], encodings: list[str]) -> HeaderList:
         """Determine how the body is delimited, and return the header that tells the program."""
@@ -215,6 +244,8 @@ class IdentityProxyStream:
             with the verified identity added. It may raise `RequestRejectedError`.
         connect: Opens a new connection to the replica, because one that carried a request body is not reused.
             It is None if `upstream` leads to another such proxy, which reconnects by itself.
+        prepare: Sees each request first. It may raise `RequestRejectedError`, or return a stream that is to
+            carry a request with a body instead of a connection from `connect`.
     """
 
     def __init__(
@@ -222,8 +253,10 @@ class IdentityProxyStream:
         upstream: ByteStream,
         request_filter: RequestFilter,
         connect: Callable[[], Awaitable[ByteStream]] | None = None,
+        prepare: Callable[[RequestSummary], ByteStream | None] | None = None,
     ) -> None:
         self._upstream, self._request_filter, self._connect = upstream, request_filter, connect
+        self._prepare = prepare
         self._request: _SanitizedRequest | None = None
         self._phase = _ResponsePhase.IDLE
         self._partial_request = self._partial_response = self._ready = b""
@@ -278,8 +311,9 @@ class IdentityProxyStream:
         head = self._request_filter(request.head)
         piece, rest = request.split_body(rest)
         if self._connect is not None:
-            if self._upstream_exhausted or (request.upgrade and self._request is not None):
-                old, self._upstream = self._upstream, await self._connect()
+            carrier = self._prepare(request.summary) if self._prepare else None
+            if carrier or self._upstream_exhausted or (request.upgrade and self._request is not None):
+                old, self._upstream = self._upstream, carrier or await self._connect()
                 await old.abort()
                 if self._closed:
                     await self._upstream.abort()

@@ -119,6 +119,10 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """Who chose `consistency`; the node sets this. With `default`, `consistency` is only the initial mode,
     and the volume becomes `consistent` automatically. It is unset if an older version wrote it.
     """
+    reads: Literal["relaxed", "strict"] = "relaxed"
+    """With `relaxed`, responses to GET and HEAD do not wait for replication while the volume lags behind
+    a bulk write. With `strict`, every response waits.
+    """
 
 
 NAMED_MAX = 64

@@ -12,7 +12,7 @@ import contextlib
 import functools
 import os
 import pwd
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from random import SystemRandom
 from typing import assert_never
 from urllib.parse import quote
@@ -63,6 +63,7 @@ from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
 from colla.node.tunnel_monitor import TunnelMonitor
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.request_bodies import VolumeRequestPolicy
 from colla.tasks import spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
@@ -322,9 +323,23 @@ class NodeTunnels:
                 head + sign_identity_headers(build_identity_headers(self._core(), peer, header), key).encode()
             )
 
-        return IdentityProxyStream(await connect(), add_identity, connect)
+        def has_relaxed_reads() -> bool:
+            service = self._core().catalog.service(header.service)
+            volume = service.specification.volume if service else None
+            return volume is not None and volume.reads == "relaxed"
 
-    async def _connect(self, header: TunnelHeader, port: ContainerPort | None) -> ByteStream:
+        if (ingest := self._volumes.get_ingest(header.service, header.replica)) is None:
+            return IdentityProxyStream(await connect(), add_identity, connect)
+        transfer = self._volumes.get_chunk_transfer(header.service)
+        policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
+        return IdentityProxyStream(await policy.connect(), add_identity, policy.connect, policy.prepare)
+
+    async def _connect(
+        self,
+        header: TunnelHeader,
+        port: ContainerPort | None,
+        wait: Callable[[], Awaitable[None]] | None = None,
+    ) -> ByteStream:
         """Connect to a local replica. Every local and remote connection to a workload passes through here."""
         if reason := self._volumes.gate_closed_reason(header.service, header.replica):
             raise TunnelError("endpoint_refused", reason)
@@ -333,22 +348,27 @@ class NodeTunnels:
             header.service,
             header.replica,
             await _connect_port(self._endpoint_of, header, port),
+            wait,
         )
 
 
 def wrap_in_output_gate(
-    volumes: VolumeManager, service: ServiceId, replica: ReplicaId, stream: ByteStream
+    volumes: VolumeManager,
+    service: ServiceId,
+    replica: ReplicaId,
+    stream: ByteStream,
+    wait: Callable[[], Awaitable[None]] | None = None,
 ) -> ByteStream:
     """Wrap a connection to a replica so that output is held until earlier volume writes are replicated.
 
     A client thus never sees a response whose data a failover could lose. The stream is returned unchanged if
-    this node stores no volume of the service.
+    this node stores no volume of the service. `wait` replaces `VolumeManager.wait_replicated`.
     """
     if not volumes.has_hosted_replica(service):
         return stream
     return OutputGateStream(
         stream,
-        lambda: volumes.wait_replicated(service, replica),
+        wait or (lambda: volumes.wait_replicated(service, replica)),
         lambda: volumes.gate_closed_reason(service, replica),
     )
 

@@ -75,7 +75,7 @@ from colla.model.settings import ENV_PREFIX
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "code", "request_timeout_s",
+    "volume.size", "volume.reads", "code", "request_timeout_s",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -331,6 +331,7 @@ class _ProjectReader:
             volume_replicas or None,
             as_texts(extension.get("volume.exclude")),
             bytes_max or None,
+            as_text(extension.get("volume.reads")) or "relaxed",
         )
         specification = self._build_specification()
         if self.mounts.volumes:

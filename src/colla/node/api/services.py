@@ -475,11 +475,11 @@ def _merge_volume_spec(
         added = [
             one for one in requested.paths if not any(f"{one}/".startswith(f"{old}/") for old in before.paths)
         ]
-        return VolumeSpec(
+        return msgspec.structs.replace(
+            requested,
             paths=(*before.paths, *added),
             consistency=before.consistency if "consistency" in unspecified else requested.consistency,
             replicas=before.replicas if "replicas" in unspecified else requested.replicas,
-            exclude=requested.exclude,
             max_size_bytes=before.max_size_bytes
             if "max_size_bytes" in unspecified
             else requested.max_size_bytes,

@@ -7,10 +7,12 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `manager.py` | `VolumeManager`: the interface for the rest of the node, effects, stream authorization |
 | `ingest.py` | the session with a capture sidecar: materializing, change batches, flush barriers |
 | `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
+| `chunk_transfer.py` | bulk content outside the log: fetching by hash, pre-copy, cascading between standbys |
+| `request_bodies.py` | large request bodies: spooling, pre-copy, relaxed reads and the 507 response |
 | `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
 | `warm_cache.py` | plain-file copies of large volumes, for fast failover |
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
-| `store.py` | the multi-version SQLite file of a volume replica |
+| `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
 | `snapshots/` | snapshots, export and restore |
 """
 

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import socket
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -40,6 +42,14 @@ GATE_CLOSED_S_MAX = 15
 LAST_BATCH_TIMEOUT_S = 10.0
 """How long to wait for data that is still in the socket after the replica has exited."""
 NOTICE_INTERVAL_S = 60.0
+BULK_BYTES = 1 << 20
+"""A batch with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
+LARGE_VOLUME_BYTES = 32 << 20
+"""A volume of this size also lags if a flush barrier takes `CAPTURE_LAG_S`. A smaller one is quickly read."""
+BULK_LAG_S, CAPTURE_LAG_S = 0.4, 0.6
+LARGE_BODY_LAG_S = 1.0
+"""How long the volume counts as lagging after the program has received a piece of a large request body."""
+GATE_POLL_S = 0.25
 SUPERSEDED = "another node has written to the volume in the meantime"
 
 
@@ -61,7 +71,7 @@ class SidecarSocket:
         """Return the sidecar's next message. Raises `ConnectionResetError` if it has closed the socket."""
         while not self.pending:
             await asyncio.sleep(0)  # Yield, so that a busy sidecar cannot starve the event loop.
-            if not (data := await self._loop.sock_recv(self.socket, wire.CHUNK_BYTES)):
+            if not (data := await self._loop.sock_recv(self.socket, wire.PART_BYTES)):
                 raise ConnectionResetError("the capture sidecar closed the connection")
             self.pending.extend(self._frames.feed(data))
         return self.pending.popleft()
@@ -112,6 +122,13 @@ class ChangeIngest:
         self._last_notice_s = float("-inf")
         self._failing_since_s: float | None = None
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
+        self.spooled_bytes = 0
+        """The total size of the request bodies that are waiting on disk for this replica."""
+        self._pending_since_s = self._bulk_since_s = math.inf
+        """When the oldest pending barrier was requested, and the oldest uncommitted bulk content arrived."""
+        self._large_body_s = -math.inf
+        self._batch_bytes = self._bulk_segment = 0
+        """The content in the open batch, and the newest segment that had `BULK_BYTES` of it."""
 
     @property
     def superseded(self) -> bool:
@@ -176,45 +193,99 @@ class ChangeIngest:
             SUPERSEDED if self.superseded else ""
         )
 
-    async def wait_replicated(self) -> None:
+    @property
+    def barrier_age_s(self) -> float:
+        """How long the oldest pending flush barrier has been waiting, in seconds, or 0 if there is none."""
+        return max(0.0, time.monotonic() - self._pending_since_s)
+
+    @property
+    def is_lagging(self) -> bool:
+        """Whether a response would have to wait long because much data is being written, read or sent.
+
+        Small writes never make a small volume lag, however long their replication takes, so a partition does
+        not release its reads.
+        """
+        volume_replica, now_s = self.volume_replica, time.monotonic()
+        return (
+            now_s - self._large_body_s < LARGE_BODY_LAG_S
+            or (self._has_uncommitted_bulk and now_s - self._bulk_since_s > BULK_LAG_S)
+            or (
+                volume_replica.head.totals.size_bytes >= LARGE_VOLUME_BYTES
+                and self.barrier_age_s > CAPTURE_LAG_S
+            )
+        )
+
+    @property
+    def _has_uncommitted_bulk(self) -> bool:
+        is_committed = not self._bulk_segment or self.volume_replica.gate.confirmed >= self._bulk_segment
+        return self._batch_bytes >= BULK_BYTES or not is_committed
+
+    def on_large_body(self) -> None:
+        """Note that the program is receiving a large request body right now."""
+        self._large_body_s = time.monotonic()
+
+    async def wait_replicated(self, *, relaxed: bool = False) -> None:
         """Wait until a quorum of the volume's nodes stores all file changes that the program has made.
 
         The caller holds back a response of the program until then, so that a failover cannot lose data that a
         client has seen.
 
+        Args:
+            relaxed: Whether a valid lease is enough while the volume is lagging. This is only for reads.
+
         Raises:
             CollaError: `volume_unavailable` if this node stops being primary or the writes cannot be stored.
         """
-        volume_replica, barrier = self.volume_replica, self._request_barrier()
-        await wait_at_gate(
-            volume_replica,
-            self._generation,
-            lambda: (
-                self._completed_barrier >= barrier
-                or self._ended
-                or self._failed_barrier >= barrier
-                or self.finished
-            ),
-        )
+        volume_replica = self.volume_replica
+
+        def may_skip() -> bool:
+            return (
+                relaxed and self.is_lagging and not volume_replica.gate.lost and not self.gate_closed_reason()
+            )
+
+        if may_skip() or not await self.wait_captured(may_skip):
+            return
+        number = self._barrier_segment
+
+        def is_committed() -> bool:
+            return volume_replica.gate.confirmed >= number and not self.gate_closed_reason()
+
+        while not is_committed() or volume_replica.gate.lost:
+            if may_skip():
+                return
+            await wait_at_gate(volume_replica, self._generation, lambda: is_committed() or may_skip())
+        if number > self._acknowledged_segment:
+            self._acknowledged_segment = number
+            volume_replica.context.post(WriteAcknowledged(volume_replica.service))
+
+    async def wait_captured(self, may_skip: Callable[[], bool] = lambda: False) -> bool:
+        """Wait until this node's store has all file changes that the program has made, and return True.
+
+        Return False as soon as `may_skip` is true. Raises `CollaError` like `wait_replicated`.
+        """
+        barrier = self._request_barrier()
+
+        def is_answered() -> bool:
+            return (
+                max(self._completed_barrier, self._failed_barrier) >= barrier or self._ended or self.finished
+            )
+
+        while not is_answered():
+            if may_skip():
+                return False
+            await wait_at_gate(self.volume_replica, self._generation, lambda: is_answered() or may_skip())
         if self._completed_barrier < barrier and not self._ended:
             reason = "the service exited before its writes were stored"
             raise CollaError(
                 "volume_unavailable", self._problem if self._failed_barrier >= barrier else reason
             )
-        number = self._barrier_segment
-        await wait_at_gate(
-            volume_replica,
-            self._generation,
-            lambda: volume_replica.gate.confirmed >= number and not self.gate_closed_reason(),
-        )
-        if number > self._acknowledged_segment:
-            self._acknowledged_segment = number
-            volume_replica.context.post(WriteAcknowledged(volume_replica.service))
+        return True
 
     def _request_barrier(self) -> int:
         """Return the number of the next flush barrier. All callers share it until it is sent."""
         if self._requested_barrier <= max(self._sent_barrier, self._failed_barrier):
             self._requested_barrier += 1
+            self._pending_since_s = min(self._pending_since_s, time.monotonic())
             self.volume_replica.notify_waiters()
         return self._requested_barrier
 
@@ -305,7 +376,7 @@ class ChangeIngest:
             )
         finally:
             connection.socket.close()
-            self._connected = False
+            self._connected, self._batch_bytes = False, 0
             volume_replica.notify_waiters()
 
     async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
@@ -352,9 +423,17 @@ class ChangeIngest:
                     batch.append(connection.pending[0])
                     connection.pending.popleft()
                 bytes_max = volume_replica.context.bytes_max(volume_replica.service)
-                volume_replica.advance(
-                    await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+                if not self._has_uncommitted_bulk:
+                    self._bulk_since_s = time.monotonic()
+                self._batch_bytes += sum(
+                    len(one.data) for one in batch if isinstance(one, protocol.PageWrite)
                 )
+                head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+                if isinstance(batch[-1], protocol.ConsistencyPoint):
+                    if self._batch_bytes >= BULK_BYTES:
+                        self._bulk_segment = head.position.number
+                    self._batch_bytes = 0
+                volume_replica.advance(head)
             else:
                 self._on_message(message)
 
@@ -389,6 +468,7 @@ class ChangeIngest:
         match message:
             case protocol.FlushBarrierAck(number, problem) if number <= self._sent_barrier:
                 self._failing_since_s = None
+                self._pending_since_s = time.monotonic() if self._requested_barrier > number else math.inf
                 if problem:
                     self._failed_barrier, self._problem = number, problem
                 else:
@@ -431,7 +511,7 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
         CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
             been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
-    reason, closed_s = "", 0
+    reason, closed_s = "", 0.0
 
     def decided() -> bool:
         nonlocal reason
@@ -439,9 +519,9 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
             reason = volume_replica.gate.closed or SUPERSEDED
         return bool(reason) or predicate()
 
-    while not reason and not await volume_replica.wait_until(decided, 1.0):
+    while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
         closed_reason = volume_replica.gate.closed_reason(volume_replica.context.boot_s())
-        closed_s = closed_s + 1 if closed_reason else 0
+        closed_s = closed_s + GATE_POLL_S if closed_reason else 0
         if closed_s >= GATE_CLOSED_S_MAX:
             reason = closed_reason
     if reason:

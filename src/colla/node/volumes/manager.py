@@ -50,6 +50,7 @@ from colla.node.background import BackgroundTasks
 from colla.node.durable_files import sync_directory
 from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
+from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
@@ -64,7 +65,7 @@ SALVAGED_DIRECTORY = "damaged"
 ENDED_REPLICAS_MAX = 1024
 """How many ended replicas are remembered, because their responses may still be in flight."""
 OPEN_TIMEOUT_S = 10.0
-STREAMS_MAX = 8
+STREAMS_MAX = 48
 """How many streams one volume replica serves concurrently."""
 COMMIT_WAIT_S = 3.0
 SUSPEND_S = 600.0
@@ -113,6 +114,7 @@ class VolumeManager:
     ) -> None:
         self._directory, self._context, self._submit = directory, context, submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
+        self._transfers: dict[ServiceId, ChunkTransfer] = {}
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._fence_counts: Counter[ServiceId] = Counter()
         self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
@@ -147,7 +149,12 @@ class VolumeManager:
             self._volume_replicas[service] = VolumeReplica(
                 service, self._directory / service.hex(), self._context, self.disk_bytes
             )
+            self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
         return self._volume_replicas[service]
+
+    def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
+        """Return the object that pre-copies content to the standbys of the service's volume."""
+        return self._transfers[self.get_volume_replica(service).service]
 
     def services(self) -> tuple[ServiceId, ...]:
         """Return the services whose volume is stored and open on this node."""
@@ -236,7 +243,8 @@ class VolumeManager:
                 if is_superseded():
                     raise _fenced_error()
                 volume_replica.authorized_peers = (source,)
-                await _run_fenceable(volume_replica, replication.fetch(volume_replica, source, position))
+                transfer = self._transfers[volume_replica.service]
+                await _run_fenceable(volume_replica, replication.fetch(transfer, source, position))
                 await volume_replica.sync()
             case ReplicateFromPrimary(ballot=ballot):
                 if not is_superseded():
@@ -305,6 +313,7 @@ class VolumeManager:
         if wanted is None or volume_replica.role != "writes" or volume_replica.ballot != wanted.ballot:
             return
         volume_replica.authorized_peers = wanted.standbys
+        volume_replica.notify_waiters()
         for node in [
             node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
         ]:
@@ -312,7 +321,7 @@ class VolumeManager:
         for node in wanted.standbys:
             if node not in senders:
                 senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
-                    replication.ReplicationSender(volume_replica, node).run
+                    replication.ReplicationSender(self._transfers[volume_replica.service], node).run
                 )
 
     async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:
@@ -358,17 +367,17 @@ class VolumeManager:
                 request = await channel.receive(
                     wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
                 )
-                if not isinstance(request, wire.StartReplication | wire.FetchStateRequest | wire.PageRequest):
+                if not isinstance(request, wire.StreamRequest):
                     raise MalformedMessageError("the stream does not start with a request")
                 volume_replica = self._volume_replicas.get(request.service)
                 if (
                     volume_replica is not None
-                    and peer in volume_replica.authorized_peers
+                    and _is_authorized(self._transfers[request.service], peer, request)
                     and self._streams[volume_replica.service] < STREAMS_MAX
                 ):
                     self._streams[volume_replica.service] += 1
                     try:
-                        await _serve(volume_replica, request, channel)
+                        await _serve(self._transfers[request.service], peer, request, channel)
                     finally:
                         self._streams[volume_replica.service] -= 1
             except SESSION_ERRORS as error:
@@ -445,8 +454,13 @@ class VolumeManager:
         An instance is blocked if it could answer from outdated data, for example because this node's lease as
         the volume's primary has expired. An instance without a volume is never blocked.
         """
+        ingest = self.get_ingest(service, replica)
+        return ingest.gate_closed_reason() if ingest else ""
+
+    def get_ingest(self, service: ServiceId, replica: ReplicaId) -> ChangeIngest | None:
+        """Return the object that stores a replica's file changes, or None if the replica has no volume."""
         ingest = self._ingests.get(replica)
-        return ingest.gate_closed_reason() if ingest and ingest.volume_replica.service == service else ""
+        return ingest if ingest and ingest.volume_replica.service == service else None
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
         """Wait until a quorum stores everything that a service instance has written to its volume so far.
@@ -461,8 +475,7 @@ class VolumeManager:
 
         Source: output commit (Remus, NSDI 2008).
         """
-        ingest = self._ingests.get(replica)
-        if ingest and ingest.volume_replica.service == service:
+        if ingest := self.get_ingest(service, replica):
             await ingest.wait_replicated()
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
@@ -578,19 +591,27 @@ def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
         volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
 
 
+def _is_authorized(transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest) -> bool:
+    return peer in transfer.volume_replica.authorized_peers or (
+        isinstance(request, wire.ChunkRequest) and transfer.is_downstream(peer)
+    )
+
+
 async def _serve(
-    volume_replica: VolumeReplica,
-    request: wire.StartReplication | wire.FetchStateRequest | wire.PageRequest,
-    channel: wire.ReplicationChannel,
+    transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest, channel: wire.ReplicationChannel
 ) -> None:
+    volume_replica = transfer.volume_replica
     match request:
         case wire.StartReplication(ballot=ballot):
             if volume_replica.role == "follows" and volume_replica.ballot == ballot:
                 # The previous stream may not have noticed yet that it is dead.
                 volume_replica.fenceable_tasks.cancel()
-                await _run_fenceable(
-                    volume_replica, replication.receive_from_primary(volume_replica, channel)
-                )
+                await _run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
+        case wire.StartPrecopy(ballot=ballot):
+            if volume_replica.role == "follows" and volume_replica.ballot == ballot:
+                await _run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
+        case wire.ChunkRequest():
+            await transfer.serve(peer, request, channel)
         case wire.FetchStateRequest(position=position):
             if volume_replica.role == "fenced" and volume_replica.head.position == position:
                 await _run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
@@ -603,13 +624,18 @@ async def _serve(
             assert_never(request)
 
 
-async def _run_fenceable(volume_replica: VolumeReplica, work: Coroutine[Any, Any, T]) -> T:
-    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens."""
+async def _run_fenceable(
+    volume_replica: VolumeReplica, work: Coroutine[Any, Any, T], *, writes: bool = True
+) -> T:
+    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.
+
+    With `writes`, the task has the store's open version to itself.
+    """
     outcome: list[T | Exception] = []
 
     async def fenceable() -> None:
         try:
-            async with volume_replica.write_lock:
+            async with volume_replica.write_lock if writes else contextlib.nullcontext():
                 outcome.append(await work)
         except Exception as error:
             outcome.append(error)
@@ -643,7 +669,7 @@ async def _stage(
             frame = protocol.encode(change)
             protocol.decode(frame[protocol.LENGTH.size :])
             batch.append(change)
-            if (batch_bytes := batch_bytes + len(frame)) >= wire.CHUNK_BYTES:
+            if (batch_bytes := batch_bytes + len(frame)) >= wire.PART_BYTES:
                 await flush()
                 batch, batch_bytes = [], 0
         await flush()

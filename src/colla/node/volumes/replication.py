@@ -6,12 +6,14 @@ messages.
 Every session starts from what the receiver actually has, identified by its digest or compared block by block,
 and never from a remembered position. Each standby is served from disk at its own pace, so a slow standby gets
 fewer, larger segments and does not delay the others. A segment is accepted only if it produces the sender's
-digest. The received part of an interrupted segment is not sent again.
+digest. The received part of an interrupted segment is not sent again. Bulk content is not part
+of a segment: the receiver fetches the chunks that it names (see `chunk_transfer.py`) before it applies them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -22,8 +24,10 @@ from colla.core.contract.events import SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
+from colla.node.volumes.chunk_transfer import ChunkTransfer
+from colla.node.volumes.chunks import Chunk
 from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.store import PlannedChange, VolumeVersion, diff_inventories
+from colla.node.volumes.store import ChunkWrite, PlannedChange, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 from colla.node.volumes.wire import ReplicationChannel
 
@@ -50,7 +54,8 @@ class ReplicationSender:
     It tells this node's state machine which writes the standby has stored, so that a quorum can be counted.
     """
 
-    def __init__(self, volume_replica: VolumeReplica, node: NodeId) -> None:
+    def __init__(self, transfer: ChunkTransfer, node: NodeId) -> None:
+        self._transfer, volume_replica = transfer, transfer.volume_replica
         self._volume_replica, self._node, self._ballot = volume_replica, node, volume_replica.ballot
         self._sent: deque[VolumeVersion] = deque()
         """The last acknowledged version and all versions sent since. They are pinned."""
@@ -64,6 +69,7 @@ class ReplicationSender:
         primary ends, which a local disk failure also causes.
         """
         volume_replica = self._volume_replica
+        self._transfer.on_served[self._node] = self._meter.advance
         try:
             while volume_replica.ballot == self._ballot:
                 try:
@@ -83,6 +89,8 @@ class ReplicationSender:
                 await asyncio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
         finally:
+            if self._transfer.on_served.get(self._node) == self._meter.advance:
+                del self._transfer.on_served[self._node]
             self._unpin(len(self._sent))
 
     def _pin(self, version: VolumeVersion) -> VolumeVersion:
@@ -95,21 +103,28 @@ class ReplicationSender:
             self._volume_replica.pins[self._sent.popleft().number] -= 1
 
     async def _replicate(self, channel: ReplicationChannel) -> None:
-        base = self._volume_replica.find_by_digest(
-            (await channel.receive(wire.ReceiverDigest)).digest, *self._sent
-        )
+        receiver, caught_up = await _receive_digest(channel), asyncio.Event()
+        base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
         await _send_first_segment(
             self._volume_replica,
             channel,
+            receiver,
             base and self._pin(base),
             self._pin(self._volume_replica.head),
             self._meter.advance,
         )
-        await run_until_first_completes(self._receive_acks(channel), self._send(channel))
 
-    async def _send(self, channel: ReplicationChannel) -> None:
+        async def precopy() -> None:
+            await (caught_up if receiver.fetches_chunks else asyncio.Event()).wait()
+            await self._transfer.announce_to(self._node)
+
+        await run_until_first_completes(
+            self._receive_acks(channel, caught_up), self._send(channel, receiver.fetches_chunks), precopy()
+        )
+
+    async def _send(self, channel: ReplicationChannel, name_chunks: bool) -> None:
         volume_replica, sent, announced = self._volume_replica, self._sent, -1
 
         def can_send() -> bool:
@@ -127,6 +142,7 @@ class ReplicationSender:
                         head,
                         volume_replica.store.plan_changes(base.number, head.number),
                         self._meter.advance,
+                        name_chunks,
                     )
             elif announced != _committed_segment(volume_replica):
                 await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
@@ -137,7 +153,7 @@ class ReplicationSender:
                     )
                 )
 
-    async def _receive_acks(self, channel: ReplicationChannel) -> None:
+    async def _receive_acks(self, channel: ReplicationChannel, caught_up: asyncio.Event) -> None:
         volume_replica = self._volume_replica
         while True:
             position = VolumePosition(self._ballot, (await channel.receive(wire.SegmentAck, None)).number)
@@ -145,6 +161,7 @@ class ReplicationSender:
             if not indexes:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
             self._unpin(indexes[-1])
+            caught_up.set()
             self._meter.reset()
             self._pause_s = RETRY_FIRST_S
             volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
@@ -160,19 +177,30 @@ async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel
 
     Only the differences from the peer's own copy are sent. This returns once the peer has closed the stream.
     """
-    base = volume_replica.find_by_digest((await channel.receive(wire.ReceiverDigest)).digest)
+    receiver = await _receive_digest(channel)
+    base = volume_replica.find_by_digest(receiver.digest)
     with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
-        await _send_first_segment(volume_replica, channel, base, head, lambda: None)
+        await _send_first_segment(volume_replica, channel, receiver, base, head, lambda: None)
     await channel.wait_closed()
+
+
+async def _receive_digest(channel: ReplicationChannel) -> wire.ReceiverDigest:
+    receiver = await channel.receive(wire.ReceiverDigest)
+    if receiver.fetches_chunks:
+        # The receiver reads nothing here while it fetches chunks, which has timeouts of its own.
+        channel.accept_timeout_s = None
+    return receiver
 
 
 async def _send_first_segment(
     volume_replica: VolumeReplica,
     channel: ReplicationChannel,
+    receiver: wire.ReceiverDigest,
     base: VolumeVersion | None,
     head: VolumeVersion,
     on_progress: Callable[[], None],
 ) -> None:
+    name_chunks = receiver.fetches_chunks and not receiver.inline_first
     await channel.send(wire.TransferStart(compare=base is None))
     if base is not None:
         await _send_segment(
@@ -182,6 +210,7 @@ async def _send_first_segment(
             head,
             volume_replica.store.plan_changes(base.number, head.number),
             on_progress,
+            name_chunks,
         )
         return
     wanted, remote, frames = (
@@ -190,12 +219,14 @@ async def _send_first_segment(
         CaptureFrameDecoder(),
     )
 
-    def is_last_chunk(listing: wire.InventoryChunk) -> bool:
+    def is_last_part(listing: wire.InventoryPart) -> bool:
         return any(map(remote.receive, frames.feed(wire.decompress(listing.frames))))
 
-    while not await volume_replica.run(partial(is_last_chunk, await channel.receive(wire.InventoryChunk))):
+    while not await volume_replica.run(partial(is_last_part, await channel.receive(wire.InventoryPart))):
         on_progress()
-    await _send_segment(volume_replica, channel, 0, head, diff_inventories(remote, wanted), on_progress)
+    await _send_segment(
+        volume_replica, channel, 0, head, diff_inventories(remote, wanted), on_progress, name_chunks
+    )
 
 
 async def _send_segment(
@@ -205,41 +236,49 @@ async def _send_segment(
     head: VolumeVersion,
     plan: Iterator[PlannedChange],
     on_progress: Callable[[], None],
+    name_chunks: bool,
 ) -> None:
-    batches = wire.PlanBatches(plan)
+    batches = wire.PlanBatches[PlannedChange | ChunkWrite](
+        wire.name_chunks(volume_replica.store, base, head.number, plan) if name_chunks else plan
+    )
     while not batches.exhausted:
         packed = await volume_replica.run(
-            lambda: wire.encode_chunk(volume_replica.store, base, head.number, batches.current())
+            lambda: wire.encode_part(volume_replica.store, base, head.number, batches.current())
         )
         batches.advance()
         end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None
-        await channel.send(wire.SegmentChunk(*packed, end, _committed_segment(volume_replica)))
+        await channel.send(wire.SegmentPart(*packed, end, _committed_segment(volume_replica)))
         on_progress()
 
 
 # -- receiving -----------------------------------------------------------------------------------------------
 
 
-async def receive_from_primary(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChannel) -> None:
     """As a standby, apply the primary's batches of writes and acknowledge each once it is on disk.
 
     Runs until the channel closes.
     """
+    volume_replica = transfer.volume_replica
     ballot, segment_complete = volume_replica.ballot, asyncio.Event()
     meter = _make_meter(volume_replica, ballot.node)
+
+    def on_progress() -> None:
+        if not segment_complete.is_set():
+            meter.advance()
 
     async def receive() -> None:
         while True:
             message = await channel.receive(wire.ReplicationMessage, None)
             if isinstance(message, wire.CommitNotice):
                 volume_replica.mark_committed(VolumePosition(ballot, message.number))
-            elif not isinstance(message, wire.SegmentChunk):
+            elif not isinstance(message, wire.SegmentPart):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
-            elif await _apply_chunk(volume_replica, message, ballot):
+            elif await _apply_part(transfer, ballot.node, message, ballot, on_progress):
                 volume_replica.mark_committed(VolumePosition(ballot, message.committed))
                 segment_complete.set()
-            elif not segment_complete.is_set():
-                meter.advance()
+            else:
+                on_progress()
 
     async def acknowledge() -> None:
         await segment_complete.wait()
@@ -255,39 +294,43 @@ async def receive_from_primary(volume_replica: VolumeReplica, channel: Replicati
             next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
             await channel.send(wire.SegmentAck(next_position.number - 1))
 
-    await _send_local_state(volume_replica, channel, meter.advance)
+    await _send_local_state(transfer, channel, meter.advance)
     await run_until_first_completes(receive(), acknowledge())
 
 
-async def fetch(volume_replica: VolumeReplica, source: NodeId, position: VolumePosition) -> None:
+async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:
     """Make the local copy of a volume identical to the one on `source`, by downloading the differences.
 
     `position` identifies the wanted state by the primary's term and the sequence number of the last batch of
     writes. The call fails if `source` is not at exactly that state.
     """
+    volume_replica = transfer.volume_replica
     async with volume_replica.connect(
         source, wire.FetchStateRequest(volume_replica.service, position)
     ) as channel:
         meter = _make_meter(volume_replica, source)
-        await _send_local_state(volume_replica, channel, meter.advance)
+        await _send_local_state(transfer, channel, meter.advance)
         while True:
-            chunk = await channel.receive(wire.SegmentChunk)
-            if chunk.end is not None and chunk.end.number != position.number:
+            part = await channel.receive(wire.SegmentPart)
+            if part.end is not None and part.end.number != position.number:
                 raise MalformedMessageError("the peer sent a different state than the requested one")
-            if await _apply_chunk(volume_replica, chunk, position.ballot):
+            if await _apply_part(transfer, source, part, position.ballot, meter.advance):
                 return
             meter.advance()
 
 
 async def _send_local_state(
-    volume_replica: VolumeReplica, channel: ReplicationChannel, on_progress: Callable[[], None]
+    transfer: ChunkTransfer, channel: ReplicationChannel, on_progress: Callable[[], None]
 ) -> None:
+    volume_replica = transfer.volume_replica
     await volume_replica.refresh_and_sync()
     store = volume_replica.store
     needs_comparison = (
         store.metadata.uncommitted is not None or store.corrupt_pages or volume_replica.needs_comparison
     )
-    await channel.send(wire.ReceiverDigest(b"" if needs_comparison else volume_replica.head.totals.digest))
+    digest = b"" if needs_comparison else volume_replica.head.totals.digest
+    await channel.send(wire.ReceiverDigest(digest, fetches_chunks=True, inline_first=transfer.fetch_failed))
+    transfer.fetch_failed = False
     if (await channel.receive(wire.TransferStart)).compare:
         messages = (
             await volume_replica.build_inventory(
@@ -295,18 +338,28 @@ async def _send_local_state(
             )
         ).to_messages()
         while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
-            await channel.send(wire.InventoryChunk(await volume_replica.run(partial(wire.compress, frames))))
+            await channel.send(wire.InventoryPart(await volume_replica.run(partial(wire.compress, frames))))
         volume_replica.needs_comparison = False
 
 
-async def _apply_chunk(volume_replica: VolumeReplica, chunk: wire.SegmentChunk, ballot: VolumeBallot) -> bool:
-    """Apply one chunk of a segment, and return whether it completed the segment."""
-    store, end = volume_replica.store, chunk.end
+async def _apply_part(
+    transfer: ChunkTransfer,
+    sender: NodeId,
+    part: wire.SegmentPart,
+    ballot: VolumeBallot,
+    on_progress: Callable[[], None],
+) -> bool:
+    """Apply one part of a segment, after fetching its chunks. Return whether it was the last part."""
+    volume_replica, store, end = transfer.volume_replica, transfer.volume_replica.store, part.end
+    fetched: dict[bytes, Chunk] = {}
 
-    def apply(capacity_bytes: int) -> VolumeVersion:
-        head = store.metadata.head
+    def apply(capacity_bytes: int) -> VolumeVersion | list[bytes]:
+        head, changes = store.metadata.head, wire.decode_part(store, part)
+        # This check and the write are one step on the store's thread, so no chunk is collected in between.
+        if missing := [name for name in store.find_missing_chunks(changes) if name not in fetched]:
+            return missing
         with store.transaction():
-            store.write(wire.decode_chunk(store, chunk), capacity_bytes)
+            store.write(changes, capacity_bytes, list(fetched.values()))
             if end is None:
                 return head
             if end.digest != store.open_version.totals.digest:
@@ -320,7 +373,12 @@ async def _apply_chunk(volume_replica: VolumeReplica, chunk: wire.SegmentChunk, 
             return store.commit(VolumePosition(ballot, end.number))
 
     try:
-        volume_replica.advance(await volume_replica.write(apply))
+        with contextlib.ExitStack() as claims:
+            while isinstance(result := await volume_replica.write(apply), list):
+                missing = await transfer.claim_missing(result, claims)
+                fetched |= await transfer.fetch(sender, missing, on_progress)
+        volume_replica.advance(result)
+        transfer.on_stored()
     except MalformedMessageError:
         volume_replica.needs_comparison = True
         raise

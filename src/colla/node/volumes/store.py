@@ -7,11 +7,16 @@ accumulate in the *open* version, which stays invisible until one small write co
 retained version can see are garbage collected. File names, links, modes and owners are only database values
 and never reach the host's file system.
 
+A 64 KiB block that is written whole is one row that names a shared chunk (see `chunks.py`). When part of it
+changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
+node's own choice, because the digest depends only on the pages.
+
 All methods block and must be called from one thread, except `sync`.
 
 Invariants:
 - Every committed version is a valid tree: parents are directories, and pages lie within their files.
-- All-zero pages have no row.
+- All-zero pages have no row of their own.
+- In any version, a block has either one chunk row, under the number of its first page, or page rows.
 - Every read verifies a page against its hash, and every listing verifies the rows against the version's
   digest.
 """
@@ -20,14 +25,15 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 import shutil
 import sqlite3
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 import msgspec
 from msgspec.structs import replace
@@ -54,8 +60,10 @@ from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
 from colla.node.durable_files import sync_directory, translate_disk_errors
+from colla.node.volumes import chunks
+from colla.node.volumes.chunks import CHUNK_ROW_BYTES, Chunk, ChunkTable
 
-STORE_VERSION = 1
+STORE_VERSION = 2
 """The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 BATCH_ROWS = 2048
 """Long operations work in batches of this many rows, so that writes can run in between."""
@@ -71,12 +79,18 @@ DIGEST_BYTES = 16
 ENTRY_PAGE = -1
 """The page number of the row that holds a file's metadata. The value of a real page's row is its hash."""
 ZERO_PAGE_HASH = hash_page(b"")
+STAGED_S = 86400
+"""How long a staged chunk is kept if no version comes to need it."""
+STAGING_RESERVE_BYTES = 16 << 20
+"""Contributed disk space that staged chunks leave free for writes."""
+CONVERT_BLOCKS = 16
+"""How many blocks of a version 1 store one step converts to chunks."""
 
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
 PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
 """
-_SCHEMA = f"""
+_SCHEMA = """
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
 CREATE TABLE items (path BLOB, page INT, born INT, died INT, value BLOB, content INT, PRIMARY KEY (path, page, born)) WITHOUT ROWID;
 CREATE INDEX births ON items (born);
@@ -85,9 +99,18 @@ CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` eac
 CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
 CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
 CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
-PRAGMA user_version = {STORE_VERSION};
+PRAGMA user_version = 1;
 COMMIT;
 """  # noqa: E501 (SQLite stores this text)
+# The one row of `unconverted` is the block at which the conversion of page rows to chunks continues.
+_UPGRADE_TO_VERSION_2 = f"""
+BEGIN;
+{chunks.SCHEMA}
+CREATE TABLE unconverted (path BLOB, page INT);
+INSERT INTO unconverted SELECT x'', 0 FROM items LIMIT 1;
+PRAGMA user_version = 2;
+COMMIT;
+"""
 _VISIBLE = "born <= ?1 AND (died IS NULL OR died > ?1)"
 
 
@@ -158,6 +181,20 @@ class PageSpan(msgspec.Struct, frozen=True, array_like=True):
     delta_base: bytes = b""
 
 
+class ChunkWrite(msgspec.Struct, frozen=True, array_like=True):
+    """A change that sets one whole 64 KiB block of a file to the content of a chunk, without the data itself.
+
+    Attributes:
+        path: The file's path in the volume.
+        first: The number of the block's first 4 KiB page.
+        chunk: The chunk's hash.
+    """
+
+    path: bytes
+    first: int
+    chunk: bytes
+
+
 PlannedChange = FileEntry | PathDeletion | PageSpan
 PageKey = tuple[bytes, int, bytes]
 """A page's file path, page number and hash."""
@@ -206,6 +243,9 @@ class VolumeStore:
             check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
             if not self._query_value("SELECT count(*) FROM sqlite_master"):
                 self._db.executescript(_SCHEMA)
+            if self._query_value("PRAGMA user_version") < STORE_VERSION:
+                self._db.executescript(_UPGRADE_TO_VERSION_2)
+            self.chunks = ChunkTable(self._db)
             row = self._db.execute("SELECT CAST(value AS BLOB), hash FROM cover").fetchone()
             if row and hashlib.sha256(row[0] or b"").digest() != row[1]:
                 raise CorruptStoreError("its metadata does not match its checksum")
@@ -220,6 +260,8 @@ class VolumeStore:
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
+        self._changed = False
+        self._open_scans = self._staged_since_count = 0
 
     def close(self) -> None:
         """Close the database file."""
@@ -273,21 +315,28 @@ class VolumeStore:
             raise
         self.used_bytes = self._used_bytes()
 
-    def write(self, changes: Iterable[FileChange], capacity_bytes: int) -> None:
+    def write(
+        self, changes: Iterable[FileChange | ChunkWrite], capacity_bytes: int, supplied: Sequence[Chunk] = ()
+    ) -> None:
         """Apply file changes to the volume's uncommitted version. They become current with `commit`.
 
         Either all of `changes` are applied or none.
+
+        Args:
+            supplied: The chunks that `changes` name and that are not stored yet.
 
         Raises:
             MalformedMessageError: A change does not fit the tree, for example because its parent directory is
                 missing, or the volume has too many files.
             CollaError: `disk_full` if the database would outgrow `capacity_bytes` or the disk is nearly full.
         """
-        totals, rows = self.open_version.totals, self._db.total_changes
+        totals, self._changed = self.open_version.totals, False
         self._sum = int.from_bytes(totals.digest)
         self._size, self._entries, self._listed = totals.size_bytes, totals.entries, totals.listed_bytes
         adds = False
         with self.transaction():
+            for chunk in supplied:
+                self._put_chunk(chunk)
             for change in changes:
                 if isinstance(change, PathDeletion):
                     self._remove(change.path)
@@ -295,15 +344,37 @@ class VolumeStore:
                 adds = True
                 if isinstance(change, FileEntry):
                     self._write_entry(change)
+                elif isinstance(change, ChunkWrite):
+                    self._write_named_chunk(change)
                 else:
                     self._write_pages(change)
             if self._entries > ENTRIES_MAX or self._listed > INVENTORY_BYTES_MAX:
                 raise MalformedMessageError("the volume has too many files")
             if adds and self._used_bytes() > self.used_bytes:
                 self._check_capacity(capacity_bytes)
-            if self._db.total_changes != rows:
+            if self._changed:
                 uncommitted = VolumeTotals(_digest(self._sum), self._size, self._entries, self._listed)
                 self.metadata = replace(self.metadata, uncommitted=uncommitted)
+
+    def stage(self, staged: Sequence[Chunk], capacity_bytes: int, staged_bytes_max: int) -> None:
+        """Store chunks that no version needs yet, for a day. This changes no version.
+
+        Args:
+            staged_bytes_max: The limit on all chunks without a reference. The oldest ones make room.
+
+        Raises:
+            CollaError: `disk_full` if the chunks would leave too little space for writes.
+        """
+        with self.transaction():
+            for chunk in staged:
+                self._put_chunk(chunk, int(time.time()) + STAGED_S)
+            # Counting takes time in proportion to the staged chunks, so it is done once per step of growth.
+            self._staged_since_count += len(staged) * BLOCK_BYTES
+            if self._staged_since_count > staged_bytes_max // 64:
+                self._staged_since_count = 0
+                excess = (self.chunks.measure_unreferenced_bytes() - staged_bytes_max) // BLOCK_BYTES
+                self.chunks.delete_unreferenced(math.inf, max(0, excess))
+            self._check_capacity(capacity_bytes - STAGING_RESERVE_BYTES)
 
     def _check_capacity(self, capacity_bytes: int) -> None:
         if self._used_bytes() > capacity_bytes:
@@ -333,6 +404,7 @@ class VolumeStore:
             with self.transaction():
                 self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
                 self._db.execute("UPDATE items SET died = NULL WHERE died = ?", (self.open_version.number,))
+                self.chunks.delete_unreferenced(0)
                 self.metadata = replace(self.metadata, uncommitted=None)
 
     def clear(self) -> VolumeVersion:
@@ -362,11 +434,16 @@ class VolumeStore:
                 raise MalformedMessageError("an entry has no parent directory")
         elif old.kind != entry.kind:
             self._remove(path)
-        elif entry.size < old.size:
-            last, rest = divmod(entry.size, PAGE_BYTES)
-            left = self.read(version, path, last, rest)
-            self._end_rows("path = ?2 AND page >= ?3", path, last)
-            self._write_page(path, last, left)
+        elif entry.size != old.size:
+            # A chunk covers its whole block, so the block whose length changes cannot remain one.
+            block, within = divmod(min(entry.size, old.size), BLOCK_BYTES)
+            if within:
+                self._split_chunk(path, block * BLOCK_PAGES)
+            if entry.size < old.size:
+                last, rest = divmod(entry.size, PAGE_BYTES)
+                left = self.read(version, path, last, rest)
+                self._end_rows("path = ?2 AND page >= ?3", path, last)
+                self._write_page(path, last, left, hash_page(left))
         fields = (entry.kind, entry.mode, entry.uid, entry.gid, entry.mtime_ns, entry.size, entry.target)
         self._put(path, ENTRY_PAGE, msgspec.msgpack.encode(fields))
 
@@ -380,14 +457,75 @@ class VolumeStore:
             or (end % PAGE_BYTES and end != entry.size)
         ):
             raise MalformedMessageError("the pages do not lie within a file")
-        for page, at in enumerate(range(0, len(pages.data), PAGE_BYTES), pages.first_page):
-            self._write_page(pages.path, page, pages.data[at : at + PAGE_BYTES])
+        first, at = pages.first_page, 0
+        while at < len(pages.data):
+            size_bytes = (BLOCK_PAGES - first % BLOCK_PAGES) * PAGE_BYTES
+            self._write_within_block(entry, first, Chunk.from_data(pages.data[at : at + size_bytes]))
+            first, at = first + size_bytes // PAGE_BYTES, at + size_bytes
 
-    def _write_page(self, path: bytes, page: int, data: bytes) -> None:
-        value = hash_page(data)
-        if (path, page, value) in self.corrupt_pages:
-            self.repair_page((path, page, value), data)
+    def _write_within_block(self, entry: FileEntry, first: int, new: Chunk) -> None:
+        """Write pages of one block: as a chunk if they replace all of it, and otherwise as page rows."""
+        path, start, pages = entry.path, first - first % BLOCK_PAGES, list(enumerate(new.page_hashes, first))
+        for page, value in pages if self.corrupt_pages else ():
+            if (path, page, value) in self.corrupt_pages:
+                self.repair_page((path, page, value), new.get_page(page - first))
+        if 1 < len(pages) == _count_block_pages(entry, start):
+            old = self._get_page_hashes(path, start)
+            written = {page: value for page, value in pages if value != ZERO_PAGE_HASH}
+            if written == old:
+                return
+            if written and (not written.items() & old.items() or new.hash in self.chunks):
+                self._put_chunk(new)
+                self._put_chunk_row(path, start, new.page_hashes)
+                return
+        self._split_chunk(path, start)
+        for page, value in pages:
+            self._write_page(path, page, new.get_page(page - first), value)
+
+    def _write_page(self, path: bytes, page: int, data: bytes, value: bytes) -> None:
         self._put(path, page, None if value == ZERO_PAGE_HASH else value, data)
+
+    def _write_named_chunk(self, change: ChunkWrite) -> None:
+        entry = self.get_entry(self.metadata.head.number + 1, change.path)
+        if (page_hashes := self.chunks.get_page_hashes(change.chunk)) is None:
+            raise MalformedMessageError("a chunk is neither stored nor supplied")
+        if entry is None or change.first < 0 or change.first % BLOCK_PAGES:
+            raise MalformedMessageError("a chunk does not start at a block of a file")
+        if len(page_hashes) != _count_block_pages(entry, change.first):
+            raise MalformedMessageError("a chunk does not fit its block")
+        self._put_chunk_row(change.path, change.first, page_hashes)
+
+    def _put_chunk(self, chunk: Chunk, expires_s: int = 0) -> None:
+        self.chunks.put(chunk, expires_s)
+        for name in [name for name in self.corrupt_pages if name[2] in chunk.page_hashes]:
+            self.repair_page(name, chunk.get_page(chunk.page_hashes.index(name[2])))
+
+    def _put_chunk_row(self, path: bytes, start: int, page_hashes: list[bytes]) -> None:
+        version, value = self.metadata.head.number + 1, _encode_chunk_row(path, start, page_hashes)
+        if self._row(version, path, start)[1] == value:
+            return
+        # The reference comes first, so that the count does not pass through zero if the old row has one too.
+        self.chunks.add_reference(value[:HASH_BYTES])
+        self._end_rows("path = ?2 AND page >= ?3 AND page < ?4", path, start, start + BLOCK_PAGES)
+        self._update_totals(path, start, value, 1)
+        self._db.execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL)", (path, start, version, value))
+
+    def _split_chunk(self, path: bytes, start: int) -> None:
+        """If a block is a chunk, store it as page rows. A corrupt page keeps its hash and stays evident."""
+        if name := self.get_chunk_name(self.metadata.head.number + 1, path, start):
+            chunk = self._get_chunk(name)
+            self._put(path, start, None)
+            for index, value in enumerate(chunk.page_hashes):
+                self._write_page(path, start + index, chunk.get_page(index), value)
+
+    def _get_page_hashes(self, path: bytes, start: int) -> dict[int, bytes]:
+        """Return the hashes of a block's pages in the open version, by page number, without zero pages."""
+        query = "SELECT page, value FROM items WHERE path = ? AND page >= ? AND page < ? AND died IS NULL"
+        rows = dict(self._db.execute(query, (path, start, start + BLOCK_PAGES)))
+        if not _is_chunk_row(value := rows.get(start), start):
+            return rows
+        pages = enumerate(self.chunks.get_page_hashes(value[:HASH_BYTES]) or (), start)
+        return {page: value for page, value in pages if value != ZERO_PAGE_HASH}
 
     def _put(self, path: bytes, page: int, value: bytes | None, data: bytes = b"") -> None:
         version, execute = self.metadata.head.number + 1, self._db.execute
@@ -409,14 +547,19 @@ class VolumeStore:
 
     def _end_rows(self, where: str, *values: object) -> None:
         values, execute = (self.metadata.head.number + 1, *values), self._db.execute
+        found = False
         for path, page, value in execute(
             f"SELECT path, page, value FROM items WHERE {where} AND died IS NULL", values
         ):
+            found = True
             self._update_totals(path, page, value, -1)
-        execute(f"DELETE FROM items WHERE {where} AND born = ?1", values)
-        execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
+        if found:
+            # The unary plus stops SQLite from scanning all rows of the open version through an index.
+            execute(f"DELETE FROM items WHERE {where} AND +born = ?1", values)
+            execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
 
     def _update_totals(self, path: bytes, page: int, value: bytes, sign: int) -> None:
+        self._changed = True
         self._sum += sign * _row_hash(path, page, value)
         if page == ENTRY_PAGE:
             entry = _decode_entry(path, value)
@@ -424,12 +567,12 @@ class VolumeStore:
             self._entries += sign
             self._listed += sign * (len(path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES)
 
-    def collect_garbage(self, wanted: Collection[int]) -> bool:
+    def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
 
         A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
         those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
-        a name (branches).
+        a name (branches). Staged chunks are kept until they expire, unless `including_staged` is set.
         """
         retained = sorted({0, *wanted, *(version.number for _, version in self.metadata.branches)})
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
@@ -445,10 +588,66 @@ class VolumeStore:
                 if len(rows) == BATCH_ROWS:
                     return True
                 self._collected[low] = high
+        with self.transaction():
+            if self.chunks.delete_unreferenced(math.inf if including_staged else time.time()):
+                return True
         if self._query_value("PRAGMA freelist_count") < 2 * SLACK_PAGES:
             return False
         self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
         return True
+
+    @property
+    def needs_conversion(self) -> bool:
+        """Whether `convert_to_chunks` has work left."""
+        return bool(self._query_value("SELECT count(*) FROM unconverted"))
+
+    def convert_to_chunks(self) -> bool:
+        """Do one step of converting the page rows of a version 1 store to chunks, in place.
+
+        No version's content or digest changes. The step is one transaction, which includes the position.
+
+        Returns:
+            Whether to call this again at once. While other work is in the way, the result is False.
+        """
+        position = self._db.execute("SELECT path, page FROM unconverted").fetchone()
+        # A scan that is between two batches would see some pages of a block and then miss its chunk.
+        if position is None or self._open_scans or self.metadata.uncommitted is not None:
+            return False
+        query = (
+            "SELECT path, page FROM items WHERE (path, page) >= (?, ?) AND page >= 0 ORDER BY 1, 2 LIMIT 1"
+        )
+        with self.transaction():
+            for _ in range(CONVERT_BLOCKS):
+                if (row := self._db.execute(query, position).fetchone()) is None:
+                    self._db.execute("DELETE FROM unconverted")
+                    return False
+                start = row[1] - row[1] % BLOCK_PAGES
+                self._convert_block(row[0], start)
+                position = (row[0], start + BLOCK_PAGES)
+            self._db.execute("UPDATE unconverted SET path = ?, page = ?", position)
+        return True
+
+    def _convert_block(self, path: bytes, start: int) -> None:
+        """Replace a block's page rows by a chunk row, if one version wrote them all and none has changed."""
+        head, block = self.metadata.head.number, (path, start, start + BLOCK_PAGES)
+        where = "path = ? AND page >= ? AND page < ?"
+        rows = self._db.execute(f"SELECT born, died, page, value FROM items WHERE {where}", block).fetchall()
+        born, entry = rows[0][0], self.get_entry(head, path)
+        if entry is None or any(row[:2] != (born, None) or _is_chunk_row(row[3], row[2]) for row in rows):
+            return
+        count = _count_block_pages(entry, start)
+        # The block must have had the same length in every version that sees these rows.
+        if count < 2 or (len(rows) < BLOCK_PAGES and self._row(head, path, ENTRY_PAGE)[0] > born):
+            return
+        try:
+            data = self.read(head, path, start, min(BLOCK_BYTES, entry.size - start * PAGE_BYTES))
+        except CorruptPageError:
+            return  # The scrub repairs the page, and its block stays as it is.
+        self.chunks.put(chunk := Chunk.from_data(data))
+        self.chunks.add_reference(chunk.hash)
+        self._db.execute(f"DELETE FROM items WHERE {where}", block)
+        value = _encode_chunk_row(path, start, chunk.page_hashes)
+        self._db.execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL)", (path, start, born, value))
 
     # -- reading --------------------------------------------------------------------------------------------
 
@@ -467,6 +666,51 @@ class VolumeStore:
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
 
+    def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
+        """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
+        value = self._row(version, path, first)[1]
+        return value[:HASH_BYTES] if _is_chunk_row(value, first) else b""
+
+    def has_data_at(self, version: int, path: bytes, first: int) -> bool:
+        """Return whether a file has a chunk or a page with data that starts at page `first`."""
+        return self._row(version, path, first)[1] is not None
+
+    def _get_chunk(self, name: bytes) -> Chunk:
+        if (chunk := self.chunks.get(name)) is None:
+            raise CorruptStoreError("a chunk is missing")
+        return chunk
+
+    def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
+        """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
+        named, corrupt = [one for one in changes if isinstance(one, ChunkWrite)], self._list_corrupt_blocks()
+        return list(
+            {
+                one.chunk: None
+                for one in named
+                if (one.path, one.first // BLOCK_PAGES) in corrupt or one.chunk not in self.chunks
+            }
+        )
+
+    def _list_corrupt_blocks(self) -> set[tuple[bytes, int]]:
+        return {(path, page // BLOCK_PAGES) for path, page, _ in self.corrupt_pages}
+
+    def _read_pages(
+        self, version: int, path: bytes, first: int, end: int
+    ) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield the number, hash and unverified data of the stored pages from `first` to before `end`."""
+        for start, value, data in self._db.execute(
+            "SELECT page, value, CAST(data AS BLOB) FROM items LEFT JOIN contents ON id = content "
+            f"WHERE path = ?2 AND page >= ?3 AND page < ?4 AND {_VISIBLE}",
+            (version, path, first - first % BLOCK_PAGES, end),
+        ).fetchall():
+            if _is_chunk_row(value, start):
+                chunk = self._get_chunk(value[:HASH_BYTES])
+                for page, page_hash in enumerate(chunk.page_hashes, start):
+                    if first <= page < end:
+                        yield page, page_hash, chunk.get_page(page - start)
+            elif start >= first:
+                yield start, value, data or b""
+
     def read(self, version: int, path: bytes, first: int, size_bytes: int) -> bytes:
         """Read `size_bytes` of the file `path` in version number `version`, from the 4 KiB page `first`.
 
@@ -476,12 +720,8 @@ class VolumeStore:
             CorruptPageError: A page does not match its hash. It is also added to `corrupt_pages`.
         """
         pages = [b""] * -(-size_bytes // PAGE_BYTES)
-        for page, value, data in self._db.execute(
-            "SELECT page, value, CAST(data AS BLOB) FROM items LEFT JOIN contents ON id = content "
-            f"WHERE path = ?2 AND page >= ?3 AND page < ?4 AND {_VISIBLE}",
-            (version, path, first, first + len(pages)),
-        ).fetchall():
-            if data is None or hash_page(data) != value:
+        for page, value, data in self._read_pages(version, path, first, first + len(pages)) if pages else ():
+            if hash_page(data) != value:
                 if len(self.corrupt_pages) < CORRUPT_PAGES_MAX:
                     self.corrupt_pages[path, page, value] = None
                 raise CorruptPageError((path, page, value))
@@ -514,7 +754,17 @@ class VolumeStore:
             "SELECT CAST(data AS BLOB) FROM items JOIN contents ON id = content WHERE path = ? AND page = ? "
             "AND value = ?"
         )
-        return self._query_value(query, *name) or b""
+        found = (chunk.get_page(name[1] % BLOCK_PAGES) for chunk in self._find_chunks_with(name))
+        return self._query_value(query, *name) or next(found, b"")
+
+    def _find_chunks_with(self, name: PageKey) -> Iterator[Chunk]:
+        """Yield the chunks of all stored versions that have the page with this path, number and hash."""
+        path, page, value = name
+        index, query = page % BLOCK_PAGES, "SELECT DISTINCT value FROM items WHERE path = ? AND page = ?"
+        for (row,) in self._db.execute(query, (path, page - index)).fetchall():
+            chunk = self.chunks.get(row[:HASH_BYTES]) if _is_chunk_row(row, page) else None
+            if chunk is not None and chunk.page_hashes[index : index + 1] == [value]:
+                yield chunk
 
     def repair_page(self, name: PageKey, data: bytes) -> bool:
         """Overwrite a corrupt page with `data` if that matches the page's hash, and return whether it did."""
@@ -522,22 +772,30 @@ class VolumeStore:
             return False
         query = "REPLACE INTO contents SELECT content, ? FROM items WHERE path = ? AND page = ? AND value = ?"
         self._db.execute(query, (data, *name))
+        at = name[1] % BLOCK_PAGES * PAGE_BYTES
+        for chunk in self._find_chunks_with(name):
+            before, after = chunk.data[:at].ljust(at, b"\0"), chunk.data[at + PAGE_BYTES :]
+            self.chunks.put(chunk._replace(data=before + data.ljust(PAGE_BYTES, b"\0") + after))
         self.corrupt_pages.pop(name, None)
         return True
 
     def _rows(self, where: str, one: int, other: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the matching rows in key order, without keeping a query open between batches."""
-        after = (b"", ENTRY_PAGE)
+        after = (b"", ENTRY_PAGE, 0)
         query = (
-            f"SELECT path, page, value FROM items WHERE (path, page) > (?3, ?4) AND ({where}) ORDER BY "
-            "path, page LIMIT ?5"
+            "SELECT path, page, born, value FROM items WHERE (path, page, born) > (?3, ?4, ?5) "
+            f"AND ({where}) ORDER BY path, page, born LIMIT ?6"
         )
-        while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
-            for path, page, value in rows:
-                if (type(path), type(page), type(value)) != (bytes, int, bytes) or (path, page) < after:
-                    raise CorruptStoreError("its rows are out of order or have invalid types")
-                after = (path, page)
-                yield path, page, value
+        self._open_scans += 1
+        try:
+            while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
+                for row in rows:
+                    if tuple(map(type, row)) != (bytes, int, int, bytes) or row[:3] <= after:
+                        raise CorruptStoreError("its rows are out of order or have invalid types")
+                    after = row[:3]
+                    yield row[0], row[1], row[3]
+        finally:
+            self._open_scans -= 1
 
     def fill_inventory(
         self, version: VolumeVersion, into: VolumeInventory, *, invalidate_corrupt: bool
@@ -555,6 +813,7 @@ class VolumeStore:
             CorruptStoreError: The stored rows do not match the version's content hash.
         """
         total = count = 0
+        corrupt_blocks = self._list_corrupt_blocks() if invalidate_corrupt else set()
         for path, rows in groupby(self._rows(f"+{_VISIBLE}", version.number), lambda row: row[0]):
             pages, hashes = 0, bytearray()
             for block, group in groupby(rows, lambda row: row[1] // BLOCK_PAGES):
@@ -565,6 +824,9 @@ class VolumeStore:
                     if not 0 <= entry.size <= version.totals.size_bytes:
                         raise CorruptStoreError("a file is larger than the whole volume")
                     pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(_hashes_of_zeros(entry.size))
+                elif _is_chunk_row(value := values.get(block * BLOCK_PAGES), block):
+                    is_corrupt = (path, block) in corrupt_blocks
+                    hashes[_hash_at(block)] = bytes(HASH_BYTES) if is_corrupt else value[:HASH_BYTES]
                 else:
                     if invalidate_corrupt and self.corrupt_pages:
                         values = {
@@ -597,9 +859,7 @@ class VolumeStore:
                 continue
             yield entry
             delta_base = path if old and old.size else self._find_delta_base(base, version, entry)
-            pages = (
-                page for page, _ in groupby(key[1] for key in keys) if 0 <= page * PAGE_BYTES < entry.size
-            )
+            pages = (page for page in _expand_chunk_rows(keys) if page * PAGE_BYTES < entry.size)
             for _, run in groupby(enumerate(pages), lambda one: (one[1] - one[0], one[1] // BLOCK_PAGES)):
                 first, *more = (page for _, page in run)
                 yield PageSpan(
@@ -613,8 +873,8 @@ class VolumeStore:
         added = "{0}born > ?2 AND {0}born <= ?1 AND (died IS NULL OR died > ?1)"
         removed = "{0}died > ?2 AND {0}died <= ?1 AND +born <= ?2"
         keys = self._db.execute(
-            f"SELECT path, page FROM items INDEXED BY births WHERE {added} UNION ALL "
-            f"SELECT path, page FROM items INDEXED BY deaths WHERE {removed} LIMIT ?3".format(""),
+            f"SELECT path, page, value FROM items INDEXED BY births WHERE {added} UNION ALL "
+            f"SELECT path, page, value FROM items INDEXED BY deaths WHERE {removed} LIMIT ?3".format(""),
             (version, base, SORTED_MAX),
         ).fetchall()
         # The unary plus stops SQLite from using an index that would require sorting afterward.
@@ -630,11 +890,13 @@ class VolumeStore:
         """
         if not base or not entry.size:
             return b""
+        # The value of a chunk row continues after the hash, with bytes that depend on the path.
+        first = (self._row(version, entry.path, 0)[1] or ZERO_PAGE_HASH)[:HASH_BYTES]
         query = (
-            "SELECT path FROM items INDEXED BY beginnings WHERE NOT page AND value = ?2 AND "
+            "SELECT path FROM items INDEXED BY beginnings WHERE NOT page AND value BETWEEN ?2 AND ?3 AND "
             f"{_VISIBLE} LIMIT 1"
         )
-        return self._query_value(query, base, self._row(version, entry.path, 0)[1]) or b""
+        return self._query_value(query, base, first, first + b"\xff" * HASH_BYTES) or b""
 
 
 def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:
@@ -694,9 +956,40 @@ def _decode_entry(path: bytes, value: bytes) -> FileEntry:
 
 
 def _row_hash(path: bytes, page: int, value: bytes) -> int:
+    """Return what a row adds to the digest. For a chunk row, that is the sum for its pages."""
+    if _is_chunk_row(value, page):
+        return _row_hash(path, page, value[:HASH_BYTES]) + int.from_bytes(value[HASH_BYTES:])
     return int.from_bytes(
         hashlib.blake2b(b"%b\0%d\0%b" % (path, page, value), digest_size=DIGEST_BYTES).digest()
     )
+
+
+def _is_chunk_row(value: bytes | None, page: int) -> TypeGuard[bytes]:
+    return page != ENTRY_PAGE and isinstance(value, bytes) and len(value) == CHUNK_ROW_BYTES
+
+
+def _encode_chunk_row(path: bytes, start: int, page_hashes: list[bytes]) -> bytes:
+    """Return the value of a chunk row: the chunk's hash, and a correction for the digest.
+
+    With the correction, the row adds to the digest exactly what rows for its pages would add. A listing thus
+    needs one hash per block, and a corrupt path, page number or chunk hash still changes the result.
+    """
+    name, pages = combine_page_hashes(page_hashes), enumerate(page_hashes, start)
+    total = sum(_row_hash(path, page, value) for page, value in pages if value != ZERO_PAGE_HASH)
+    return name + _digest(total - _row_hash(path, start, name))
+
+
+def _count_block_pages(entry: FileEntry, start: int) -> int:
+    """Return how many pages the block that starts at page `start` has within the file."""
+    return min(BLOCK_PAGES, -(-entry.size // PAGE_BYTES) - start)
+
+
+def _expand_chunk_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[int]:
+    """Yield the numbers of the pages that a file's rows cover, in ascending order and once each."""
+    end = 0
+    for _, page, value in rows:
+        start, end = max(page, end), max(end, page + (BLOCK_PAGES if _is_chunk_row(value, page) else 1))
+        yield from range(start, end)
 
 
 def _digest(total: int) -> bytes:

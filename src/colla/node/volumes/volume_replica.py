@@ -64,6 +64,8 @@ A peer at one of them needs no full comparison, even after a failover.
 """
 BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
+EXPIRE_INTERVAL_S = 600.0
+"""How often a volume without writes deletes its expired staged chunks."""
 VERIFY_AFTER_S, VERIFY_INTERVAL_S = 30.0, 7 * 86400.0
 VERIFY_SHARE = 0.1
 """The fraction of time that a background scrub may spend reading."""
@@ -279,7 +281,12 @@ class VolumeReplica:
                 await self.run(open_store)
             if self.exists:
                 self._reset_versions(self.store.metadata.head, self.store.metadata.branches)
-                for work in (self._sync_loop, self._maintenance_loop, self._scrub_loop):
+                for work in (
+                    self._sync_loop,
+                    self._maintenance_loop,
+                    self._scrub_loop,
+                    self._conversion_loop,
+                ):
                     self._maintenance.spawn_restarting(work)
 
     def _reset_versions(
@@ -530,14 +537,14 @@ class VolumeReplica:
             self._maintenance.cancel()
 
     async def _maintenance_loop(self) -> None:
-        reported, collected = self.contents, set[int]()
+        reported, collected, collected_s = self.contents, set[int](), time.monotonic()
         while self.exists:
             try:
                 await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
                 while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
                     self._recent.popleft()
-                if collected != self._versions_in_use():
-                    collected = self._versions_in_use()
+                if collected != self._versions_in_use() or time.monotonic() - collected_s > EXPIRE_INTERVAL_S:
+                    collected, collected_s = self._versions_in_use(), time.monotonic()
                     await self.collect_garbage()
             except CollaError as error:
                 log.warning("volume of %s: maintenance failed: %s", short_id(self.service), error)
@@ -556,17 +563,17 @@ class VolumeReplica:
             *(one.number for _, one in self.branches),
         }
 
-    async def collect_garbage(self) -> None:
-        """Free the disk space of versions that are no longer in use."""
+    async def collect_garbage(self, *, including_staged: bool = False) -> None:
+        """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
         wanted = self._versions_in_use()
-        while await self.run(lambda: self.store.collect_garbage(wanted)):
+        while await self.run(lambda: self.store.collect_garbage(wanted, including_staged=including_staged)):
             pass
 
     async def write(self, work: Callable[[int], T]) -> T:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
         `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
-        versions that are kept for lagging peers are deleted, and it is run once more.
+        versions that are kept for lagging peers and the staged chunks are deleted, and it is run once more.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -575,7 +582,7 @@ class VolumeReplica:
             if error.code != "disk_full":
                 raise
         self._recent.clear()
-        await self.collect_garbage()
+        await self.collect_garbage(including_staged=True)
         return await self.run(lambda: work(capacity_bytes))
 
     def _warn_if_nearly_full(self) -> None:
@@ -586,6 +593,17 @@ class VolumeReplica:
                     LocalEvent("volume_nearly_full", nearly_full_warning(share), self.service)
                 )
             self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
+
+    async def _conversion_loop(self) -> None:
+        """Convert a store that an earlier version wrote, using at most half of the store thread's time."""
+        try:
+            while await self.run(lambda: self.store.needs_conversion):
+                began_s = time.monotonic()
+                has_more = await self.run(lambda: self.store.convert_to_chunks())
+                await asyncio.sleep(time.monotonic() - began_s if has_more else MAINTENANCE_INTERVAL_S)
+        except CollaError as error:
+            # The store works in either form, and the next start continues at the same block.
+            log.warning("volume of %s: cannot convert to chunks: %s", short_id(self.service), error)
 
     async def _scrub_loop(self) -> None:
         pause_s = VERIFY_AFTER_S
@@ -654,11 +672,22 @@ async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:
     """Run the awaitables concurrently until one finishes, cancel the rest, and raise its exception,
     if any.
     """
+    await _run_together(awaitables, asyncio.FIRST_COMPLETED)
+
+
+async def run_all(*awaitables: Awaitable[object]) -> None:
+    """Run the awaitables concurrently to their end. The first exception cancels the rest and is raised."""
+    await _run_together(awaitables, asyncio.FIRST_EXCEPTION)
+
+
+async def _run_together(awaitables: tuple[Awaitable[object], ...], return_when: str) -> None:
     running = [spawn_awaited(work) for work in awaitables]
     try:
-        done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(running, return_when=return_when)
     finally:
         for one in running:
             one.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-    next(one for one in running if one in done).result()
+    for one in running:
+        if one in done:
+            one.result()

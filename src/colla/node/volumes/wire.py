@@ -1,14 +1,16 @@
 """The wire protocol for volume replication: length-prefixed MessagePack frames from an untrusted peer.
 
 1. The initiator sends `StartReplication` (it will send) or `FetchStateRequest` (it will receive).
-   Alternatively it sends `PageRequest`, which is answered by one `PageResponse`.
+   Alternatively it sends `PageRequest`, which is answered by one `PageResponse`, or it opens one of the
+   streams that `chunk_transfer.py` describes.
 2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
-   needed, the receiver then sends its inventory as `InventoryChunk`s.
-3. The sender streams `SegmentChunk`s and `CommitNotice`s. The last chunk of a segment has a `SegmentEnd`.
+   needed, the receiver then sends its inventory as `InventoryPart`s.
+3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
 4. The receiver sends `SegmentAck` once a segment is synced.
 
-A segment leads from the receiver's state to any later state. A chunk's pages are compressed with the pages
-that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing.
+A segment leads from the receiver's state to any later state. A part's pages are compressed with the pages
+that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. Bulk content is
+only named, by `ChunkWrite`s, if the receiver has said that it can fetch chunks.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Annotated, TypeVar
+from typing import Annotated, Generic, TypeVar
 
 import msgspec
 import zstandard
@@ -25,16 +27,16 @@ from msgspec import Meta
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite, PathDeletion
 from colla.model.errors import DECODE_ERRORS
-from colla.model.ids import ServiceId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
-from colla.node.volumes.store import CorruptPageError, PageSpan, PlannedChange, VolumeStore
+from colla.node.volumes.store import ChunkWrite, CorruptPageError, PageSpan, PlannedChange, VolumeStore
 
 VOLUME_STREAM = "data"
-CHUNK_BYTES = 256 * 1024
-"""The target size of a segment chunk. Every change counts as at least one page."""
-CHUNK_BYTES_MAX = 2 * CHUNK_BYTES
+PART_BYTES = 256 * 1024
+"""The target size of a segment part. Every change counts as at least one page."""
+PART_BYTES_MAX = 2 * PART_BYTES
 FRAME_BYTES_MAX = 2 << 20
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
@@ -52,6 +54,16 @@ Without it, the heartbeats of a forwarded link would stop.
 """
 SPARE_GAP_S = 0.02
 """Replication counts as waiting for this long after its last turn, in which it prepares the next slice."""
+INLINE_BYTES_MAX = 256 * 1024
+"""How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
+CHUNK_WRITE_KIND = b"\xff"
+"""The first byte of a `ChunkWrite` in a plan. The other encoded changes start with their capture kind."""
+CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
+
+ChunkNames = Annotated[
+    tuple[Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)], ...],
+    Meta(max_length=CHUNKS_PER_MESSAGE_MAX),
+]
 
 
 class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
@@ -98,9 +110,15 @@ class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
 
     If the sender has a version with that hash, it sends only the later changes. An empty `digest` asks for a
     block-by-block comparison instead.
+
+    Attributes:
+        fetches_chunks: Whether the receiver understands `ChunkWrite` and `StartPrecopy`. Older nodes do not.
+        inline_first: Whether the first segment must carry all of its content, because a fetch has failed.
     """
 
     digest: bytes
+    fetches_chunks: bool = False
+    inline_first: bool = False
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
@@ -113,7 +131,7 @@ class TransferStart(ReplicationMessage, frozen=True, tag=5):
     compare: bool
 
 
-class InventoryChunk(ReplicationMessage, frozen=True, tag=6):
+class InventoryPart(ReplicationMessage, frozen=True, tag=6):
     """A message with part of the list of files and block hashes in the receiver's copy of a volume.
 
     The sender of the volume uses the list to find out which blocks to send. `frames` holds the encoded,
@@ -136,13 +154,13 @@ class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
 
 
-class SegmentChunk(ReplicationMessage, frozen=True, tag=7):
+class SegmentPart(ReplicationMessage, frozen=True, tag=7):
     """One part of a segment, which is an atomic batch of volume writes sent to another node.
 
     Attributes:
         plan: The compressed list of changed entries and page ranges.
         pages: The compressed data of those ranges.
-        end: The segment's number and resulting digest on its last chunk, otherwise None.
+        end: The segment's number and resulting digest on its last part, otherwise None.
         committed: The newest committed segment number, or -1 if it is unknown.
     """
 
@@ -168,6 +186,64 @@ class SegmentAck(ReplicationMessage, frozen=True, tag=9):
     number: Count
 
 
+class ChunkRequest(ReplicationMessage, frozen=True, tag=10):
+    """The first message of a stream on which a node fetches chunks of a volume by their hashes."""
+
+    service: ServiceId
+    chunks: ChunkNames
+
+
+class ChunkResponse(ReplicationMessage, frozen=True, tag=11):
+    """The next chunks of a `ChunkRequest`, in order. Without any, it says that the sender still expects them.
+
+    Attributes:
+        sizes: The length of each chunk in bytes, or 0 for one that the sender does not have.
+        data: The compressed concatenation of the chunks.
+    """
+
+    sizes: Annotated[
+        tuple[Annotated[int, Meta(ge=0, le=protocol.BLOCK_BYTES)], ...],
+        Meta(max_length=CHUNKS_PER_MESSAGE_MAX),
+    ]
+    data: bytes
+
+
+class StartPrecopy(ReplicationMessage, frozen=True, tag=12):
+    """The first message of a stream on which the primary of `ballot` announces chunks ahead of the log."""
+
+    service: ServiceId
+    ballot: VolumeBallot
+
+
+class PrecopyNotice(ReplicationMessage, frozen=True, tag=13):
+    """Asks a standby to fetch and stage chunks that a later segment will probably name."""
+
+    chunks: ChunkNames
+
+
+class PrecopyAck(ReplicationMessage, frozen=True, tag=14):
+    """Tells the primary that the standby has finished with `count` more announced chunks.
+
+    It only paces the transfer and promises nothing.
+    """
+
+    count: Count
+
+
+class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
+    """Tells a standby which standby to fetch chunks from, and which nodes may fetch chunks from it.
+
+    Attributes:
+        upstream: The standby that fetches from the primary, or empty bytes if every standby does.
+    """
+
+    upstream: Annotated[NodeId, Meta(max_length=32)]
+    standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
+
+
+StreamRequest = StartReplication | FetchStateRequest | PageRequest | ChunkRequest | StartPrecopy
+"""The messages that may start a stream."""
+
 _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
     StartReplication
     | FetchStateRequest
@@ -175,14 +251,21 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | PageResponse
     | ReceiverDigest
     | TransferStart
-    | InventoryChunk
-    | SegmentChunk
+    | InventoryPart
+    | SegmentPart
     | CommitNotice
     | SegmentAck
+    | ChunkRequest
+    | ChunkResponse
+    | StartPrecopy
+    | PrecopyNotice
+    | PrecopyAck
+    | CascadeNotice
 )
 _PLAN_DECODER = msgspec.msgpack.Decoder(
-    Annotated[list[bytes | PageSpan], Meta(max_length=CHUNK_BYTES_MAX // protocol.PAGE_BYTES)]
+    Annotated[list[bytes | PageSpan], Meta(max_length=PART_BYTES_MAX // protocol.PAGE_BYTES)]
 )
+C = TypeVar("C")
 W = TypeVar("W", bound=ReplicationMessage)
 
 
@@ -218,16 +301,16 @@ class UploadLimiter:
         self._next_send_s = max(self._next_send_s, now_s - BURST_S) + duration_s
         return self._next_send_s - now_s
 
-    async def send(self, stream: LinkStream, data: bytes) -> None:
+    async def send(self, stream: LinkStream, data: bytes, timeout_s: float | None = IDLE_TIMEOUT_S) -> None:
         """Write `data` to `stream` within the rate limit. Raises `LinkError` or `TimeoutError`."""
-        step = SLICE_BYTES if self._bytes_per_s() else CHUNK_BYTES
+        step = SLICE_BYTES if self._bytes_per_s() else PART_BYTES
         for at in range(0, len(data), step):
             part = data[at : at + step]
             if rate := self._bytes_per_s():
                 wait_s = self._reserve(len(part) / rate)
                 self._own_turn_s = self._next_send_s
                 await asyncio.sleep(wait_s)
-            async with asyncio.timeout(IDLE_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 await stream.write(part)
 
 
@@ -240,6 +323,8 @@ class ReplicationChannel:
     def __init__(self, stream: LinkStream, upload: UploadLimiter) -> None:
         self._stream, self._upload = stream, upload
         self._reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_AHEAD_BYTES)
+        self.accept_timeout_s: float | None = IDLE_TIMEOUT_S
+        """How long the peer may take to accept what is sent to it, or None for as long as the link lives."""
 
     async def aclose(self) -> None:
         """Abort the stream."""
@@ -247,7 +332,7 @@ class ReplicationChannel:
 
     async def send(self, message: ReplicationMessage) -> None:
         """Send one message, within the node's upload rate limit."""
-        await self._upload.send(self._stream, encode_frame(message))
+        await self._upload.send(self._stream, encode_frame(message), self.accept_timeout_s)
 
     async def receive(
         self, kind: type[W], timeout_s: float | None = IDLE_TIMEOUT_S, bytes_max: int = FRAME_BYTES_MAX
@@ -272,28 +357,28 @@ class ReplicationChannel:
         flight.
         """
         with contextlib.suppress(LinkError):
-            await self._reader.has_more(IDLE_TIMEOUT_S)
+            await self._reader.has_more(self.accept_timeout_s)
 
 
-class PlanBatches:
+class PlanBatches(Generic[C]):
     """Splits a sequence of volume changes into batches that cover about 256 KiB of data. Blocking.
 
     A batch stays `current` until `advance` is called, because reading its pages may have to be retried.
     """
 
-    def __init__(self, plan: Iterator[PlannedChange]) -> None:
+    def __init__(self, plan: Iterator[C]) -> None:
         self._plan = plan
-        self._batch: list[PlannedChange] = []
+        self._batch: list[C] = []
         self._size_bytes = 0
         self.exhausted = False
 
-    def current(self) -> list[PlannedChange]:
+    def current(self) -> list[C]:
         """Return the current batch of about 256 KiB of volume changes, filling it first if needed.
 
         Repeated calls return the same batch until `advance` is called. `exhausted` is set once the iterator
         has ended, so the last batch may be empty.
         """
-        while self._size_bytes < CHUNK_BYTES and not self.exhausted:
+        while self._size_bytes < PART_BYTES and not self.exhausted:
             if (one := next(self._plan, None)) is None:
                 self.exhausted = True
             else:
@@ -308,8 +393,29 @@ class PlanBatches:
         self._batch, self._size_bytes = [], 0
 
 
-def encode_chunk(
-    store: VolumeStore, base: int, version: int, plan: list[PlannedChange]
+def name_chunks(
+    store: VolumeStore, base: int, version: int, plan: Iterator[PlannedChange]
+) -> Iterator[PlannedChange | ChunkWrite]:
+    """Yield `plan` with the blocks that the receiver should find or fetch itself as `ChunkWrite`s. Blocking.
+
+    These are the chunks that it probably has, and new content beyond `INLINE_BYTES_MAX`. A block that
+    replaces other data stays in the segment, where it is compressed against that data.
+    """
+    new_bytes = 0
+    for one in plan:
+        if not (isinstance(one, PageSpan) and (name := store.get_chunk_name(version, one.path, one.first))):
+            yield one
+        elif store.chunks.is_shared(name):
+            yield ChunkWrite(one.path, one.first, name)
+        elif store.has_data_at(base, one.delta_base, one.first):
+            yield one
+        else:
+            new_bytes += one.size_bytes
+            yield one if new_bytes <= INLINE_BYTES_MAX else ChunkWrite(one.path, one.first, name)
+
+
+def encode_part(
+    store: VolumeStore, base: int, version: int, plan: list[PlannedChange | ChunkWrite]
 ) -> tuple[bytes, bytes]:
     """Read and compress one batch of volume changes for sending to another node. Blocking.
 
@@ -328,6 +434,9 @@ def encode_chunk(
     encoded_plan: list[bytes | PageSpan] = []
     old, new = [], []
     for one in plan:
+        if isinstance(one, ChunkWrite):
+            encoded_plan.append(CHUNK_WRITE_KIND + msgspec.msgpack.encode(one))
+            continue
         if not isinstance(one, PageSpan):
             encoded_plan.append(protocol.encode(one)[protocol.LENGTH.size :])
             continue
@@ -340,7 +449,7 @@ def encode_chunk(
     return compress(msgspec.msgpack.encode(encoded_plan)), compress(b"".join(new), b"".join(old))
 
 
-def decode_chunk(store: VolumeStore, chunk: SegmentChunk) -> list[FileChange]:
+def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | ChunkWrite]:
     """Decompress a batch of volume changes from another node, and return them unapplied. Blocking.
 
     The sender used data that this node already has as the compression dictionary. That data is read from the
@@ -351,32 +460,44 @@ def decode_chunk(store: VolumeStore, chunk: SegmentChunk) -> list[FileChange]:
         CorruptPageError: A local page that is needed for decompression is corrupt.
     """
     try:
-        plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(chunk.plan))
+        plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(part.plan))
     except DECODE_ERRORS as error:
-        raise MalformedMessageError("the chunk's plan cannot be decoded") from error
+        raise MalformedMessageError("the part's plan cannot be decoded") from error
     spans = [one for one in plan if isinstance(one, PageSpan)]
     size_bytes = sum(span.size_bytes for span in spans)
-    if size_bytes > CHUNK_BYTES_MAX or not all(
+    if size_bytes > PART_BYTES_MAX or not all(
         span.size_bytes > 0 and 0 <= span.first < protocol.FILE_BYTES_MAX for span in spans
     ):
-        raise MalformedMessageError("the chunk's page ranges exceed the limits")
+        raise MalformedMessageError("the part's page ranges exceed the limits")
     base = store.metadata.head.number
     old = [
         store.read(base, span.delta_base, span.first, span.size_bytes) for span in spans if span.delta_base
     ]
-    data, at = decompress(chunk.pages, b"".join(old)), 0
+    data, at = decompress(part.pages, b"".join(old)), 0
     if len(data) != size_bytes:
-        raise MalformedMessageError("the chunk's page data does not match its plan")
-    decoded: list[FileChange] = []
+        raise MalformedMessageError("the part's page data does not match its plan")
+    decoded: list[FileChange | ChunkWrite] = []
     for one in plan:
         if isinstance(one, PageSpan):
             decoded.append(PageWrite(one.path, one.first, data[at : at + one.size_bytes]))
             at += one.size_bytes
+        elif one.startswith(CHUNK_WRITE_KIND):
+            decoded.append(_decode_chunk_write(one))
         elif isinstance(change := protocol.decode(one), FileEntry | PathDeletion):
             decoded.append(change)
         else:
-            raise MalformedMessageError(f"unexpected {type(change).__name__} in the chunk's plan")
+            raise MalformedMessageError(f"unexpected {type(change).__name__} in the part's plan")
     return decoded
+
+
+def _decode_chunk_write(encoded: bytes) -> ChunkWrite:
+    try:
+        change = msgspec.msgpack.decode(encoded[len(CHUNK_WRITE_KIND) :], type=ChunkWrite)
+    except DECODE_ERRORS as error:
+        raise MalformedMessageError("a chunk reference cannot be decoded") from error
+    if len(change.chunk) != protocol.HASH_BYTES or not 0 <= change.first < protocol.FILE_BYTES_MAX:
+        raise MalformedMessageError("a chunk reference exceeds the limits")
+    return change
 
 
 def compress(data: bytes, reference: bytes = b"") -> bytes:
@@ -392,10 +513,10 @@ def decompress(data: bytes, reference: bytes = b"") -> bytes:
     """
     try:
         if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
-            raise MalformedMessageError("the chunk is too large")
+            raise MalformedMessageError("the part is too large")
         return zstandard.ZstdDecompressor(dict_data=_dictionary(reference)).decompress(data)
     except zstandard.ZstdError as error:
-        raise MalformedMessageError("the chunk cannot be decompressed") from error
+        raise MalformedMessageError("the part cannot be decompressed") from error
 
 
 def _dictionary(reference: bytes) -> zstandard.ZstdCompressionDict | None:
@@ -409,6 +530,6 @@ def _dictionary(reference: bytes) -> zstandard.ZstdCompressionDict | None:
 def encode_batch(messages: Iterator[protocol.CaptureMessage]) -> bytes:
     """Consume and encode about 256 KiB of `messages`. Return empty bytes when none are left."""
     frames = bytearray()
-    while len(frames) < CHUNK_BYTES and (message := next(messages, None)) is not None:
+    while len(frames) < PART_BYTES and (message := next(messages, None)) is not None:
         frames += protocol.encode(message)
     return bytes(frames)

@@ -28,8 +28,10 @@ from colla.capture.protocol import (
 from colla.model.volume import NO_POSITION
 from colla.node.volumes import store as stores
 from colla.node.volumes import wire
+from colla.node.volumes.chunks import Chunk
 from colla.node.volumes.store import (
     EMPTY_VERSION,
+    ChunkWrite,
     CorruptStoreError,
     PageSpan,
     VolumeStore,
@@ -38,6 +40,12 @@ from colla.node.volumes.store import (
 )
 
 CAPACITY_BYTES = 1 << 30
+BLOCKS = [
+    bytes(65536),
+    b"\1" * 65536,
+    Random(0).randbytes(65536),
+    Random(1).randbytes(9000).ljust(65536, b"\0"),
+]
 
 
 @pytest.fixture
@@ -60,6 +68,9 @@ def random_changes(rng: Random, tree: Tree) -> list[FileChange]:
             )
         ]
     size = rng.choice([0, 1, 4096, 5000, 65536, 70000, 140000])
+    if rng.random() < 0.5:
+        # Whole blocks become chunks. So few contents make files and versions share them.
+        return file(path, b"".join(rng.choices(BLOCKS, k=3))[:size])
     found: list[FileChange] = [FileEntry(path, FILE, 0o4755, mtime_ns=rng.randrange(-1, 2), size=size)]
     for page in range(-(-size // 4096)):
         if rng.random() < 0.4:
@@ -79,7 +90,7 @@ def test_retained_versions_are_readable_and_diffable(
     if seed % 2:
         monkeypatch.setattr(stores, "SORTED_MAX", 3)
         monkeypatch.setattr(stores, "BATCH_ROWS", 5)
-    rng, wanted = Random(seed), {EMPTY_VERSION: {}}
+    rng, wanted, empty_bytes = Random(seed), {EMPTY_VERSION: {}}, store.used_bytes
     for _ in range(60):
         tree = wanted[store.metadata.head]
         for _ in range(rng.randint(1, 4)):
@@ -107,7 +118,7 @@ def test_retained_versions_are_readable_and_diffable(
     last = store.clear()
     while store.collect_garbage([last.number]):
         pass
-    assert store.used_bytes <= 10 * 4096
+    assert store.used_bytes == empty_bytes
 
 
 @pytest.mark.parametrize(
@@ -143,17 +154,117 @@ def test_invalid_tree_changes_are_rejected_atomically(store: VolumeStore, lie: l
 )
 def test_invalid_replication_piece_is_rejected(store: VolumeStore, plan: object, size: int) -> None:
     with pytest.raises(MalformedMessageError):
-        wire.decode_chunk(
-            store, wire.SegmentChunk(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(bytes(size)))
+        wire.decode_part(
+            store, wire.SegmentPart(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(bytes(size)))
         )
 
 
 def test_missing_row_is_detected_as_corruption(store: VolumeStore) -> None:
-    store.write(file(b"f", b"x" * 9000), CAPACITY_BYTES)
+    store.write([*file(b"f", b"x" * 9000), PageWrite(b"f", 0, b"y" * 4096)], CAPACITY_BYTES)
     version = store.commit(NO_POSITION)
     store._db.execute("DELETE FROM items WHERE page = 1")
     with pytest.raises(CorruptStoreError):
         read_inventory(store, version)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DELETE FROM items WHERE page = 16",
+        "UPDATE items SET page = 32 WHERE page = 16",
+        "UPDATE items SET value = CAST(zeroblob(16) || substr(value, 17) AS BLOB) WHERE page = 16",
+        "DELETE FROM chunks",
+        "UPDATE chunks SET page_hashes = zeroblob(256)",
+    ],
+)
+def test_damaged_chunk_row_is_detected_as_corruption(store: VolumeStore, damage: str) -> None:
+    store.write(file(b"f", BLOCKS[1] + BLOCKS[2] + BLOCKS[0]), CAPACITY_BYTES)
+    version = store.commit(NO_POSITION)
+    store._db.execute(damage)
+    with pytest.raises(CorruptStoreError):
+        read_inventory(store, version)
+        store.read(version.number, b"f", 16, 4096)
+
+
+def write_as_pages(store: VolumeStore, batch: list[FileChange]) -> None:
+    """Write one page at a time, which gives the rows of a version 1 store."""
+    for change in batch:
+        pages = range(0, len(change.data), 4096) if isinstance(change, PageWrite) else ()
+        single = [
+            PageWrite(change.path, change.first_page + at // 4096, change.data[at : at + 4096])
+            for at in pages
+        ]
+        store.write(single or [change], CAPACITY_BYTES)
+
+
+def count_chunk_rows(store: VolumeStore) -> int:
+    return store._query_value("SELECT count(*) FROM items WHERE page >= 0 AND length(value) = 32")
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_digest_ignores_the_form_and_conversion_keeps_every_version(
+    store: VolumeStore, tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stores, "CONVERT_BLOCKS", 2)
+    rng, tree, versions, path = Random(seed), {}, {}, tmp_path / "pages" / "store.db"
+    with closing(VolumeStore(path)) as pages:
+        for number in range(40):
+            batch = random_changes(rng, tree) if number % 8 else file(b"%d" % number, rng.randbytes(140_000))
+            tree = apply_changes(tree, batch)
+            store.write(batch, CAPACITY_BYTES)
+            write_as_pages(pages, batch)
+            versions[version := pages.commit(NO_POSITION)] = tree
+            assert version.totals == store.commit(NO_POSITION).totals
+        assert count_chunk_rows(store) and not count_chunk_rows(pages)
+        pages._db.executescript(
+            "DROP TABLE chunks; DROP TABLE unconverted; DROP TRIGGER release_chunk; PRAGMA user_version = 1"
+        )
+    unfinished = True
+    while unfinished:
+        # The store is opened again after every step, as after a crash.
+        with closing(VolumeStore(path)) as converted:
+            unfinished = converted.convert_to_chunks()
+    with closing(VolumeStore(path)) as converted:
+        assert not converted.needs_conversion and count_chunk_rows(converted) >= 15
+        for version, tree in versions.items():
+            read_inventory(converted, version)
+            changes = converted.load_changes(version.number, converted.plan_changes(0, version.number))
+            assert apply_changes({}, changes) == tree
+
+
+def test_conversion_waits_for_a_listing_in_progress(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stores, "BATCH_ROWS", 5)
+    write_as_pages(store, file(b"f", BLOCKS[1] + BLOCKS[2]))
+    version = store.commit(NO_POSITION)
+    store._db.execute("INSERT INTO unconverted VALUES (x'', 0)")
+    for _ in store.fill_inventory(version, VolumeInventory(), invalidate_corrupt=False):
+        store.convert_to_chunks()
+    store.convert_to_chunks()
+    assert count_chunk_rows(store) == 2
+
+
+def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:
+    used, *unused = (Chunk.from_data(Random(number).randbytes(65536)) for number in range(4))
+    store.stage([used, *unused], CAPACITY_BYTES, CAPACITY_BYTES)
+    assert store.commit(NO_POSITION) == EMPTY_VERSION and not store.collect_garbage([0])
+    store.write([FileEntry(b"f", FILE, size=65536), ChunkWrite(b"f", 0, used.hash)], CAPACITY_BYTES)
+    store.stage(unused[:1], CAPACITY_BYTES, 2 * 65536)
+    assert sum(chunk.hash in store.chunks for chunk in unused) == 2
+    store.collect_garbage([0], including_staged=True)
+    assert not any(chunk.hash in store.chunks for chunk in unused)
+    assert store.read(store.commit(NO_POSITION).number, b"f", 0, 65536) == used.data
+
+
+@pytest.mark.parametrize(("size", "first", "known"), [(65536, 0, False), (9000, 0, True), (1 << 20, 1, True)])
+def test_chunk_that_is_unknown_or_does_not_fit_is_rejected(
+    store: VolumeStore, size: int, first: int, known: bool
+) -> None:
+    chunk = Chunk.from_data(BLOCKS[2])
+    changes = [FileEntry(b"f", FILE, size=size), ChunkWrite(b"f", first, chunk.hash)]
+    with pytest.raises(MalformedMessageError):
+        store.write(changes, CAPACITY_BYTES, [chunk] if known else [])
 
 
 async def test_streams_share_upload_limit_and_commit_overtakes_initial_sync() -> None:

@@ -140,7 +140,7 @@ async def test_large_batch_uses_little_memory_and_space_is_reclaimed(group: Grou
     try:
         await program.send(FileEntry(b"film", FILE, size=24 << 20))
         for block in range(24 * 16):
-            await program.send(PageWrite(b"film", block * 16, PHOTO[:65536]))
+            await program.send(PageWrite(b"film", block * 16, randbytes(65536)))
         await program.commit()
         assert tracemalloc.get_traced_memory()[1] < 6 << 20 and b.volume_replica.disk_bytes > 24 << 20
     finally:
@@ -405,7 +405,7 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
             await eventually(
                 lambda: all(photo(one).exists() and photo(one).read_bytes() == PHOTO for one in (b, c))
             )
-            c.contributed_bytes = 1_500_000
+            c.contributed_bytes = 1_000_000
             await eventually(lambda: not photo(c).exists())
             await restart(b)
             flip_bit(photo(b), 70_000)

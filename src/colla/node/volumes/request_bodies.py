@@ -1,0 +1,378 @@
+"""Passes large request bodies to a stateful program so that their replication delays nobody else.
+
+The node that runs the primary finds the files in a body and pre-copies their blocks to the standbys
+(`chunk_transfer.py`), at the pace of the uplink. When the program writes those files, the log only names
+chunks that the standbys already have. It makes no difference how the program buffers, copies or renames them.
+
+A body of known length is first spooled to disk, as nginx does, and the program gets it only when the pre-copy
+is done. Until then the volume does not change, so other requests do not wait for the upload (decision 0072).
+A chunked body may be an endless stream, so it is passed on as it arrives.
+
+Invariants:
+- The program receives exactly the client's bytes. A wrong guess about the files only wastes bandwidth.
+- All bodies that a service's spools hold fit into its volume together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import contextlib
+import logging
+import re
+import shutil
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from email.message import Message
+
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
+from colla.gateway.http1 import ChunkedDecoder
+from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
+from colla.gateway.interface import ByteStream
+from colla.http_head import HEAD_END
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.node.volumes.chunk_transfer import ChunkTransfer
+from colla.node.volumes.ingest import ChangeIngest
+from colla.node.volumes.store import RESERVE_BYTES
+from colla.tasks import spawn
+
+log = logging.getLogger(__name__)
+
+SMALL_BODY_BYTES = 64 << 10
+"""A body up to this size is accepted even if the volume is full, so that logins and deletions work."""
+UPLOAD_BYTES_MIN = 256 << 10
+"""A smaller body goes straight to the program, and what it writes travels with the log."""
+STEP_BYTES = 4 * BLOCK_BYTES
+SPOOLED_BACKLOG_S, STREAMED_BACKLOG_S = 1.0, 0.4
+"""How much transfer time may be queued for the fastest standbys before a body has to wait."""
+PART_HEAD_BYTES_MAX = 16 << 10
+LARGE_BODY_BYTES = 16 << 20
+"""From this size on, reading a file again for each consistency point takes noticeable time."""
+SPOOLED_PAUSE_AFTER_S = 10.0
+"""How long a flush barrier waits for the rest of a spooled body before the body waits for the barrier."""
+STREAM_BARRIER_INTERVAL_S = 30.0
+"""How often a large body pauses for a consistency point that nobody else has asked for."""
+
+Connector = Callable[[], Awaitable[ByteStream]]
+
+
+class BlockExtractor:
+    """Finds the files in a request body, and cuts them at the 64 KiB boundaries that they will have on disk.
+
+    The files are the parts with a file name in a `multipart/form-data` body (RFC 7578), and otherwise the
+    body itself, unless it is evidently a message that the program will parse.
+    """
+
+    def __init__(self, request: RequestSummary) -> None:
+        headers = Message()
+        for name, value in request.headers:
+            headers[name] = value
+        boundary = headers.get_boundary("") if headers.get_content_maintype() == "multipart" else ""
+        self._delimiter = b"\r\n--" + boundary.encode("latin-1", "replace") if boundary else b""
+        self._buffer = bytearray(b"\r\n" if boundary else b"")
+        self._in_part_head = False
+        self._is_file: bool | None = None
+        """Whether the buffer starts within a file, or None if its first bytes will tell."""
+        if boundary or "Content-Encoding" in headers or headers.get_content_subtype().startswith("x-git-"):
+            self._is_file = False
+        elif request.method == "PUT":
+            self._is_file = True
+        # A resumed upload (tus, or a range) may start in the middle of a block.
+        offset = re.search(r"\d{1,18}", str(headers["Upload-Offset"] or headers["Content-Range"] or ""))
+        self._skip_bytes = -int(offset[0]) % BLOCK_BYTES if offset and not boundary else 0
+
+    def feed(self, data: bytes, *, is_last: bool) -> list[bytes]:
+        """Take the next bytes of the body, and return runs of blocks, whole except at a file's end."""
+        skipped = min(self._skip_bytes, len(data))
+        self._skip_bytes -= skipped
+        buffer, runs = self._buffer, list[bytes]()
+        buffer += data[skipped:]
+        if len(buffer) < BLOCK_BYTES + len(self._delimiter) and not is_last:
+            return []
+        if self._is_file is None:
+            self._is_file = not _is_text(bytes(buffer[:PAGE_BYTES]))
+        while self._delimiter:
+            if self._in_part_head:
+                if (end := buffer.find(HEAD_END, 0, PART_HEAD_BYTES_MAX)) >= 0:
+                    self._is_file = b"filename" in buffer[:end].lower()
+                    del buffer[: end + len(HEAD_END)]
+                elif len(buffer) < PART_HEAD_BYTES_MAX:
+                    return runs
+                self._in_part_head = False
+            if (end := buffer.find(self._delimiter)) < 0:
+                break
+            if self._is_file and end > PAGE_BYTES:
+                runs.append(bytes(buffer[:end]))
+            del buffer[: end + len(self._delimiter)]
+            self._in_part_head, self._is_file = True, False
+        end = (
+            len(buffer)
+            if is_last
+            else max(0, len(buffer) - len(self._delimiter)) // BLOCK_BYTES * BLOCK_BYTES
+        )
+        if self._is_file and end:
+            runs.append(bytes(buffer[:end]))
+        del buffer[:end]
+        return runs
+
+
+def _is_text(start: bytes) -> bool:
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(start)
+    except UnicodeDecodeError:
+        return False
+    return b"\0" not in start
+
+
+class VolumeRequestPolicy:
+    """Decides how the requests on one stream to a stateful replica interact with its volume.
+
+    Args:
+        connect: Opens a connection to the replica. It takes the function with which the connection's output
+            gate waits for replication.
+        has_relaxed_reads: Returns whether the service has `reads = "relaxed"`.
+    """
+
+    def __init__(
+        self,
+        ingest: ChangeIngest,
+        transfer: ChunkTransfer,
+        connect: Callable[[Callable[[], Awaitable[None]]], Awaitable[ByteStream]],
+        has_relaxed_reads: Callable[[], bool],
+    ) -> None:
+        self._ingest, self._transfer, self._connect = ingest, transfer, connect
+        self._has_relaxed_reads, self._is_relaxed_read = has_relaxed_reads, False
+
+    async def connect(self) -> ByteStream:
+        """Open a connection to the replica, whose output gate follows the current request's method."""
+        return await self._connect(lambda: self._ingest.wait_replicated(relaxed=self._is_relaxed_read))
+
+    def prepare(self, request: RequestSummary) -> ByteStream | None:
+        """Return the stream that must carry this request, or None if an ordinary connection will do.
+
+        The identity proxy calls this only after the previous response has left the output gate.
+
+        Raises:
+            RequestRejectedError: 507 if the body does not fit into the volume.
+        """
+        is_read = request.method in ("GET", "HEAD") and request.length == 0 and not request.upgrade
+        self._is_relaxed_read = is_read and self._has_relaxed_reads()
+        if request.length is None:
+            return StreamedUpload(request, self._ingest, self._transfer, self.connect)
+        _check_room(self._ingest, request.length)
+        if request.length < UPLOAD_BYTES_MIN:
+            return None
+        return SpooledUpload(request, self._ingest, self._transfer, self.connect)
+
+
+def _check_room(ingest: ChangeIngest, body_bytes: int, spooled_bytes: int = 0) -> None:
+    """Raise a 507 unless a body, of which `spooled_bytes` are in a spool, fits beside the other spools."""
+    volume_replica = ingest.volume_replica
+    if body_bytes <= SMALL_BODY_BYTES or not (
+        bytes_max := volume_replica.context.bytes_max(volume_replica.service)
+    ):
+        return
+    if volume_replica.head.totals.size_bytes + ingest.spooled_bytes - spooled_bytes + body_bytes > bytes_max:
+        raise RequestRejectedError(
+            507,
+            "volume_full",
+            "The upload was refused because it does not fit into the service's volume. Delete something, or "
+            "ask the service's owner to raise the volume's size.",
+        )
+
+
+def _disk_full_error() -> RequestRejectedError:
+    return RequestRejectedError(
+        507,
+        "disk_full",
+        "The upload was refused because the node that runs the service cannot store it. Ask that node's "
+        "owner to check its disk.",
+    )
+
+
+class StreamedUpload:
+    """A `ByteStream` that pre-copies the files in one request's chunked body while it passes the body on.
+
+    The first `write` must start with the request's whole head. `write` may raise `RequestRejectedError`.
+    """
+
+    def __init__(
+        self, request: RequestSummary, ingest: ChangeIngest, transfer: ChunkTransfer, connect: Connector
+    ) -> None:
+        self._ingest, self._transfer, self._connect = ingest, transfer, connect
+        self._extractor: BlockExtractor | None = BlockExtractor(request)
+        self._chunks = ChunkedDecoder()
+        self._program: ByteStream | None = None
+        self._is_connected = asyncio.Event()
+        """Set when `_program` is set, or when the stream has ended without a connection."""
+        self._aborted = self._has_response = False
+        self._delivered_bytes, self._next_pause_bytes, self._barrier_s = 0, LARGE_BODY_BYTES, time.monotonic()
+        self._received_bytes = 0
+
+    async def write(self, data: bytes) -> None:
+        if self._program is None:
+            head, _, data = data.partition(HEAD_END)
+            await self._open(head + HEAD_END)
+        content = self._chunks.feed(data)
+        self._received_bytes += len(content)
+        # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
+        _check_room(self._ingest, min(self._received_bytes, STEP_BYTES))
+        if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
+            # Other writes wait for this backlog, because the program gets the content at once.
+            await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)
+        await self._deliver(data, pause_after_s=0.0)
+
+    async def _open(self, head: bytes) -> None:
+        try:
+            self._program = await self._connect()
+        finally:
+            self._is_connected.set()
+        if self._aborted:
+            await self._program.abort()
+        await self._program.write(head)
+
+    async def _precopy(self, content: bytes, backlog_s: float, *, is_last: bool) -> None:
+        try:
+            for run in self._extractor.feed(content, is_last=is_last) if self._extractor else ():
+                await self._transfer.precopy(run, backlog_s)
+        except CollaError as error:
+            # The content then travels with the segment, whose failure is reported if it does not fit either.
+            service = short_id(self._ingest.volume_replica.service)
+            log.info("volume of %s: cannot pre-copy an upload: %s", service, error.message)
+            self._extractor = None
+
+    async def _deliver(self, data: bytes, pause_after_s: float) -> None:
+        """Pass body bytes to the program. A large body pauses so that a consistency point finds it at rest.
+
+        Args:
+            pause_after_s: How long a flush barrier must have waited before the body pauses for it.
+        """
+        assert self._program is not None
+        self._delivered_bytes += len(data)
+        if self._delivered_bytes >= LARGE_BODY_BYTES:
+            self._ingest.on_large_body()
+        if self._delivered_bytes >= self._next_pause_bytes:
+            is_overdue = time.monotonic() - self._barrier_s > STREAM_BARRIER_INTERVAL_S
+            if is_overdue or self._ingest.barrier_age_s > pause_after_s:
+                try:
+                    await self._ingest.wait_captured()
+                except CollaError as error:
+                    raise ConnectionResetError(error.message) from error
+                # The body advances even if one barrier follows another.
+                self._next_pause_bytes, self._barrier_s = (
+                    self._delivered_bytes + 4 * STEP_BYTES,
+                    time.monotonic(),
+                )
+        await self._program.write(data)
+
+    async def read(self, max_bytes: int) -> bytes:
+        await self._is_connected.wait()
+        if self._program is None:
+            raise ConnectionResetError("the upload did not reach the service")
+        data = await self._program.read(max_bytes)
+        self._has_response = True
+        return data
+
+    async def finish(self) -> None:
+        await (self._program.finish() if self._program else self.abort())
+
+    async def abort(self) -> None:
+        self._aborted = True
+        self._is_connected.set()
+        if self._program is not None:
+            await self._program.abort()
+
+
+class SpooledUpload(StreamedUpload):
+    """A `ByteStream` that spools and pre-copies a request's body of known length before it passes it on.
+
+    The replica is not connected until then, so a slow client occupies none of its workers.
+    """
+
+    def __init__(
+        self, request: RequestSummary, ingest: ChangeIngest, transfer: ChunkTransfer, connect: Connector
+    ) -> None:
+        super().__init__(request, ingest, transfer, connect)
+        self._length, self._head, self._unwritten = request.length or 0, b"", bytearray()
+        self._delivery: asyncio.Task[None] | None = None
+        self._spooled_bytes = 0
+        try:
+            self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
+        except OSError as error:
+            raise _disk_full_error() from error
+
+    async def write(self, data: bytes) -> None:
+        if not self._head:
+            head, _, data = data.partition(HEAD_END)
+            self._head = head + HEAD_END
+        self._unwritten += data
+        is_last = self._spooled_bytes + len(self._unwritten) >= self._length
+        if len(self._unwritten) < STEP_BYTES and not is_last:
+            return
+        self._check_open()
+        _check_room(self._ingest, self._length, self._spooled_bytes)
+        content, self._unwritten = bytes(self._unwritten), bytearray()
+        self._spooled_bytes += len(content)
+        self._ingest.spooled_bytes += len(content)
+        await asyncio.to_thread(self._append, content)
+        await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
+        if is_last:
+            await self._transfer.wait_precopied()
+            self._check_open()
+            await self._open(self._head)
+            # A program may respond without reading the body, so the caller must not wait for the delivery.
+            self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
+
+    def _check_open(self) -> None:
+        # A gate that is only closed may open again, but a node that is no longer primary can deliver nothing.
+        if self._aborted or self._ingest.volume_replica.gate.lost or self._ingest.finished:
+            raise ConnectionResetError("the service stopped on this node during the upload")
+
+    def _append(self, content: bytes) -> None:
+        try:
+            # The program still has to write its own copy of the body.
+            needed_bytes = 2 * self._length - self._spooled_bytes + RESERVE_BYTES
+            if shutil.disk_usage(self._ingest.volume_replica.directory).free < needed_bytes:
+                raise _disk_full_error()
+            self._file.write(content)
+        except OSError as error:
+            raise _disk_full_error() from error
+        except ValueError:
+            raise ConnectionResetError("the connection is closed") from None
+
+    async def _deliver_spool(self) -> None:
+        assert self._program is not None
+        self._barrier_s = time.monotonic()
+        try:
+            self._file.seek(0)
+            while data := await asyncio.to_thread(self._file.read, STEP_BYTES):
+                await self._deliver(data, SPOOLED_PAUSE_AFTER_S)
+        except OSError as error:
+            # If the program has responded and closed the connection, the client still gets that response.
+            log.debug("an upload was not delivered completely: %r", error)
+            with contextlib.suppress(ConnectionError):
+                await self._program.finish()
+        finally:
+            self._close_spool()
+
+    def _close_spool(self) -> None:
+        self._ingest.spooled_bytes -= self._spooled_bytes
+        self._spooled_bytes = 0
+        with contextlib.suppress(OSError):  # Only unwanted buffered bytes can fail to be written.
+            self._file.close()
+
+    async def finish(self) -> None:
+        if self._delivery is not None:
+            if self._has_response:
+                self._delivery.cancel()
+            await asyncio.wait([self._delivery])
+        self._close_spool()
+        await super().finish()
+
+    async def abort(self) -> None:
+        if self._delivery is not None:
+            self._delivery.cancel()
+        self._close_spool()
+        await super().abort()

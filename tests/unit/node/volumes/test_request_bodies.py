@@ -1,0 +1,219 @@
+"""Request bodies on their way to a stateful program: finding the files, spooling, 507 and relaxed reads."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from random import Random, randbytes
+
+import pytest
+from link_streams import MemoryStream, stream_pair
+from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import BLOCK_BYTES, FlushBarrierAck, hash_block
+from colla.core.contract.effects import SetOutputGate
+from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
+from colla.gateway.output_gate import OutputGateStream
+from colla.model.volume import GateState
+from colla.node.volumes import chunk_transfer, ingest
+from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
+
+FILM, PHOTO = randbytes(1_500_000), randbytes(200_000)
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+FORM = (
+    b'--xyz\r\nContent-Disposition: form-data; name="text"\r\n\r\n%b\r\n'
+    b'--xyz\r\nContent-Disposition: form-data; name="a"; filename="film"\r\n\r\n%b\r\n'
+    b'--xyz\r\nContent-Disposition: form-data; name="b"; filename="photo"\r\n\r\n%b\r\n--xyz--\r\n'
+) % (b"t" * 300_000, FILM, PHOTO)
+
+
+def blocks_of(*contents: bytes) -> list[bytes]:
+    return [data[at : at + BLOCK_BYTES] for data in contents for at in range(0, len(data), BLOCK_BYTES)]
+
+
+@pytest.mark.parametrize(
+    ("method", "headers", "body", "files"),
+    [
+        ("PUT", {}, FILM, [FILM]),
+        ("PUT", {}, b"text" * 99_000, [b"text" * 99_000]),
+        ("POST", {"content-type": "application/x-www-form-urlencoded"}, FILM, [FILM]),
+        ("POST", {"Content-Type": 'multipart/form-data; boundary="xyz"'}, FORM, [FILM, PHOTO]),
+        ("PATCH", {"Upload-Offset": "65000"}, FILM, [FILM[536:]]),
+        ("PUT", {"Content-Range": "bytes 131073-9999999/*"}, FILM, [FILM[65535:]]),
+        ("POST", {"Content-Type": "application/json"}, b'"%b"' % FILM.hex().encode(), []),
+        ("PUT", {"Content-Encoding": "gzip"}, FILM, []),
+        ("POST", {"Content-Type": "application/x-git-receive-pack-request"}, FILM, []),
+        ("POST", {"Content-Type": "multipart/form-data; boundary=xyz"}, b"--xyz" + FILM, []),
+    ],
+    ids=range(10),
+)
+def test_files_in_a_body_are_cut_as_they_will_be_on_disk(
+    method: str, headers: dict[str, str], body: bytes, files: list[bytes]
+) -> None:
+    for seed in range(6):
+        rng, runs, at = Random(seed), [], 0
+        extractor = BlockExtractor(RequestSummary(method, list(headers.items()), len(body), False))
+        while at < len(body):
+            end = at + rng.choice([1, 3, 5000, 262_144, 700_000])
+            runs += extractor.feed(body[at:end], is_last=end >= len(body))
+            at = end
+        assert blocks_of(*runs) == blocks_of(*files)
+
+
+class ProxiedProgram:
+    """An identity proxy with the volume's request policy, in front of connections that the test serves."""
+
+    def __init__(self, host: VolumeHost, sidecar: FakeSidecar) -> None:
+        self.host, self.sidecar, self.reads = host, sidecar, "relaxed"
+        self.connections: list[MemoryStream] = []
+        self.ingest = host.data.get_ingest(SERVICE, sidecar.replica)
+
+    async def send(self, head: str, body: bytes = b"") -> IdentityProxyStream:
+        async def connect(wait: Callable[[], Awaitable[None]]) -> OutputGateStream:
+            ours, theirs = stream_pair()
+            self.connections.append(theirs)
+            return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
+
+        transfer = self.host.data.get_chunk_transfer(SERVICE)
+        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads == "relaxed")
+        client = IdentityProxyStream(
+            await policy.connect(), lambda head: head, policy.connect, policy.prepare
+        )
+        await client.write(f"{head}\r\n\r\n".encode() + body)
+        return client
+
+    async def receive_body(self, ending: bytes) -> bytes:
+        received = b""
+        while not received.endswith(ending):
+            received += await self.connections[-1].read(1 << 20)
+        return received.partition(b"\r\n\r\n")[2]
+
+
+Group = tuple[ProxiedProgram, VolumeHost, VolumeHost]
+
+
+@pytest.fixture
+async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
+    monkeypatch.setattr(chunk_transfer, "STALLED_S", 600.0)
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        sidecar = await a.launch()
+        await sidecar.commit(*file(b"note", b"first"))
+        await eventually(lambda: a.data.get_chunk_transfer(SERVICE)._queues)
+        yield ProxiedProgram(a, sidecar), a, b
+
+
+def put(size_bytes: int) -> str:
+    return f"PUT /f HTTP/1.1\r\nContent-Length: {size_bytes}"
+
+
+async def has_all(host: VolumeHost, content: bytes) -> bool:
+    names = list(map(hash_block, blocks_of(content)))
+    return not await host.volume_replica.run(lambda: host.volume_replica.store.chunks.find_missing(names))
+
+
+async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Group) -> None:
+    program, a, b = group
+    client = await program.send(put(len(FILM)), FILM[:-1])
+    assert len(program.connections) == 1 and program.connections[0].incoming.broken
+    await client.write(FILM[-1:])
+    assert await has_all(b, FILM) and await program.receive_body(FILM[-20:]) == FILM
+    a.sent_bytes = 0
+    await program.sidecar.commit(*file(b"film", FILM))
+    assert a.sent_bytes < 3000 and not program.ingest.spooled_bytes
+    await client.abort()
+
+
+async def test_chunked_body_is_precopied_while_it_passes(group: Group) -> None:
+    program, _, b = group
+    client = await program.send("PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked", b"2\r\n%b\r\n" % FILM[:2])
+    assert await program.receive_body(FILM[:2] + b"\r\n")
+    rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
+    await client.write(rest)
+    await eventually(lambda: has_all(b, FILM))
+    await client.abort()
+
+
+async def test_response_before_the_end_of_the_body_reaches_the_client(group: Group) -> None:
+    program, _, _ = group
+    client = await program.send(put(len(FILM)), FILM)
+    await program.connections[-1].write(OK)
+    response = asyncio.ensure_future(client.read(999))
+    await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
+    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.spooled_bytes
+    await client.abort()
+
+
+async def test_body_that_does_not_fit_gets_507_before_the_program_sees_it(group: Group) -> None:
+    program, a, _ = group
+    a.bytes_max = 2_000_000
+    first = await program.send(put(len(FILM)), FILM[:1_000_000])
+    for size_bytes in (2_000_000, 1_100_000):
+        assert (await (await program.send(put(size_bytes))).read(999)).startswith(b"HTTP/1.1 507")
+        assert not program.connections[-1].incoming.buffer
+    # An abandoned upload frees its room, and a small body always passes.
+    await first.abort()
+    await (await program.send(put(1_100_000), FILM[:1_100_000])).abort()
+    assert program.connections[-1].incoming.buffer
+    a.bytes_max = 1
+    await program.send(put(60_000), FILM[:60_000])
+    assert await program.receive_body(FILM[59_980:60_000])
+
+
+async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> None:
+    program, a, _ = group
+    client = await program.send(put(len(FILM)), FILM[:500_000])
+    a.data.perform(SetOutputGate(SERVICE, GateState(lost=True)))
+    with pytest.raises(ConnectionResetError):
+        await client.write(FILM[500_000:])
+    await client.abort()
+    assert len(program.connections) == 1 and not program.ingest.spooled_bytes
+
+
+@pytest.mark.parametrize(
+    ("head", "reads", "written_bytes", "has_lease", "skips"),
+    [
+        ("GET / HTTP/1.1", "relaxed", len(FILM), True, True),
+        ("HEAD / HTTP/1.1", "relaxed", len(FILM), True, True),
+        ("GET / HTTP/1.1", "strict", len(FILM), True, False),
+        ("GET / HTTP/1.1", "relaxed", 9000, True, False),
+        ("GET / HTTP/1.1", "relaxed", len(FILM), False, False),
+        ("DELETE / HTTP/1.1", "relaxed", len(FILM), True, False),
+        ("GET / HTTP/1.1\r\nUpgrade: websocket", "relaxed", len(FILM), True, False),
+    ],
+)
+async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
+    group: Group,
+    monkeypatch: pytest.MonkeyPatch,
+    head: str,
+    reads: str,
+    written_bytes: int,
+    has_lease: bool,
+    skips: bool,
+) -> None:
+    program, a, _ = group
+    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(ingest, "CAPTURE_LAG_S", 0.0)
+    await a.feed()
+    write = await program.sidecar.answer(*file(b"film", FILM[:written_bytes]))
+    await eventually(lambda: a.acked[a.node].number == 2)
+    program.reads = reads
+    client = await program.send(head)
+    if not has_lease:
+        gate = a.volume_replica.gate
+        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, "")))
+    await program.connections[-1].write(OK)
+    response = asyncio.ensure_future(client.read(999))
+    if skips:
+        assert (await response).startswith(b"HTTP/1.1 200")
+    else:
+        # A response that waits at the gate asks for a flush barrier.
+        await program.sidecar.line.receive()
+        assert not response.done()
+    assert not write.done()
+    for waiting in (write, response):
+        waiting.cancel()
+    await client.abort()
