@@ -39,6 +39,8 @@ jobs:
         part: [volume-faults, volume-apps, compose-apps, conformance, deploy, cluster, rest, coverage]
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # One test runs nodes of an earlier commit.
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/nightly ${{ matrix.part }}
       - if: matrix.part == 'coverage'

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import power
 import psutil
+from earlier_version import prepare_earlier_node
 from namespaces import Network
 from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
@@ -75,16 +76,23 @@ class WikiCluster:
         """Return the running nodes other than these."""
         return [one for one in self.running_nodes if one not in others]
 
-    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION) -> RealNode:
-        """Add another node of the founding member, without starting it."""
-        name = f"home{len(self.nodes) + 1}"
+    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, *, python: str = "") -> RealNode:
+        """Add another node of the founding member, without starting it.
+
+        With `python`, the node runs the earlier version of colla that is installed for that interpreter.
+        """
+        name, join_token = f"home{len(self.nodes) + 1}", ""
         node = RealNode(self.base, name, self.network.add(name) + self._track_unsynced)
         self.stack.callback(node.cut_power)
         if self.nodes:
-            invited = await self.running_nodes[0].ask(
+            invited = await self.running_nodes[-1 if python else 0].ask(
                 lambda client: client.create_invite(types.InviteRequest(own_node=True))
             )
-            node.prepare_to_join(invited.join_token, contribution, "anna")
+            join_token = invited.join_token
+        if python:
+            prepare_earlier_node(node, python, join_token)
+        elif join_token:
+            node.prepare_to_join(join_token, contribution, "anna")
         else:
             node.create_group("circle", "hashing", contribution)
         self.nodes.append(node)
@@ -302,7 +310,8 @@ async def wiki_cluster(base: Path, count: int, *, track_unsynced: bool = True) -
     async with AsyncExitStack() as stack:
         cluster = WikiCluster(base, stack, track_unsynced)
         try:
-            await (await cluster.add()).up()
+            if count:
+                await (await cluster.add()).up()
             await asyncio.gather(*[(await cluster.add()).up() for _ in range(count - 1)])
             await cluster.wait_until_connected()
             yield cluster

@@ -1,0 +1,91 @@
+"""Nodes of an earlier commit work in one group with current nodes, and their files open after an upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from earlier_version import install_earlier_version
+from real_nodes import RealNode, everything
+from waiting import eventually
+from wiki_cluster import WikiCluster, wiki_cluster
+
+from demo import wiki
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
+
+
+async def run_cli(node: RealNode, *arguments: str | Path) -> str:
+    """Run a command of the node's own version of colla, and return its output."""
+    command = [*node.prefix, node.python, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
+    done = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+async def wait_for_page(cluster: WikiCluster, at: RealNode, text: str) -> None:
+    async def shows_text() -> bool:
+        return (await cluster.ask(at, "GET", "/", "site")).text == text
+
+    await eventually(shows_text, f"{at.name} serves {text!r}")
+
+
+async def test_mixed_group_serves_fails_over_and_upgrades(tmp_path: Path) -> None:
+    earlier = install_earlier_version(tmp_path / "earlier")
+    site, program = tmp_path / "site", tmp_path / "program"
+    (site / "empty").mkdir(parents=True)
+    program.mkdir()
+    shutil.copy(wiki.__file__, program)
+    (program / "colla.toml").write_text(
+        'name = "wiki"\ncommand = "python3 wiki.py"\n[volume]\npaths = ["/data"]\n'
+    )
+
+    async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+        # Each version admits a node of the other one.
+        for python in (earlier, "", earlier):
+            await (await cluster.add(everything(("static", "process")), python=python)).up()
+        await cluster.wait_until_connected()
+        old, new, _ = cluster.nodes
+        assert await run_cli(old, "version") != await run_cli(new, "version")
+
+        # Each version runs and updates a service that the other one deployed.
+        for number, node in enumerate((new, old, new)):
+            (site / "index.html").write_text(f"page {number}")
+            await run_cli(node, "deploy", site, "--name", "site", "--replicas", "3")
+            for at in cluster.nodes:
+                await wait_for_page(cluster, at, f"page {number}")
+        await run_cli(old, "deploy", program)
+        await run_cli(new, "deploy", program, "--env", "DEPLOYED_BY=new")
+        for node in cluster.nodes:
+            await cluster.write_until_confirmed(node)
+            for command in (("status",), ("why", "wiki"), ("volume", "inspect", "wiki")):
+                await run_cli(node, *command)
+
+        # Every node fails once, so each version takes over from the other one at least once.
+        primaries = {(await cluster.wait_for_primary(3)).python}
+        for node in (old, cluster.nodes[2], new):
+            async with cluster.background_writes(cluster.running_except(node)):
+                await cluster.wait_for_more_notes(10)
+                await asyncio.to_thread(node.cut_power)
+                await cluster.write_until_confirmed(cluster.running_nodes[0])
+                await node.up()
+                await cluster.wait_until_connected()
+                primaries.add((await cluster.wait_for_primary(3)).python)
+            assert not await cluster.find_lost_notes(node)
+        assert primaries == {earlier, sys.executable}
+
+        for node in (old, cluster.nodes[2]):
+            async with cluster.background_writes([new]):
+                await node.stop()
+                node.python = sys.executable
+                await node.up()
+                await cluster.wait_until_connected()
+                await cluster.wait_for_more_notes(10)
+            await wait_for_page(cluster, node, "page 2")
+            assert not await cluster.find_lost_notes(node)
