@@ -60,8 +60,8 @@ async def site(bench: ContainerHarness):
 
 async def run(replica, *command: str, timeout_s: float = 60.0) -> tuple[str, int | None]:
     lines = [line async for line in replica.exec(ReplicaExecRequest(command=command, timeout_s=timeout_s))]
-    assert all(line.code is None for line in lines[:-1])
-    return "".join(line.text for line in lines), lines[-1].code
+    assert all(line.exit_code is None for line in lines[:-1])
+    return "".join(line.text for line in lines), lines[-1].exit_code
 
 
 async def test_exec_runs_inside_the_container(bench: ContainerHarness, site, tmp_path: Path) -> None:
