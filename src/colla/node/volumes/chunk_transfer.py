@@ -58,6 +58,8 @@ CASCADE_REPEAT_S, CASCADE_VALID_S = 10.0, 15.0
 """How often the primary names the upstream during a transfer, and how long a standby remembers it unused."""
 UPSTREAM_TIMEOUT_S, ARRIVAL_WAIT_S, ARRIVAL_WAIT_S_MAX = 3.0, 1.0, 30.0
 """How long an upstream may be silent; how long it waits for its next chunk, and for a particular one."""
+STAGE_FETCHED_AFTER_S = 0.5
+"""A slower fetch stages its chunks as they arrive, so that it can resume and other standbys can have them."""
 STAGING_PAUSE_S = 60.0
 """How long a standby without disk space ignores announcements."""
 
@@ -279,11 +281,15 @@ class ChunkTransfer:
         volume_replica = self.volume_replica
         if time.monotonic() < self._staging_from_s:
             return
+        with contextlib.ExitStack() as claims:
+            claimed = self._claim(names, claims)
+            missing = await volume_replica.run(partial(volume_replica.store.chunks.find_missing, claimed))
+            await self._stage_if_room(list((await self._fetch_once(primary, missing)).values()))
+
+    async def _stage_if_room(self, chunks: list[Chunk]) -> None:
+        volume_replica = self.volume_replica
         try:
-            with contextlib.ExitStack() as claims:
-                claimed = self._claim(names, claims)
-                missing = await volume_replica.run(partial(volume_replica.store.chunks.find_missing, claimed))
-                await self._stage(list((await self._fetch_once(primary, missing)).values()))
+            await self._stage(chunks)
         except CollaError as error:
             if error.code != "disk_full":
                 raise
@@ -326,11 +332,13 @@ class ChunkTransfer:
             MalformedMessageError: The sender does not deliver one of them.
             OSError: The link to the sender failed.
         """
-        found, remaining = dict[bytes, Chunk](), deque(names)
+        found, remaining, began_s = dict[bytes, Chunk](), deque(names), time.monotonic()
 
         async def work() -> None:
             while remaining:
-                found.update(await self._fetch_once(sender, self._take_request(remaining)))
+                found.update(fetched := await self._fetch_once(sender, self._take_request(remaining)))
+                if time.monotonic() > max(began_s + STAGE_FETCHED_AFTER_S, self._staging_from_s):
+                    await self._stage_if_room(list(fetched.values()))
                 on_progress()
 
         await run_all(*(work() for _ in range(PARALLEL_REQUESTS)))

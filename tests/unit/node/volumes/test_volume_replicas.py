@@ -30,7 +30,7 @@ from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFaile
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents
 from colla.node.links import LinkError
-from colla.node.volumes import ingest, replication, warm_cache, wire
+from colla.node.volumes import chunk_transfer, ingest, replication, warm_cache, wire
 from colla.node.volumes import volume_replica as volume_replicas
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
@@ -110,8 +110,12 @@ async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: 
     assert len(pieces) <= 3 and await c.tree() == program.tree
 
 
-async def test_initial_sync_resumes_during_concurrent_writes(group: Group) -> None:
+async def test_initial_sync_resumes_during_concurrent_writes(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a, b, c, program = group
+    monkeypatch.setattr(chunk_transfer, "STAGE_FETCHED_AFTER_S", 0.0)
+    monkeypatch.setattr(chunk_transfer, "REQUEST_CHUNKS_MAX", 2)
     await a.feed(b)
     await c.do(DropVolumeReplica, True)
     await program.commit(*file(b"film", randbytes(3_000_000)))
