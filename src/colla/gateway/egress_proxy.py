@@ -4,8 +4,9 @@ Each connection carries one request: either CONNECT (for encrypted traffic) or p
 URL.
 
 To prevent server-side request forgery, the proxy connects only to an IP address that it has checked, never to
-a name. It rejects this machine, its networks and its site's public address, which many routers loop back into
-the LAN. It also rejects loopback, link-local (cloud metadata), private and multicast addresses.
+a name. It rejects this machine, the networks of its site (`local_networks`), and the site's public address,
+which many routers loop back into the LAN. It also rejects loopback, link-local (cloud metadata), private and
+multicast addresses.
 
 Source: RFC 9110 and RFC 9112.
 """
@@ -23,8 +24,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
-import psutil
 
+from colla.gateway.local_networks import Address, Network, list_local_networks, widen_to_site
 from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
 from colla.http_head import HEAD_END, encode_head, encode_text_response, parse_request_head
 
@@ -35,16 +36,10 @@ ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
 PORTS_REFUSED: Final = frozenset({25})
 """SMTP is blocked, because mail sent from a member's home would put its address on spam blocklists."""
-INTERNAL_IPV6_NETWORKS: Final = tuple(
-    map(ipaddress.ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48", "fec0::/10"))
-)
-"""Site-local addresses, and prefixes that embed an IPv4 address for a possibly local translator.
-
-`is_global` accepts some of them.
-"""
-
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
+"""All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""
+INTERNAL_IPV4_NETWORKS: Final = tuple(map(ipaddress.ip_network, ("192.0.0.0/24", "168.63.129.16/32")))
+"""Addresses that `is_global` accepts but a nearby device answers: DS-Lite gateways, Azure hosts."""
 
 
 class EgressRejectedError(Exception):
@@ -158,12 +153,9 @@ async def _connect(
 ) -> SocketStream:
     if destination.port in PORTS_REFUSED:
         raise EgressRejectedError("403 Forbidden", f"The egress proxy blocks port {destination.port}.")
-    own = await asyncio.to_thread(list_local_networks)
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
-            return await _connect_checked(
-                destination, own + await resolve_to_networks(public_addresses), threads
-            )
+            return await _connect_checked(destination, await resolve_to_networks(public_addresses), threads)
     except TimeoutError:
         raise EgressRejectedError(
             "504 Gateway Timeout", f"The connection to {destination.host_name} timed out."
@@ -174,7 +166,7 @@ async def _connect(
 
 
 async def _connect_checked(
-    destination: EgressTarget, own: list[Network], threads: Executor | None
+    destination: EgressTarget, public: list[Network], threads: Executor | None
 ) -> SocketStream:
     """Resolve the destination and connect to an allowed address.
 
@@ -185,6 +177,8 @@ async def _connect_checked(
         threads, partial(socket.getaddrinfo, destination.host_name, destination.port, type=socket.SOCK_STREAM)
     )
     addresses = dict.fromkeys(str(sockaddr[0]) for _, _, _, _, sockaddr in found)
+    # Read the routes last, because the name's owner decides how long the lookup takes.
+    own = public + await asyncio.to_thread(list_local_networks)
     allowed = [address for address in addresses if is_external_address(address, own)]
     if not allowed:
         raise EgressRejectedError(
@@ -216,20 +210,22 @@ def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
         address: Address = ipaddress.ip_address(text)
     except ValueError:
         return False
+    own = tuple(own)
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
+        address = address.ipv4_mapped
+    if any(address in network for network in (*own, *INTERNAL_IPV4_NETWORKS)):
+        return False
     if isinstance(address, ipaddress.IPv6Address):
-        # An IPv6 address that embeds an IPv4 address is judged by the embedded address.
-        if any(address in network for network in INTERNAL_IPV6_NETWORKS):
+        # Packets to a 6to4 or Teredo address are tunneled to the IPv4 addresses that it embeds.
+        if embedded := address.teredo or (address.sixtofour and (address.sixtofour,)):
+            return all(is_external_address(str(one), own) for one in embedded)
+        if address not in GLOBAL_UNICAST:
             return False
-        teredo = address.teredo[1] if address.teredo is not None else None
-        inner = address.ipv4_mapped or address.sixtofour or teredo
-        if inner is not None:
-            return is_external_address(str(inner), own)
-    known = any(address in network for network in own if network.version == address.version)
-    return address.is_global and not address.is_multicast and not known
+    return address.is_global and not address.is_multicast
 
 
 async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
-    """Resolve this machine's public host names and IP addresses to single-host networks.
+    """Resolve this machine's public host names and IP addresses to IPv4 hosts and IPv6 site prefixes.
 
     The proxy for outgoing traffic blocks these, so that replicas cannot connect back into the LAN. Names that
     do not resolve are skipped.
@@ -241,22 +237,4 @@ async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
         with contextlib.suppress(OSError, UnicodeError):
             for *_, sockaddr in await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM):
                 found[str(sockaddr[0]).partition("%")[0]] = None
-    return [ipaddress.ip_network(address) for address in found]
-
-
-def list_local_networks() -> list[Network]:
-    """Return the IP networks of all network interfaces of this machine."""
-    found: list[Network] = []
-    for addresses in psutil.net_if_addrs().values():
-        for one in addresses:
-            if one.family in (socket.AF_INET, socket.AF_INET6):
-                found.append(_get_interface_network(one.address.partition("%")[0], one.netmask))
-    return found
-
-
-def _get_interface_network(address: str, netmask: str | None) -> Network:
-    """Return the network of an interface, or just its address if it has no netmask."""
-    plain = ipaddress.ip_address(address)
-    mask = int(ipaddress.ip_address(netmask)) if netmask else 0
-    bits = mask.bit_count() if mask else plain.max_prefixlen
-    return ipaddress.ip_network(f"{address}/{bits}", strict=False)
+    return [widen_to_site(ipaddress.ip_network(address)) for address in found]

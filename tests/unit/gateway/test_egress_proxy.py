@@ -11,10 +11,10 @@ from colla.gateway import egress_proxy
 from colla.gateway.egress_proxy import (
     EgressRejectedError,
     is_external_address,
-    list_local_networks,
     parse_egress_request,
     serve_egress,
 )
+from colla.gateway.local_networks import list_local_networks
 
 
 @pytest.mark.parametrize(

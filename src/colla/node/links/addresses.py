@@ -17,7 +17,8 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil
 
-from colla.gateway.egress_proxy import is_external_address, list_local_networks
+from colla.gateway.egress_proxy import is_external_address
+from colla.gateway.local_networks import list_local_networks
 from colla.node.links import RELAY_PREFIX
 
 ADDRESSES_MAX = 32
@@ -126,7 +127,10 @@ async def resolve_public_relay(text: str) -> str | None:
         return None
     parts = urlsplit(url)
     found = await resolve(parts.hostname or "", parts.port or 80)
-    own = await asyncio.to_thread(list_local_networks)
+    try:
+        own = await asyncio.to_thread(list_local_networks)
+    except OSError:
+        return None  # Without the routing table, no address is known to be safe.
     if not found or not all(is_external_address(ip, own) for ip in host_names(found)):
         return None
     # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
