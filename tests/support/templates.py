@@ -36,6 +36,7 @@ from colla.client.app_catalog import CatalogApp, unpack_app
 from colla.client.compose.project import read_compose, stage_project
 from colla.client.deploy_plan import DeployOptions
 from colla.environments.container.engine import LIBPOD, container_name
+from colla.environments.container.image import normalize_path
 from colla.environments.container.plan import read_report
 from colla.model.service import Specification
 
@@ -296,7 +297,7 @@ def compare_container(
     )
     yield "command", line, process["process"]["args"]
     yield "user", str(service.get("user", "")), config["User"]
-    yield "working_dir", service.get("working_dir", "/"), config["WorkingDir"]
+    yield "working_dir", normalize_path(service.get("working_dir", "/")), config["WorkingDir"]
     yield "hostname", service.get("hostname", name), config["Hostname"]
     yield "tty", service.get("tty", False), config["Tty"]
     yield "stdin_open", service.get("stdin_open", False), config["OpenStdin"]

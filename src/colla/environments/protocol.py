@@ -505,6 +505,10 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     """The `THREATS` that the environment does not prevent on this node, or None if it does not say."""
     secrets_on_disk: str = ""
     """A sentence that says what writes a replica's secrets to disk and where, or "" if nothing does."""
+    engine: str = ""
+    """A description of the programs that run the replicas and of their versions, or ""."""
+    engine_warnings: tuple[str, ...] = ()
+    """Sentences about known vulnerabilities of those programs that the environment does not block."""
 
     @property
     def lacks_resource_limits(self) -> bool:

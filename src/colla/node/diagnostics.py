@@ -30,6 +30,9 @@ VERIFY_INTERVAL_S = 600.0
 VERIFY_DUTY_CYCLE = 0.001
 """The interval between verifications is extended so that they take at most this fraction of the time."""
 TASK_HINT = "This is a bug in colla. Please report it with the traceback from `colla node logs`."
+ENGINE_HINT = (
+    "Install your system's security updates and restart the node. Until then, run only images that you trust."
+)
 DISK_HINT = "Replace the disk if this happens again."
 DISK_FULL = DoctorCheck(
     "problem",
@@ -92,6 +95,18 @@ def check_administrators(core: Core) -> list[DoctorCheck]:
     action = "Run" if node.id == core.identity.node else f"Ask {name} to run"
     hint = f"{action} `colla group recovery export FILE` or `colla member role NAME administrator`."
     return [DoctorCheck("warning", "administrator", text, hint)]
+
+
+def diagnose_engines(replicas: ReplicaManager) -> list[DoctorCheck]:
+    """Return what the environments say about the versions of their container engines, for `colla doctor`."""
+    checks = []
+    for info in filter(None, map(replicas.get_environment_info, replicas.attached_kinds())):
+        checks += [DoctorCheck("ok", "engine", escape_controls(info.engine))] if info.engine else []
+        checks += [
+            DoctorCheck("warning", "engine", escape_controls(text), ENGINE_HINT)
+            for text in info.engine_warnings
+        ]
+    return checks
 
 
 class CorruptionMonitor:

@@ -344,7 +344,7 @@ async def test_archives_do_not_leave_their_storage(bench: ContainerHarness, tmp_
         async for _ in bench.driver.prepare(bench.spec_of(image).artifact):
             pass
     except EnvironmentCallError as error:
-        assert error.code == "image_not_loaded"
+        assert error.code in ("layer_refused", "image_not_loaded")
     assert await asyncio.to_thread(os.listdir, tmp_path) == ["private"]
     assert private.read_text() == "secret" and private.stat().st_nlink == 1
 

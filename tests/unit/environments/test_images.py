@@ -172,3 +172,56 @@ def changed(data: bytes, at: int, text: bytes) -> bytes:
 def test_unmeasurable_layer_is_rejected(tmp_path, data, why):
     with pytest.raises(InvalidLayerError, match=why):
         measure_layer(written(tmp_path, data), MIB, 100)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        '{"config": {"Env": ["=x"]}}',
+        '{"config": {"Env": ["*"], "Env": []}}',
+        '{"config": {"Env": ["*"]}, "config": {}}',
+        '{"CONFIG": {"Env": ["*"]}}',
+        '{"config": {"Wor\\u212aingDir": "/proc/self/fd/7"}}',
+    ],
+)
+def test_settings_that_an_engine_would_read_differently_are_rejected(tmp_path: Path, config: str) -> None:
+    files = oci.image(["/bin/true"])
+    files[json.loads(files["manifest.json"])[0]["Config"]] = config.encode()
+    with pytest.raises(EnvironmentCallError) as refused:
+        read_image(oci.write_directory(tmp_path, files))
+    assert refused.value.code == "image_malformed"
+
+
+@pytest.mark.parametrize("tar_format", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT])
+@pytest.mark.parametrize(
+    ("name", "kind", "target", "is_allowed"),
+    [
+        ("a/../../x", tarfile.REGTYPE, "", False),
+        ("a/" * 80 + "../x", tarfile.REGTYPE, "", False),
+        ("hard", tarfile.LNKTYPE, "a/" * 80 + "../etc/shadow", False),
+        (".", tarfile.SYMTYPE, "/", False),
+        (".wh...", tarfile.REGTYPE, "", False),
+        ("./", tarfile.DIRTYPE, "", True),
+        ("a/.wh..wh..opq", tarfile.REGTYPE, "", True),
+        ("a" * 97 + "/..data", tarfile.SYMTYPE, "../b", True),
+    ],
+)
+def test_entries_outside_a_layer_are_rejected(
+    tmp_path: Path, tar_format: int, name: str, kind: bytes, target: str, *, is_allowed: bool
+) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.type, entry.linkname = kind, target
+    (tmp_path / "layer").write_bytes(entry.tobuf(tar_format))
+    if is_allowed:
+        assert measure_layer(tmp_path / "layer", 100, 100).entries == 1
+    else:
+        with pytest.raises(InvalidLayerError, match="leads outside"):
+            measure_layer(tmp_path / "layer", 100, 100)
+
+
+def test_endless_extended_headers_are_rejected(tmp_path: Path) -> None:
+    header = tarfile.TarInfo("x")
+    header.type = tarfile.XHDTYPE
+    (tmp_path / "layer").write_bytes(gzip.compress(header.tobuf(tarfile.USTAR_FORMAT) * 5000))
+    with pytest.raises(InvalidLayerError, match="too many extended headers"):
+        measure_layer(tmp_path / "layer", 100, 100)

@@ -10,7 +10,7 @@ import oci
 import pytest
 
 from colla.environments.conformance.subject import make_replica_spec
-from colla.environments.container.mounts import PodMounts, _resolve_user_ids, resolve_in_root
+from colla.environments.container.mounts import PodMounts, resolve_in_root, resolve_user_ids
 from colla.environments.container.plan import SINGLE_CONTAINER_NAME, resolve_containers, volume_name
 from colla.environments.protocol import EnvironmentCallError
 from colla.model.service import ContainerMount, ContainerSpec, VolumeSpec
@@ -83,4 +83,4 @@ def test_volume_owner_is_resolved_from_the_image(tmp_path: Path) -> None:
     (tmp_path / "etc/passwd").write_text("app:x:100:101::/:/bin/sh\n")
     (tmp_path / "etc/group").write_text("www:x:33:\n")
     meant = {"app": (100, 101), "app:www": (100, 33), "7:www": (7, 33), "100:8": (100, 8), "": (0, 0)}
-    assert {user: _resolve_user_ids(tmp_path, user) for user in meant} == meant
+    assert {user: resolve_user_ids(tmp_path, user) for user in meant} == meant

@@ -23,6 +23,7 @@ import msgspec
 import psutil
 
 from colla.capture.supervisor import LAST_BATCH_S_MAX
+from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
     ContainerEngine,
     container_name,
@@ -324,6 +325,7 @@ class ContainerDriver:
         self._engine = find_engine(directory)
         self._capabilities = self._engine.query_capabilities()
         self._loading = asyncio.Lock()
+        engine, engine_warnings = judge_engine(self._capabilities.versions)
         self.info = make_builtin_info(
             kind="container",
             instance=instance,
@@ -345,6 +347,8 @@ class ContainerDriver:
             + (("capture",) if self._capabilities.is_podman else ()),
             not_contained=list_exhaustion_threats(self._capabilities.limits),
             secrets_on_disk=SECRETS_ON_DISK,
+            engine=engine,
+            engine_warnings=engine_warnings,
         )
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:

@@ -91,6 +91,8 @@ class EngineCapabilities(msgspec.Struct, frozen=True):
     """The resource limits that the engine can enforce with this node's cgroups."""
     seccomp_profile: str = msgspec.field(name="system_calls", default="")
     """The path of Podman's seccomp profile."""
+    versions: dict[str, str] = {}
+    """The text in which the engine and its OCI runtime report their versions, by the program's name."""
 
 
 class ContainerEngine:
@@ -141,20 +143,29 @@ class ContainerEngine:
     def query_capabilities(self) -> EngineCapabilities:
         """Query the engine for its capabilities. The result is not cached, and Podman is slow to respond."""
         try:
-            host = self.call("GET", f"{LIBPOD}/info")["host"]
+            info = self.call("GET", f"{LIBPOD}/info")
         except EnvironmentCallError as error:
             if error.retryable:
                 raise
             info = self.call("GET", "/info")  # Docker does not have Podman's endpoint.
-            return EngineCapabilities(
-                False, has_init(info, False), tuple(name for name, key in _LIMITS.items() if info.get(key))
-            )
+            enforced = tuple(name for name, key in _LIMITS.items() if info.get(key))
+            runc = (info.get("RuncCommit") or {}).get("ID", "")
+            versions = {"Docker": info.get("ServerVersion", ""), "runc": runc}
+            return EngineCapabilities(False, has_init(info, False), enforced, versions=versions)
+        host = info["host"]
+        runtime = host.get("ociRuntime", {})
+        versions = {
+            "Podman": info.get("version", {}).get("Version", ""),
+            Path(runtime.get("name", "runc")).name: runtime.get("version", "").partition("\n")[0],
+        }
         # Rootless Podman has only the cgroups that systemd delegates to the user.
         usable = os.getuid() == 0 or host["cgroupManager"] == "systemd"
         limits = tuple(
             name for name in _LIMITS if usable and CONTROLLERS[name] in (host["cgroupControllers"] or ())
         )
-        return EngineCapabilities(True, has_init(host, True), limits, host["security"]["seccompProfilePath"])
+        return EngineCapabilities(
+            True, has_init(host, True), limits, host["security"]["seccompProfilePath"], versions
+        )
 
     def get_or_none(self, path: str) -> Any:
         """Return the response to `GET path`, or None if the engine responds with 404."""

@@ -16,6 +16,7 @@ import bz2
 import gzip
 import hashlib
 import io
+import json
 import lzma
 import posixpath
 import re
@@ -23,7 +24,7 @@ import tarfile
 import zlib
 from io import BufferedReader
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 
@@ -39,6 +40,9 @@ UNPACKED_BYTES_MAX: Final = 16 << 30
 ENTRIES_MAX: Final = 1_000_000
 """The maximum number of files in an image, each of which takes an inode."""
 VOLUMES_MAX: Final = 16
+PATH_CHARS_MAX: Final = 4096
+SECURITY_KEYS: Final = ("config", "Env", "WorkingDir", "User", "Volumes")
+"""The keys of an image's configuration that colla checks before an engine acts on them."""
 _BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 _VOLUME = re.compile(r"(/\.?[\w@+-][\w .@+-]{0,127}){1,16}/?")
 """Allows no `..` and no characters that separate mount options."""
@@ -77,6 +81,7 @@ class _ImageHealthCheck(msgspec.Struct, frozen=True, rename="pascal"):
 class _ImageSettings(msgspec.Struct, frozen=True, rename="pascal"):
     exposed_ports: dict[str, object] | None = None
     volumes: dict[str, object] | None = None
+    env: list[str] | None = None
     working_dir: str = ""
     user: str = ""
     stop_signal: str = ""
@@ -100,6 +105,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
         user: The image's `USER`, or "".
         stop_signal: The image's `STOPSIGNAL`, or "".
         health: The image's `HEALTHCHECK`.
+        working_dir: The image's `WORKDIR`, or "".
     """
 
     directory: Path
@@ -112,6 +118,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
     user: str = ""
     stop_signal: str = ""
     health: HealthCheck = HealthCheck()
+    working_dir: str = ""
 
     @property
     def port(self) -> int:
@@ -198,7 +205,8 @@ def read_image(directory: Path) -> ContainerImage:
     data = _read(directory / files[0], CONFIG_BYTES_MAX)
     try:
         config = msgspec.json.decode(data, type=_ImageConfig)
-    except msgspec.DecodeError as error:
+        _check_keys(json.loads(data, object_pairs_hook=tuple))
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise make_error(
             "image_malformed",
             f"The image's configuration cannot be read: {error}.",
@@ -223,13 +231,35 @@ def read_image(directory: Path) -> ContainerImage:
         user=settings.user,
         stop_signal=settings.stop_signal,
         health=(settings.healthcheck or _ImageHealthCheck()).health,
+        working_dir=settings.working_dir,
     )
+
+
+def _check_keys(pairs: tuple[tuple[str, Any], ...]) -> None:
+    """Raise `ValueError` if an engine could read other settings from a JSON object than colla does.
+
+    Engines use Go's JSON decoder, which ignores the case of keys and merges objects under a repeated key.
+    """
+    for name in SECURITY_KEYS:
+        spellings = [key for key, _ in pairs if key.casefold() == name.casefold()]
+        if spellings not in ([], [name]):
+            raise ValueError(f"the key {name} is repeated or spelled in another case")
+    if settings := dict(pairs).get("config"):
+        _check_keys(settings if isinstance(settings, tuple) else ())
 
 
 def _check_settings(settings: _ImageSettings) -> None:
     """Reject settings whose only use is a container escape, as current engines mostly do too."""
+    # Podman before 5.8.4 fills in `NAME`, `NAME*` and `*` from its own environment (CVE-2026-57231).
+    for entry in settings.env or ():
+        if entry.find("=") < 1:
+            raise make_error(
+                "image_malformed",
+                f"The image's variable {entry[:100]!r} is not of the form NAME=VALUE.",
+                "Give it a value in an `ENV` instruction, and build the image again.",
+            )
     # runc before 1.1.12 allowed an escape through the working directory /proc/self/fd/N (CVE-2024-21626).
-    if is_kernel_path(settings.working_dir):
+    if is_kernel_path(settings.working_dir) or len(settings.working_dir) > PATH_CHARS_MAX:
         raise make_error(
             "image_malformed",
             f"The image's working directory {settings.working_dir[:100]!r} is not allowed.",
@@ -244,15 +274,20 @@ def _check_settings(settings: _ImageSettings) -> None:
         )
 
 
+def normalize_path(path: str) -> str:
+    """Return a container path as an absolute one without `..`, which cannot climb above the root."""
+    return posixpath.normpath("/" + path.lstrip("/"))
+
+
 def is_kernel_path(path: str) -> bool:
     """Return whether a container path lies in /proc, /sys or /dev, other than /dev/shm."""
-    parts = posixpath.normpath(posixpath.join("/", path)).lstrip("/").split("/")
+    parts = normalize_path(path)[1:].split("/")
     return parts[0] in ("proc", "sys", "dev") and parts[:2] != ["dev", "shm"]
 
 
 def _is_tcp(port: str) -> bool:
     number, _, kind = port.partition("/")
-    return kind in ("", "tcp") and number.isdigit() and 0 < int(number) < 65536
+    return kind in ("", "tcp") and number.isdecimal() and len(number) <= 5 and 0 < int(number) < 65536
 
 
 def _read(path: Path, bytes_max: int) -> bytes:
@@ -276,6 +311,8 @@ BLOCK_BYTES: Final = 512
 READ_BYTES: Final = 1 << 20
 EXTENDED_BYTES_MAX: Final = 1 << 20
 """The maximum size of one pax header or GNU long name."""
+EXTENDED_BYTES_PER_ENTRY: Final = 4096
+"""How large the extended headers of a layer may be on average."""
 EMPTY_BLOCKS_MAX: Final = 2048
 """The most zero blocks in an archive. The standard ends one with two, and most programs write twenty."""
 _EXTENDED: Final = frozenset(b"xgX")
@@ -329,7 +366,9 @@ def _open_decompressed(raw: BufferedReader) -> _Layer:
 
 
 def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
-    total = entries = empty = 0
+    total = entries = empty = extended_bytes = 0
+    names: list[tuple[bytes, bytes]] = []
+    """The `path` and `linkpath` values that extended headers have specified for the next file."""
     pax_size: int | None = None
     """The size of the next file, if an extended header has specified it."""
     while header := file.read(BLOCK_BYTES):
@@ -343,8 +382,18 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
         size, kind = _parse_size(header[124:136]), header[156]
         if kind in _EXTENDED or kind in _LONG_NAMES:
             content = _read_extended_header(file, size)
-            pax_size = _parse_pax_size(content, pax_size) if kind in _EXTENDED else pax_size
+            # Count these too, or a small compressed layer could keep this loop busy without end.
+            extended_bytes += BLOCK_BYTES + size
+            if extended_bytes > 2 * EXTENDED_BYTES_MAX + entries * EXTENDED_BYTES_PER_ENTRY:
+                raise InvalidLayerError("it has too many extended headers")
+            if kind in _EXTENDED:
+                # Engines ignore the names in a global header, so those must not hide the entry's own.
+                pax_size = _parse_pax_records(content, pax_size, names if kind == ord("x") else [])
+            else:
+                names.append((b"path" if kind == ord("L") else b"linkpath", content))
             continue
+        _check_names(header, names)
+        names.clear()
         if kind == ord("S"):
             raise InvalidLayerError("it holds a sparse file")
         size, pax_size = 0 if kind in _WITHOUT_CONTENT else size if pax_size is None else pax_size, None
@@ -355,6 +404,22 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
             raise InvalidLayerError(f"it holds more than {entries_max} files")
         _skip(file, size + -size % BLOCK_BYTES)
     return LayerSize(total, entries)
+
+
+def _check_names(header: bytes, extended: list[tuple[bytes, bytes]]) -> None:
+    """Reject an entry that lies outside the layer, is a hard link to such a file, or replaces the root."""
+    kind = header[156:157]
+    prefix = header[345:500].partition(b"\0")[0] if header[257:263] == b"ustar\0" else b""
+    paths = [prefix + b"/" + header[:100], *(value for key, value in extended if key == b"path" and value)]
+    links = [header[157:257], *(value for key, value in extended if key == b"linkpath" and value)]
+    # The header's own field may be a truncated copy of an extended one, which can end in anything.
+    paths, links = (found[1:] or found for found in (paths, links))
+    for path in paths + (links if kind == b"1" else []):
+        parts = [part for part in path.partition(b"\0")[0].split(b"/") if part not in (b"", b".")]
+        # `.wh.NAME` deletes NAME from the lower layers.
+        climbs = b".." in parts or parts[-1:] in ([b".wh.."], [b".wh..."])
+        if climbs or (not parts and kind in b"12"):
+            raise InvalidLayerError("it holds a path that leads outside the image")
 
 
 def _parse_size(field: bytes) -> int:
@@ -373,8 +438,11 @@ def _read_extended_header(file: _Layer, size: int) -> bytes:
     return file.read(size + -size % BLOCK_BYTES)[:size]
 
 
-def _parse_pax_size(records: bytes, size: int | None) -> int | None:
-    """Return the next file's size from pax records (`LENGTH KEY=VALUE` lines), or `size` if absent."""
+def _parse_pax_records(records: bytes, size: int | None, names: list[tuple[bytes, bytes]]) -> int | None:
+    """Return the next file's size from pax records (`LENGTH KEY=VALUE` lines), or `size` if absent.
+
+    The file's name and link target are appended to `names`.
+    """
     at = 0
     while at < len(records):
         length = _LENGTH.match(records, at)
@@ -383,8 +451,10 @@ def _parse_pax_size(records: bytes, size: int | None) -> int | None:
         key, _, value = records[length.end() : at + int(length[1]) - 1].partition(b"=")
         if key.startswith(b"GNU.sparse."):
             raise InvalidLayerError("it holds a sparse file")
+        if key in (b"path", b"linkpath"):
+            names.append((key, value))
         if key == b"size":
-            if not value.isdigit():
+            if not value.isdigit() or len(value) > 30:
                 raise InvalidLayerError("it has a malformed extended header")
             size = int(value)
         at += int(length[1])

@@ -200,14 +200,14 @@ class PodMounts:
 
     def _seed(self, path: Path, mount: ContainerMount, user: str, root: Path) -> None:
         if mount.seed:
-            self._copy(resolve_in_artifact(self._artifact, mount.seed), path, _resolve_user_ids(root, user))
+            self._copy(resolve_in_artifact(self._artifact, mount.seed), path, resolve_user_ids(root, user))
         elif (source := resolve_in_root(root, mount.target)).is_dir():
             self._charge_quota(measure_disk_usage([source], WRITTEN_BYTES_MAX))
             copied = subprocess.run(["cp", "-aT", source, path], capture_output=True, errors="replace")
             if copied.returncode:
                 raise OSError(f"{mount.target} cannot be copied from the image: {copied.stderr[-300:]}")
         elif path.stat().st_uid == self._root_host_id:
-            self._set_owner_and_mode(path, _resolve_user_ids(root, user), 0o755)
+            self._set_owner_and_mode(path, resolve_user_ids(root, user), 0o755)
 
 
 def _plain_mode(path: Path) -> int:
@@ -237,7 +237,7 @@ def resolve_in_root(root: Path, path: str) -> Path:
     return current
 
 
-def _resolve_user_ids(root: Path, user: str) -> tuple[int, int]:
+def resolve_user_ids(root: Path, user: str) -> tuple[int, int]:
     """Return the uid and gid for `USER[:GROUP]`.
 
     An unknown name maps to root; the engine rejects it later.

@@ -10,7 +10,6 @@ import graphlib
 import hashlib
 import ipaddress
 import os
-import posixpath
 import re
 import resource
 import signal
@@ -23,7 +22,7 @@ from msgspec.structs import replace
 from colla.capture.protocol import to_volume_path
 from colla.environments.cgroups import CPU_PERIOD_US
 from colla.environments.container.engine import LABEL, EngineCapabilities, container_name
-from colla.environments.container.image import ContainerImage, is_kernel_path, read_image
+from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
 from colla.model.service import (
@@ -262,7 +261,7 @@ def _apply_image_and_secrets(
 
     mounts = {path: ContainerMount("volume", path, volume_name(program.name, path)) for path in image.volumes}
     for mount in program.mounts:
-        target = posixpath.normpath("/" + mount.target.lstrip("/"))
+        target = normalize_path(mount.target)
         mounts[target] = replace(mount, target=target)
     health = program.healthcheck
     return replace(
@@ -273,6 +272,7 @@ def _apply_image_and_secrets(
         healthcheck=replace(health, command=filled(health.command)) if health else image.health,
         mounts=tuple(mounts.values()),
         stop_signal=program.stop_signal or image.stop_signal,
+        workdir=normalize_path(program.workdir or image.working_dir),
     )
 
 
@@ -409,11 +409,14 @@ def build_podman_request(
         "entrypoint": None if program.entrypoint is None else program.entrypoint or [""],
         "command": program.command,
         "env": _variables(plan, program),
+        "env_host": False,
         "httpproxy": False,
         "user": program.user,
         "groups": program.groups,
-        "work_dir": program.workdir,
-        "create_working_dir": True,
+        # Podman would create the directory through the image's links on the host, so `rootfs` does that.
+        # An empty path would turn the creation on again.
+        "work_dir": program.workdir or "/",
+        "create_working_dir": False,
         "hostname": (program.hostname or program.name)[:63],
         "netns": {"nsmode": "none"},
         "use_image_hosts": True,

@@ -31,7 +31,7 @@ from colla.atomic_file import write_atomically
 from colla.capture.freezer import Freezer
 from colla.capture.protocol import READY_DIR, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
-from colla.environments.container import jail, mounts, network, plan, processes
+from colla.environments.container import jail, mounts, network, plan, processes, rootfs
 from colla.environments.container.engine import (
     LIBPOD,
     SIGNAL_EXIT_CODES,
@@ -640,7 +640,7 @@ class Pod:
         directories = mounts.PodMounts(
             self.spec, self._paths.scratch, plan.get_secrets_dir(self.spec.replica), self.root_host_id
         )
-        more = {}
+        more, roots, all_mounts = {}, {}, []
         if usual := self.plan.capabilities.seccomp_profile:
             stricter = self._paths.scratch / "system-calls.json"
             stricter.write_bytes(plan.deny_namespace_creation(Path(usual).read_bytes()))
@@ -654,8 +654,26 @@ class Pod:
                     else []
                 )
                 request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
-                self.engine.call("POST", f"{LIBPOD}/containers/create", request | more)
-            directories.seed(self._programs, functools.cache(self.mount_root))
+                roots[program.name] = self._create_container(program, image, request | more)
+                all_mounts += mounted
+            directories.seed(self._programs, roots.__getitem__)
+            rootfs.check_mounted_accounts(all_mounts)
+
+    def _create_container(
+        self, program: ContainerSpec, image: ContainerImage, request: dict[str, Any]
+    ) -> Path:
+        """Create a container with Podman, check its root file system, and return the host path of that."""
+        self.engine.call("POST", f"{LIBPOD}/containers/create", request)
+        root, mounted = self.mount_root(program.name), request["mounts"]
+        rootfs.check_root(root, mounted)
+        user = program.user or image.user
+        working_dir = rootfs.prepare_working_dir(root, request["work_dir"], mounted, user, self.root_host_id)
+        if working_dir == request["work_dir"]:
+            return root
+        # The image's links can be read only in a container, whose working directory cannot be changed. The
+        # resolved path has no links, so this happens at most once.
+        self.engine.remove(request["name"])
+        return self._create_container(program, image, request | {"work_dir": working_dir})
 
     def mount_root(self, program: str) -> Path:
         """Mount the root file system of the container `program`, and return its host path. This blocks."""

@@ -22,7 +22,7 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.diagnostics import diagnose_core, diagnose_tasks
+from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_tasks
 from colla.version import build_version
 
 BUILD_VERSION = build_version()
@@ -213,6 +213,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
         _check_connections(node)
         + _check_reachability(node)
         + diagnose_core(core)
+        + diagnose_engines(node.replicas)
         + node.corruption.doctor_checks(core, node.objects)
     )
     for kind in core.contribution.environments:
