@@ -41,9 +41,13 @@ def _open_app_catalog(context: CommandContext) -> AppCatalogStore:
 
 
 def load_apps(context: CommandContext, source: str, only: str = "") -> list[CatalogApp]:
-    from colla.client.app_catalog import CATALOG_HINT, find_app, read_catalog
+    from colla.client.app_catalog import CATALOG_HINT, find_app, read_catalog_with_limits
 
-    apps = list(read_catalog(source, only).apps) if source else _open_app_catalog(context).list_apps()
+    apps = (
+        list(read_catalog_with_limits(source, only).apps)
+        if source
+        else _open_app_catalog(context).list_apps()
+    )
     if not apps:
         raise CollaError(
             "not_found",

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from itertools import zip_longest
 
 COLUMN_GAP = 2
-WORD = re.compile(r" *\S+")
-WORD_OR_COMMAND = re.compile(r" *(?:`[^`]*`|\S)+")
+WORD = re.compile(r"(?<! ) *\S+")
+WORD_OR_COMMAND = re.compile(r"(?<! ) *(?:`[^`]*`|\S)+")
 
 
 def wrap_words(text: str, width: int, indent: int = 0, measure: Callable[[str], int] = len) -> list[str]:

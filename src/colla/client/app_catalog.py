@@ -18,6 +18,7 @@ import tempfile
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +30,7 @@ from colla.atomic_file import write_atomically
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
+from colla.client.limited_call import call_with_limits
 from colla.model import legacy_names
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
@@ -39,6 +41,7 @@ CATALOGS_DIRECTORY: Final = ".shelf"  # pinned
 CATALOG_BYTES_MAX: Final = 32 << 20
 APPS_MAX: Final = 5000
 CATALOGS_MAX: Final = 32
+CATALOG_CPU_S_MAX: Final = 90
 FETCH_TIMEOUT_S: Final = 30.0
 CATALOG_HINT: Final = (
     "Pass the URL or path of a catalog in Coolify's format, such as Coolify's service-templates.json."
@@ -140,6 +143,11 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
         source,
         tuple(_build_app(name, entry, to_dns_label(only) in ("", name)) for name, entry in named.items()),
     )
+
+
+def read_catalog_with_limits(source: str, only: str = "") -> AppCatalog:
+    """Run `read_catalog` in a child process. It also raises `too_large` if that takes too much work."""
+    return call_with_limits(partial(read_catalog, source, only), f"The catalog {source}", CATALOG_CPU_S_MAX)
 
 
 def _normalize_source(source: str) -> str:
@@ -251,7 +259,7 @@ class AppCatalogStore:
         its secrets and data to a different template.
 
         Raises:
-            CollaError: `bad_catalog` if the catalog is invalid or too many are stored.
+            CollaError: `bad_catalog` if the catalog is invalid or too many are stored, or `too_large`.
         """
         others = [one for one in self.list_catalogs() if one.source != _normalize_source(source)]
         if len(others) >= CATALOGS_MAX:
@@ -260,7 +268,7 @@ class AppCatalogStore:
                 f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
                 "Remove one with `colla app catalog rm`.",
             )
-        catalog, taken = read_catalog(source), {app.name for one in others for app in one.apps}
+        catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
         own = tuple(app for app in catalog.apps if app.name not in taken)
         catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
         self._directory.mkdir(parents=True, exist_ok=True)

@@ -19,6 +19,8 @@ from colla.model.service import Specification
 
 LINES_SHOWN: Final = 12
 LINE_CHARS_MAX: Final = 300
+LINES_MAX: Final = 200
+"""How many of the last lines are examined. Another node decides how many it sends."""
 NAME_PATTERN: Final = r"([\w@./+-]{1,100})"
 VARIABLE_PATTERN: Final = r"\b((?-i:[A-Z][A-Z0-9_]{2,47}))\b"
 SET_VARIABLE_HINT: Final = "Set it with --env {0}=… or, if it is a secret, with: colla secret set {name} {0}"
@@ -190,7 +192,7 @@ LOG_SIGNATURES: Final = (
         "Make it listen on $HOST and $PORT.",
     ),
     FailureSignature(
-        r"listen EACCES|\b(?:bind|listen)\b.*permission denied",
+        r"listen EACCES|\b(?:bind|listen)\b.{0,300}permission denied",
         "The service is not allowed to listen on that port.",
         "Make it listen on the port in $PORT.",
     ),
@@ -222,7 +224,7 @@ LOG_SIGNATURES: Final = (
     ),
     FailureSignature(
         r"can't start new thread|can(?:no|')t fork|pthread_create|resource temporarily "
-        r"unavailable|spawn .*EAGAIN",
+        r"unavailable|spawn .{0,300}EAGAIN",
         "The service exceeded its limit of {processes} processes and threads.",
         f"{TOML_HINT} limits.processes = {{more_processes}}",
         compose_hint="Add to the Compose file: x-colla: {{processes: {more_processes}}}",
@@ -340,7 +342,7 @@ FALLBACK_SIGNATURES: Final = (
     ),
 )
 """Failures recognized in the exit summary when no log line matches."""
-ERROR_LINE: Final = re.compile(r"(Error|Exception)\b.*:|\b(?i:fatal|panic|error)\b")
+ERROR_LINE: Final = re.compile(r"(Error|Exception)\b.{0,300}:|\b(?i:fatal|panic|error)\b")
 NOISE_LINE: Final = re.compile(
     r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to "
     r"boot|\(pid)|Shutting down"
@@ -362,7 +364,7 @@ def diagnose_failure(
         exit_summary: How the replica ended, as its node reported it.
         log_lines: The replica's last log lines, oldest first.
     """
-    lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines]
+    lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
     end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]
     error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)

@@ -23,10 +23,10 @@ LAST_LINES_MAX: Final = 12
 LINE_CHARACTERS_MAX: Final = 2000
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:/@+-]{0,511}")
 _FROM: Final = re.compile(
-    r"^(\s*FROM\s+(?:--\S+\s+)*)(\S+)(?=\s+AS\s+\S+\s*$|\s*$)", re.IGNORECASE | re.MULTILINE
+    r"^([ \t]*FROM\s+(?:--\S+\s+)*)(\S+)(?=\s+AS\s+\S+\s*$|\s*$)", re.IGNORECASE | re.MULTILINE
 )
-_COPY_FROM: Final = re.compile(r"^(\s*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
-_STAGE: Final = re.compile(r"^\s*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
+_COPY_FROM: Final = re.compile(r"^([ \t]*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
+_STAGE: Final = re.compile(r"^[ \t]*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
 _FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
 _HINTS: Final = (
     (
@@ -171,7 +171,7 @@ def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
         args: The build arguments, which are substituted into image names.
     """
     stages = {"scratch", *map(str.lower, _STAGE.findall(dockerfile))}
-    defaults = re.findall(r"""^\s*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
+    defaults = re.findall(r"""^[ \t]*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
     values = dict(reversed(defaults)) | dict(args)
 
     def full(found: re.Match[str]) -> str:

@@ -110,7 +110,7 @@ def suggest_toml_fix(error: str, settings: type) -> str:
     at = re.search(r"at `\$\.([\w.]+)`", error)
     unknown = re.search(r"unknown field `(.*?)`", error)
     path = at[1].split(".") if at else []
-    expected = re.match(r"Expected `(\w+)[^`]*`, got", error)
+    expected = re.match(r"Expected `(\w++)[^`]*`, got", error)
     word = unknown[1] if unknown else path[-1] if expected and path else ""
     for line, words in EXAMPLE_LINES.items():
         if word in words and (unknown or line.startswith(".".join(path))):

@@ -243,7 +243,7 @@ def _rank(path: Path) -> tuple[int, int]:
 
 
 def _imports(text: str) -> set[str]:
-    lines = re.findall(r"^\s*(?:from (\w+)|import ([\w., ]+))", text, re.MULTILINE)
+    lines = re.findall(r"^[ \t]*(?:from (\w+)|import ([\w., ]+))", text, re.MULTILINE)
     return {name for line in lines for name in re.findall(r"(?:^|,) *(\w+)", "".join(line))}
 
 
@@ -425,7 +425,7 @@ WRITE_SIGNATURES: Final = (
     (r"\bnode-red\b", "Node-RED saves its flows", "~"),
     (r"\bn8n\b", "n8n saves its workflows", "~"),
     (r"\btiddlywiki\b", "TiddlyWiki saves its pages", "."),
-    (r"\bradicale\b.*--storage", "Radicale saves its calendars", "."),
+    (r"\bradicale\b.{0,300}--storage", "Radicale saves its calendars", "."),
     (r"\bpocketbase\b", "PocketBase has a database", "."),
     (r"django\.db\.backends\.sqlite3", "Django has its database in a file", "."),
     (

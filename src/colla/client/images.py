@@ -17,6 +17,7 @@ from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
+from colla.bounded_tar import BoundedTarInfo
 from colla.model.errors import CollaError
 
 SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".oci")
@@ -67,14 +68,14 @@ def unpack_image(archive: Path, directory: Path) -> None:
         CollaError: `bad_image` if the archive is invalid or does not hold exactly one image.
     """
     try:
-        with tarfile.open(archive, "r:*") as opened:
+        with tarfile.open(archive, "r:*", tarinfo=BoundedTarInfo) as opened:
             members = {}
-            for member in opened:
+            for count, member in enumerate(opened, 1):
                 members[posixpath.normpath(member.name)] = member
-                if len(members) > MEMBERS_MAX:
+                if count > MEMBERS_MAX:
                     raise _bad_image_error(archive, f"it has more than {MEMBERS_MAX} files")
             _ImageUnpacker(archive, opened, members, directory).run()
-    except tarfile.TarError as error:
+    except (tarfile.TarError, ValueError, RecursionError) as error:
         raise _bad_image_error(archive, f"it cannot be read ({error})") from None
     except OSError as error:
         raise CollaError("bad_image", f"{archive} cannot be unpacked: {error}.", SAVE_HINT) from None

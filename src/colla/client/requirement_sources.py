@@ -27,7 +27,7 @@ _RESOLVER_VARIABLE: Final = re.compile(
     r"(?i)PATH|HOME|USER|LANG|TMPDIR|NETRC|SSH_AUTH_SOCK|DBUS_\w+|(UV|XDG|SSL|LC|LD|GIT)_\w+|\w+_PROXY"
 )
 _VARIABLE: Final = re.compile(r"\$\{(\w{1,200})\}")
-_INCLUDE: Final = re.compile(r"(?:-[rc]|--requirements?|--constraints?)[= \t]*(\S.*)")
+_INCLUDE: Final = re.compile(r"(?:-[rc]|--requirements?|--constraints?)[= \t]*+(\S.*)")
 _EDITABLE: Final = re.compile(r"(?m)^[ \t]*(-e|--editable)|\beditable[\"']?[ \t]*=[ \t]*true")
 
 

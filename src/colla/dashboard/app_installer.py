@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from colla.client.compose.project import (
     stage_project,
 )
 from colla.client.deploy_plan import DeployOptions, to_dns_label
+from colla.client.limited_call import call_with_limits
 from colla.client.redeploy import recall_compose_inputs
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
@@ -75,6 +77,7 @@ class AppInstaller:
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
         self._app_catalog = AppCatalogStore(node.directory.parent)
+        self._adding_catalog = asyncio.Lock()
         self._progress: dict[str, str] = {}
 
     async def handle_request(self, method: str, parts: list[str], raw_body: bytes) -> object:
@@ -105,7 +108,8 @@ class AppInstaller:
                         f"The catalog source is not a URL: {source!r}.",
                         "It must start with https://. To add a local file, use `colla app catalog add`.",
                     )
-                await asyncio.to_thread(self._app_catalog.add, source)
+                async with self._adding_catalog:
+                    await asyncio.to_thread(self._app_catalog.add, source)
                 return types.EmptyResponse()
             case "POST", ["apps", name]:
                 body = msgspec.json.decode(raw_body, type=types.DashboardDeployRequest)
@@ -152,7 +156,9 @@ class AppInstaller:
         self._progress[name] = ""
         try:
             compose_context = await self._add_group_context(name, compose_context, replacing)
-            project = await asyncio.to_thread(read_compose, path, compose_context)
+            project = await asyncio.to_thread(
+                call_with_limits, partial(read_compose, path, compose_context), path.name
+            )
             await check_placement(
                 ApiCall(self._node, types.PlacementCheckRequest(project.plan.specification), {})
             )

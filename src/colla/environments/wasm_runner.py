@@ -337,7 +337,7 @@ def _run_worker_guarded(config: WasmRunnerConfig) -> int:
 HEAD_BYTES_MAX: Final = 64 << 10
 HEADERS_MAX: Final = 128
 VARIABLES_BYTES_MAX: Final = 128 << 10
-_FIELD = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}):[ \t]*([^\x00-\x08\x0a-\x1f\x7f]*)")
+_FIELD = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
 _STATUS = re.compile(r"([2-5]\d\d)(?:[ ](.*))?")
 _ENDS = re.compile(rb"\r?\n\r?\n")
 HOP_BY_HOP_HEADERS: Final = frozenset(

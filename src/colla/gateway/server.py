@@ -456,7 +456,7 @@ REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 
 _DROPPED_HEADERS = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))
 _TARGET = re.compile(r"(?:/|\*$)[^\x00-\x20\x7f]*")
-_ABSOLUTE_TARGET = re.compile(r"https?://([^/?#\s]+)(.*)", re.IGNORECASE)
+_ABSOLUTE_TARGET = re.compile(r"https?://([^/?#\s]++)(.*)", re.IGNORECASE)
 
 
 class GatewayRejectionError(Exception):

@@ -29,6 +29,14 @@ class CollaError(Exception):
     def __str__(self) -> str:
         return f"{self.message} {self.hint}".strip()
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickling without calling `__init__`, whose arguments differ between subclasses."""
+        return _restore_error, (type(self), self.message), vars(self)
+
+
+def _restore_error(kind: type[CollaError], message: str) -> CollaError:
+    return kind.__new__(kind, message)
+
 
 class InvariantViolationError(AssertionError):
     """An internal invariant was broken, which is a bug. `trace` holds the steps that led to it."""

@@ -36,6 +36,7 @@ def catalog(tmp_path: Path) -> Path:
     return write_catalog(tmp_path / "apps.json", APPS)
 
 
+@pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     assert "colla app catalog add" in colla("app", "ls").stderr
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", "add", catalog).stdout

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from colla.dashboard import uploads
-from colla.dashboard.uploads import UploadManager, plan_upload
+from colla.dashboard.upload_plan import plan_upload
+from colla.dashboard.uploads import UploadManager
 from colla.model.errors import CollaError
 
 UPLOAD_ID = "0123abcd-0000"

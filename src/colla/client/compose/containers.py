@@ -320,7 +320,7 @@ class ContainerTranslator:
             if key not in ("resources", "replicas", "restart_policy"):
                 self._note(f"deploy.{key}", "ignored, because colla manages this itself")
         cpus = as_text(limits.get("cpus", service.get("cpus"))) or "0"
-        if not re.fullmatch(r"[0-9]*\.?[0-9]+", cpus):
+        if not re.fullmatch(r"(?:[0-9]*\.)?[0-9]+", cpus):
             raise ComposeValueError(f"{cpus!r} is not a valid number of CPUs")
         memory_bytes = parse_size_bytes(limits.get("memory", service.get("mem_limit")))
         processes = max(0, parse_int(limits.get("pids", service.get("pids_limit"))))

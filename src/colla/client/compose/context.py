@@ -24,6 +24,7 @@ from colla.model.service import SettingOrigins, Specification
 
 YamlMapping = dict[str, Any]
 FILE_BYTES_MAX: Final = 1 << 20
+PATH_BYTES_MAX, NAME_BYTES_MAX = 2048, 255
 EXTENSION_KEY: Final = "x-colla"
 UNKNOWN_KEY_MESSAGE: Final = "colla does not support this key"
 _TIME: Final = re.compile(r"(\d{1,9}(?:\.\d+)?)(h|ms|m|s|us|ns|$)")
@@ -147,9 +148,17 @@ class ComposeContext:
         A relative name is resolved against `directory`, which defaults to the Compose file's directory.
 
         Raises:
-            ComposeValueError: The Compose file is untrusted, and the result is outside the directory that it
-                may read. Or it exists outside the project and is not granted, which adds to `requests`.
+            ComposeValueError: The name is not a valid path. Or the Compose file is untrusted, and the result
+                is outside the directory that it may read. Or it exists outside the project and is not
+                granted, which adds to `requests`.
         """
+        encoded = named.encode(errors="replace")
+        if (
+            "\0" in named
+            or len(encoded) > PATH_BYTES_MAX
+            or max(map(len, encoded.split(b"/"))) > NAME_BYTES_MAX
+        ):
+            raise ComposeValueError(f"{named[:100]!r} is not a valid path")
         path, confined_to = ((directory or self.directory) / named).resolve(), self.inputs.confined_to
         if confined_to is not None and not path.is_relative_to(confined_to.resolve()):
             raise ComposeValueError(f"{named} is outside the app's own files")

@@ -32,6 +32,8 @@ from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_place
 from colla.model.settings import ENV_PREFIX
 
 NESTED_MAX: Final = 16
+BRACES_MAX: Final = 32
+"""How deeply braces may nest in a variable. Each level scans the text inside it again."""
 EXPANDED_CHARACTERS_MAX: Final = 8 << 20
 """The most characters that all variables of one file may expand to. Variables can nest exponentially."""
 TOKEN_TTL_S: Final = 100 * 365 * 24 * 3600
@@ -64,7 +66,7 @@ def looks_private(name: str, value: str = "") -> bool:
     if value.lower() in ("true", "false", "yes", "no", "0", "1"):
         return False
     return bool(
-        _PRIVATE.search(name) or GENERATED_VARIABLE.fullmatch(name) or re.search(r"://[^/@]*:[^/@]+@", value)
+        _PRIVATE.search(name) or GENERATED_VARIABLE.fullmatch(name) or re.search(r"://[^/@:]*:[^/@]+@", value)
     )
 
 
@@ -389,6 +391,8 @@ def _find_closing_brace(raw_text: str, at: int) -> int:
         depth += {"{": 1, "}": -1}.get(raw_text[place], 0)
         if not depth:
             return place
+        if depth > BRACES_MAX:
+            raise ComposeValueError("its variables are nested too deeply")
     return len(raw_text)
 
 

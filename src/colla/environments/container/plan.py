@@ -413,10 +413,8 @@ def build_podman_request(
         "httpproxy": False,
         "user": program.user,
         "groups": program.groups,
-        # Podman would create the directory through the image's links on the host, so `rootfs` does that.
-        # An empty path would turn the creation on again.
-        "work_dir": program.workdir or "/",
-        "create_working_dir": False,
+        "work_dir": program.workdir or "/",  # Podman ignores the next setting if this is empty.
+        "create_working_dir": False,  # Podman would follow the image's links on the host. See `rootfs`.
         "hostname": (program.hostname or program.name)[:63],
         "netns": {"nsmode": "none"},
         "use_image_hosts": True,

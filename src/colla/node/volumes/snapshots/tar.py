@@ -23,6 +23,7 @@ from typing import IO, Final
 
 import msgspec
 
+from colla.bounded_tar import BoundedTarInfo
 from colla.capture import protocol
 from colla.capture.protocol import (
     DIRECTORY,
@@ -45,7 +46,7 @@ VERSION_COMMENT: Final = "colla export format "
 SECRETS_FILE: Final = b"colla-secrets.json"
 """A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
-HEADER_BYTES_MAX, ALL_HEADERS_BYTES_MAX = 256 << 10, 256 << 20
+ALL_HEADERS_BYTES_MAX = 256 << 20
 """Limits on the extended headers of one member and of all members, because tarfile keeps them in memory."""
 MTIME_S_MAX: Final = 2**34
 TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
@@ -192,17 +193,6 @@ def _check_target(target: Path) -> None:
         )
 
 
-class _BoundedTarInfo(tarfile.TarInfo):
-    __slots__ = ()
-
-    def _proc_member(self, tar: tarfile.TarFile) -> object:
-        """Reject oversized headers. tarfile calls this subclass hook before it reads a header's payload."""
-        extends = self.type in (b"x", b"X", b"g", tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
-        if self.size < 0 or (extends and self.size > HEADER_BYTES_MAX):
-            raise ValueError("a file header has an invalid size")
-        return super()._proc_member(tar)  # type: ignore[misc]
-
-
 class VolumeArchive:
     """A validated tar archive, optionally compressed, from which a volume can be restored.
 
@@ -226,7 +216,7 @@ class VolumeArchive:
                 raise ValueError("the file does not exist")
             try:
                 self._tar = stack.enter_context(
-                    tarfile.open(path, encoding=PATH_ENCODING[0], tarinfo=_BoundedTarInfo)
+                    tarfile.open(path, encoding=PATH_ENCODING[0], tarinfo=BoundedTarInfo)
                 )
             except tarfile.ReadError:
                 raise ValueError("it is not a tar archive") from None

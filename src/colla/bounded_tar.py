@@ -1,0 +1,51 @@
+"""A guard for reading untrusted tar archives with `tarfile`.
+
+`tarfile` reads an extended header of any size into memory. Before Python 3.11.10 and 3.12.6, it also parses
+pax headers with regular expressions that take quadratic time (CVE-2024-6232).
+"""
+
+from __future__ import annotations
+
+import re
+import tarfile
+from typing import IO, Any, Final
+
+HEADER_BYTES_MAX: Final = 256 << 10
+_PAX_TYPES: Final = (tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE)
+_RECORD_START: Final = re.compile(rb"(\d{1,7}) [^=]{1,1024}=")
+_LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")
+
+
+class BoundedTarInfo(tarfile.TarInfo):
+    """The `tarinfo` class to pass to `tarfile.open`. Reading then raises `ValueError` at a hostile header."""
+
+    __slots__ = ()
+
+    def _proc_member(self, tar: Any) -> object:
+        """Check a header. tarfile calls this subclass hook before it reads the header's payload."""
+        extends = self.type in (*_PAX_TYPES, tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
+        if self.size < 0 or (extends and self.size > HEADER_BYTES_MAX):
+            raise ValueError("a file header has an invalid size")
+        if self.type in _PAX_TYPES:
+            tar.fileobj = _PaxPayloadReader(tar, self.size)
+        return super()._proc_member(tar)  # type: ignore[misc]
+
+
+class _PaxPayloadReader:
+    """Stands in for an archive's file for one read, because seeking back would decompress it again."""
+
+    def __init__(self, tar: Any, size_bytes: int) -> None:
+        self._tar, self._size_bytes = tar, size_bytes
+        self._file: IO[bytes] = tar.fileobj
+
+    def read(self, count: int) -> bytes:
+        self._tar.fileobj = self._file
+        data = self._file.read(count)
+        records, at = data[: self._size_bytes], 0
+        while start := _RECORD_START.match(records, at):
+            at += int(start[1])
+            if at <= start.end() or records[at - 1 : at] != b"\n":
+                raise ValueError("a pax header is malformed")
+        if data[at:].strip(b"\0") or _LONG_NUMBER.search(data):
+            raise ValueError("a pax header is malformed")
+        return data
