@@ -198,6 +198,11 @@ VOLUME = {
         "Patterns of files that are not replicated, relative to each path (`logs`, `*.log`, `*/cache`). "
         "They are lost with the node and never delay a response."
     ),
+    "background": (
+        "Patterns like those of `exclude`, for files that the program can make again, such as thumbnails. "
+        "They are replicated once they are closed, and no response waits for them. After a failover, such a "
+        "file can be missing or older than the rest, but it is never partly written."
+    ),
     "reads": (
         "`relaxed`: responses to GET and HEAD do not wait for replication while the volume is lagging behind "
         "a bulk write. `strict`: every response waits. See the guarantees of volumes."

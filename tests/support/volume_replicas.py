@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+import os
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -229,8 +230,11 @@ class FakeSidecar:
 class NoopFreezer:
     """A freezer that does nothing, for tests that write the files themselves and never during a flush."""
 
+    def __init__(self, *pids: int) -> None:
+        self._pids = list(pids)
+
     def list_pids(self) -> list[int]:
-        return []
+        return self._pids
 
     def freeze(self, deadline_s: float) -> bool:
         return True
@@ -243,7 +247,9 @@ class NoopFreezer:
 
 
 @asynccontextmanager
-async def real_capture(host: VolumeHost) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+async def real_capture(
+    host: VolumeHost, background: Sequence[str] = ()
+) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
     root, replica = await host.data.prepare_live_directory(SERVICE), ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
@@ -251,7 +257,11 @@ async def real_capture(host: VolumeHost) -> AsyncIterator[tuple[Path, Callable[[
         listener.bind("")
         listener.listen()
         kept = SidecarConfig(root=str(root), folders=["data"], ignore=[], bytes_max=host.bytes_max)
-        supervisor = CaptureSupervisor(kept, listener.fileno(), NoopFreezer())
+        kept["background"] = list(background)
+        # Background files depend on whether the writer, which is the test, has them open.
+        supervisor = CaptureSupervisor(
+            kept, listener.fileno(), NoopFreezer(*[os.getpid()] * bool(background))
+        )
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()))
         try:
             assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error

@@ -21,10 +21,11 @@ import os
 import stat
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property, partial
 from typing import Final
 
+from .background_files import BackgroundFiles
 from .file_tree import (
     MISSING_ERRNOS,
     SQLITE_MAGIC,
@@ -127,6 +128,7 @@ class CaptureEngine:
         self._send, self._call_supervisor = send, call_supervisor
         self.watcher = InotifyWatcher()
         self.dirty = {b"": SUSPECT}
+        self.background = BackgroundFiles(tree, scope, ledger, send, self)
         self._open_inodes: dict[int, int] = {}
         self._open_inodes_read_s = 0.0
         self._journaled: set[bytes] = set()
@@ -205,6 +207,11 @@ class CaptureEngine:
             trouble = (
                 f"{format_path(min(self._unreadable))} is not saved because it is unreadable or its path is "
                 "too long. Make the program change its permissions or shorten the path."
+            )
+        if self.background.without_room and not trouble:
+            trouble = (
+                f"{format_path(self.background.without_room)} is not saved because the volume is full. Raise "
+                "`size` in [volume], or delete some data."
             )
         if self._written_outside and not trouble:
             trouble = (
@@ -316,9 +323,32 @@ class CaptureEngine:
         else:
             self._pause.deferred.append(partial(self._send, change))
 
+    # --- background paths (see `BackgroundHost`) ---
+
+    def list_open_inodes(self) -> Collection[int]:
+        """Return the files that are open for writing, and then process all pending inotify events."""
+        inodes = {inode for inode, _ in json.loads(self._call_supervisor("open"))}
+        self._drain_inotify()
+        return inodes
+
+    def capture_background_path(self, path: bytes, suspicion: int) -> bool:
+        """Send the changes of one background path. Return False if it does not fit into the volume."""
+        over_quota, self._over_quota = self._over_quota, set()
+        for other, more in self._sync_path(path, suspicion):
+            if not self.background.defer(other, more, is_event=False):
+                self._mark_dirty(other, more)
+        fits, self._over_quota = path not in self._over_quota, over_quota | (self._over_quota - {path})
+        return fits
+
+    def drop_background_file(self, path: bytes) -> None:
+        """Remove a background file from the node's copy of the volume."""
+        self._drop(path)
+
     # --- dirty paths ---
 
     def _mark_dirty(self, path: bytes, suspicion: int) -> None:
+        if self.background.defer(path, suspicion, is_event=True):
+            return
         if len(self.dirty) >= DIRTY_PATHS_MAX:
             path, suspicion = b"", SUSPECT
         self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
@@ -375,6 +405,8 @@ class CaptureEngine:
                 self._mark_dirty(path, suspicion)
                 continue
             for other, more in self._sync_path(path, suspicion):
+                if self.background.defer(other, more, is_event=False):
+                    continue
                 # A hard link to the same file may have been checked before this write, or less thoroughly.
                 if other in seen and new_suspicion:
                     self._mark_dirty(other, more)

@@ -198,16 +198,28 @@ class FileTree:
         return b""
 
 
+def _compile_patterns(patterns: Sequence[str], directories: Sequence[str]) -> re.Pattern[bytes]:
+    whole = {
+        pattern.strip("/") if pattern.startswith("/") else f"{directory}/{pattern.rstrip('/')}"
+        for pattern in patterns
+        for directory in directories
+    }
+    translated = [fnmatch.translate(pattern + below) for pattern in whole for below in ("", "/*")]
+    return re.compile(os.fsencode("|".join(translated) or "(?!)"))
+
+
 class VolumeScope:
     """Decides which files are replicated, from a service's persistent directories and its exclude
     patterns.
     """
 
-    def __init__(self, directories: Sequence[str], ignore: Sequence[str]) -> None:
+    def __init__(
+        self, directories: Sequence[str], ignore: Sequence[str], background: Sequence[str] = ()
+    ) -> None:
         """Create the scope from the persistent directories and the exclude patterns.
 
         `ignore` holds shell patterns in which `*` also matches `/`. A pattern is relative to each persistent
-        directory, or to the root if it starts with `/`.
+        directory, or to the root if it starts with `/`. `background` holds patterns of the same form.
         """
         self.directories = [os.fsencode(directory) for directory in directories]
         self._prefixes = tuple(directory + b"/" for directory in (*self.directories, METADATA_DIR))
@@ -217,13 +229,18 @@ class VolumeScope:
 
         They may be mount points, so they are never replaced.
         """
-        whole = {
-            pattern.strip("/") if pattern.startswith("/") else f"{directory}/{pattern.rstrip('/')}"
-            for pattern in ignore
-            for directory in directories
-        }
-        patterns = [fnmatch.translate(pattern + below) for pattern in whole for below in ("", "/*")]
-        self._ignored = re.compile(os.fsencode("|".join(patterns) or "(?!)"))
+        self._ignored = _compile_patterns(ignore, directories)
+        self._background = _compile_patterns(background, directories) if background else None
+
+    def is_background(self, path: bytes) -> bool:
+        """Return whether `path` is replicated in the background, so that no response waits for it."""
+        return bool(
+            self._background
+            and path
+            and path not in self.mount_paths
+            and not path.startswith(METADATA_DIR)
+            and self._background.match(strip_sqlite_suffix(path))
+        )
 
     def covers(self, path: bytes) -> bool:
         """Return whether `path` is in one of the service's persistent directories, even if it is excluded.

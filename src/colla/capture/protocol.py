@@ -263,6 +263,22 @@ class WorkloadExited:
     """
 
 
+@dataclass(frozen=True, slots=True)
+class PrecopyData:
+    """The sidecar's request to send blocks of a background file to the standbys, ahead of any batch.
+
+    `data` consists of 64 KiB blocks, of which the last may be shorter. Empty `data` asks the node to wait
+    until the standbys have the earlier blocks. The sidecar sends no other such request before `PrecopyDone`.
+    """
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PrecopyDone:
+    """The node's reply to `PrecopyData`. It only paces the sidecar and promises nothing."""
+
+
 CaptureMessage = (
     FileChange
     | ConsistencyPoint
@@ -274,6 +290,8 @@ CaptureMessage = (
     | FlushBarrierAck
     | CaptureStatus
     | WorkloadExited
+    | PrecopyData
+    | PrecopyDone
 )
 
 # -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
@@ -282,7 +300,7 @@ LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
-    CaptureStatus: "ttt", WorkloadExited: "",
+    CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

@@ -35,6 +35,7 @@ from .protocol import (
     MalformedMessageError,
     PageWrite,
     PathDeletion,
+    PrecopyDone,
     SidecarHello,
     StartWorkload,
     VolumeInventory,
@@ -162,7 +163,7 @@ class CaptureSidecar:
         self._listener = socket.socket(fileno=listener)
         self._supervisor = socket.socket(fileno=supervisor).makefile("rwb")
         self._tree = FileTree(config["root"], config.get("owners", False))
-        self._scope = VolumeScope(config["folders"], config["ignore"])
+        self._scope = VolumeScope(config["folders"], config["ignore"], config.get("background", ()))
         self._conflict_remark = ""
 
     def call_supervisor(self, command: str) -> str:
@@ -277,6 +278,7 @@ class CaptureSidecar:
                 scheduler.step()
             # Standard input also closes if the supervisor dies while the workload is still writing.
             self.call_supervisor("ended")
+            capture.background.finish()
             complete = capture.capture_batch(workload_exited=True)
             scheduler.send_status()
             if complete:
@@ -306,16 +308,22 @@ class CaptureScheduler:
         """
         capture, connection = self._capture, self._connection
         while connection.received:
-            if not isinstance(barrier := connection.received.popleft(), FlushBarrier):
-                raise MalformedMessageError(f"expected a flush barrier, got {type(barrier).__name__}")
-            self._barrier = barrier.number
+            message = connection.received.popleft()
+            if isinstance(message, PrecopyDone):
+                capture.background.awaits_ack = False
+            elif isinstance(message, FlushBarrier):
+                self._barrier = message.number
+            else:
+                raise MalformedMessageError(f"expected a flush barrier, got {type(message).__name__}")
         if time.monotonic() >= self._due:
             self._capture_batch()
         else:
             capture.poll_databases()
-        now = time.monotonic()
-        if self._barrier is not None:
-            connection.wait(min(self._due - now, capture.poll_interval_s), WORKLOAD_EXIT_FD)
+        connection.flush()  # The acknowledgment of a barrier must not wait for background work.
+        capture.background.step()
+        now, background_s = time.monotonic(), capture.background.next_step_in_s
+        if self._barrier is not None or background_s < IDLE_POLL_S:
+            connection.wait(min(self._due - now, capture.poll_interval_s, background_s), WORKLOAD_EXIT_FD)
         elif (
             not connection.wait(capture.poll_interval_s, WORKLOAD_EXIT_FD)
             and now - capture.last_write_at > ACTIVE_WINDOW_S

@@ -63,6 +63,8 @@ class SidecarConfig(TypedDict):
     ignore: list[str]
     """The patterns of files that are not captured (`VolumeSpec.exclude`)."""
     bytes_max: int
+    background: NotRequired[list[str]]
+    """The patterns of files for which no flush barrier waits (`VolumeSpec.background`)."""
     owners: NotRequired[bool]
     """Whether file owners are captured. If so, the sidecar runs as root of the workload's user namespace."""
     seeds: NotRequired[dict[str, str]]

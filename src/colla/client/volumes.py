@@ -40,6 +40,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         exclude: Patterns of files that are not replicated.
         size: The size limit, in bytes or as text such as `10G`.
         reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
+        background: Patterns of files that are replicated without any response waiting for them.
     """
 
     paths: str | tuple[str, ...] = "/data"
@@ -48,6 +49,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     exclude: tuple[str, ...] = ()
     size: str | int | None = None
     reads: str = DEFAULT_VOLUME.reads
+    background: tuple[str, ...] = ()
 
     @property
     def directories(self) -> tuple[str, ...]:
@@ -134,6 +136,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "exclude": [posixpath.normpath(path) for path in settings.exclude],
         "max_size_bytes": max_size_bytes,
         "reads": settings.reads,
+        "background": [posixpath.normpath(path) for path in settings.background],
     }
     try:
         return from_public(fields, VolumeSpec)

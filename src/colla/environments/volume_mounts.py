@@ -160,6 +160,7 @@ class VolumeMounts:
             root=ROOT if self._in_bubblewrap else str(self._root),
             folders=self.volume_paths,
             ignore=list(self.volume.exclude),
+            background=list(self.volume.background),
             bytes_max=self.volume.max_size_bytes,
             seeds={top: f"{deployed}/{top}" for top in seeded},
         )

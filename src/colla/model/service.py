@@ -123,6 +123,8 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """With `relaxed`, responses to GET and HEAD do not wait for replication while the volume lags behind
     a bulk write. With `strict`, every response waits.
     """
+    background: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
+    """Paths below the volume's directories that are replicated without any response waiting for them."""
 
 
 NAMED_MAX = 64

@@ -75,7 +75,7 @@ from colla.model.settings import ENV_PREFIX
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "volume.reads", "code", "request_timeout_s",
+    "volume.size", "volume.reads", "volume.background", "code", "request_timeout_s",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -255,7 +255,13 @@ class _ProjectReader:
                     f"{EXTENSION_KEY}.{key}",
                     f"{UNKNOWN_KEY_MESSAGE}; the supported keys are {', '.join(EXTENSION_KEYS)}",
                 )
-            elif self.inputs.from_catalog and key not in ("port", "memory", "volume.exclude", "protocol"):
+            elif self.inputs.from_catalog and key not in (
+                "port",
+                "memory",
+                "volume.exclude",
+                "volume.background",
+                "protocol",
+            ):
                 self.compose_context.add_error(
                     f"{EXTENSION_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
                 )
@@ -332,6 +338,7 @@ class _ProjectReader:
             as_texts(extension.get("volume.exclude")),
             bytes_max or None,
             as_text(extension.get("volume.reads")) or "relaxed",
+            as_texts(extension.get("volume.background")),
         )
         specification = self._build_specification()
         if self.mounts.volumes:

@@ -837,6 +837,7 @@ class Pod:
                 to_volume_path(directory) for directory in (VOLUMES, *plan.list_persistent_paths(self.spec))
             ],
             ignore=list(volume.exclude),
+            background=list(volume.background),
             bytes_max=volume.max_size_bytes,
             owners=True,
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),

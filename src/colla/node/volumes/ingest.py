@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import socket
@@ -30,6 +31,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
+from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
@@ -50,6 +52,8 @@ BULK_LAG_S, CAPTURE_LAG_S = 0.4, 0.6
 LARGE_BODY_LAG_S = 1.0
 """How long the volume counts as lagging after the program has received a piece of a large request body."""
 GATE_POLL_S = 0.25
+BACKGROUND_BACKLOG_S = 0.2
+"""The pre-copy of background files queues less than that of an upload, and so gives way to it."""
 SUPERSEDED = "another node has written to the volume in the meantime"
 
 
@@ -90,19 +94,21 @@ class ChangeIngest:
 
     def __init__(
         self,
-        volume_replica: VolumeReplica,
+        transfer: ChunkTransfer,
         get_socket_path: Callable[[], Awaitable[str]],
         on_progress: Callable[[], None],
     ) -> None:
         """Create the ingest. Nothing is captured until `resume` is called.
 
         Args:
-            volume_replica: This node's stored copy of the volume.
+            transfer: Pre-copies background files, and leads to this node's stored copy of the volume.
             get_socket_path: Returns the socket path of the process that reports file changes, or raises
                 `CollaError`.
             on_progress: Is called while materializing the volume gets further than in any earlier attempt.
         """
-        self.volume_replica = volume_replica
+        self.volume_replica = volume_replica = transfer.volume_replica
+        self._transfer = transfer
+        self._precopy_request: bytes | None = None
         self._meter = ProgressMeter(on_progress)
         self.capture_status: CaptureStatus | None = None
         self.finished = False
@@ -299,6 +305,24 @@ class ChangeIngest:
         except ConnectionError:
             await asyncio.Future()  # Messages that the sidecar sent before closing must still be read.
 
+    async def _precopy_background(self, connection: SidecarSocket) -> None:
+        while await self.volume_replica.wait_until(lambda: self._precopy_request is not None):
+            data = self._precopy_request
+            try:
+                await (
+                    self._transfer.precopy(data, BACKGROUND_BACKLOG_S)
+                    if data
+                    else self._transfer.wait_precopied()
+                )
+            except CollaError as error:
+                # The content then travels with its batch, which reports if it does not fit either.
+                if error.code != "disk_full":
+                    raise
+            self._precopy_request = None
+            # Messages that the sidecar sent before closing must still be read.
+            with contextlib.suppress(ConnectionError):
+                await connection.send(encode(protocol.PrecopyDone()))
+
     # -- the session ----------------------------------------------------------------------------------------
 
     async def _run_sessions(self, ballot: VolumeBallot) -> None:
@@ -372,11 +396,14 @@ class ChangeIngest:
                 lambda: volume_replica.unrepaired != unrepaired and set(corrupt) - listed
             )
             await run_until_first_completes(
-                self._listen(connection, ballot), self._send_barriers(connection), new_corruption
+                self._listen(connection, ballot),
+                self._send_barriers(connection),
+                self._precopy_background(connection),
+                new_corruption,
             )
         finally:
             connection.socket.close()
-            self._connected, self._batch_bytes = False, 0
+            self._connected, self._batch_bytes, self._precopy_request = False, 0, None
             volume_replica.notify_waiters()
 
     async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
@@ -478,6 +505,8 @@ class ChangeIngest:
                     )
                     if number == self._startup_barrier:
                         self._acknowledged_segment = self._barrier_segment
+            case protocol.PrecopyData(data) if self._precopy_request is None:
+                self._precopy_request = data
             case protocol.WorkloadExited():
                 self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):

@@ -419,7 +419,7 @@ class VolumeManager:
             ]:
                 del self._ingests[old]
             ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
-                self.get_volume_replica(service),
+                self.get_chunk_transfer(service),
                 get_socket_path,
                 partial(self._context.post, ReplicaProgressed(replica)),
             )
