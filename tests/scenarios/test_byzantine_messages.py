@@ -495,7 +495,7 @@ def test_change_of_allowed_nodes_takes_effect_at_once(election: ElectionKind) ->
     assert group.get_serving_hosts(shop) == [others[0]]
 
 
-def test_backdated_name_claim_makes_short_name_unresolvable() -> None:
+def test_backdated_name_claim_does_not_take_the_short_name() -> None:
     group = SimGroup(7)
     group.grow(2)
     owner, attacker = group.hosts
@@ -505,7 +505,8 @@ def test_backdated_name_claim_makes_short_name_unresolvable() -> None:
     attacker.core.writes.submit(TOPIC_CATALOG, [(RecordKey(KIND_SPEC, rival), body)], attacker.clock.now())
     by_name = owner.core.catalog.by_name
     group.run_until(lambda: by_name("shop--m1") is not None, 10.0, "the rival is known")
-    assert by_name("shop") is None and by_name("shop--m0").id == shop
+    assert by_name("shop").id == by_name("shop--m0").id == shop
     assert group.call(owner, group.make_create_request("shop", owner)).code == "name_taken"
     group.remove_service(rival)
-    group.run_until(lambda: by_name("shop") == by_name("shop--m0"), 10.0, "it has its name again")
+    group.run_until(lambda: by_name("shop--m1") is None, 10.0, "the rival is removed")
+    assert by_name("shop").id == shop

@@ -16,7 +16,7 @@ from colla.core.contract.effects import Effect, SendToPeer
 from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.messages import KeysResponse, Offer
-from colla.core.services.requests import SetSecrets
+from colla.core.services.requests import SetActive, SetSecrets
 from colla.model.ids import ServiceId
 from colla.model.service import AllowedNodes, SecretText
 from sim.group import OBJECT_BYTES, SimGroup, populate_group
@@ -25,6 +25,7 @@ from sim.host import HostObserver, SimHost
 SEEDS = int(os.environ.get("COLLA_BYZANTINE_SEEDS", "6"))
 TURN_S = 0.25
 REPAIRED_S = 30.0
+DOMAIN = "shop.example.org"
 
 
 class ByzantineAttack(HostObserver):
@@ -52,7 +53,9 @@ class ByzantineAttack(HostObserver):
         group, owner = self.group, self.named[0]
         creation = group.make_create_request("shop", owner, replicas=2)
         runs_on = AllowedNodes((group.get_owner(self.named[1]).id.hex(),), (self.named[2].node.hex(),))
-        specification = replace(creation.specification, secrets=("PASSWORD",), runs_on=runs_on)
+        specification = replace(
+            creation.specification, secrets=("PASSWORD",), runs_on=runs_on, domains=(DOMAIN,)
+        )
         owner.put_object(specification.object, OBJECT_BYTES)
         group.call(owner, PlaceObject(specification.object, OBJECT_BYTES))
         shop = group.call(owner, replace(creation, specification=specification)).service
@@ -87,7 +90,8 @@ class ByzantineAttack(HostObserver):
         self.require(not self.attacker.core.keyring.decrypt_all(self.shop), "the liar reads no secret")
         for one in (one for one in self.honest if one.is_up):
             called, ballot = one.core.catalog.by_name("shop"), one.core.dispatcher.ballot_of(self.shop)
-            self.require(called is None or called.id == self.shop, "its name leads to no other")
+            self.require(called is not None and called.id == self.shop, "it keeps its name")
+            self.require(one.core.catalog.by_domain(DOMAIN) == called, "it keeps its domain")
             full = one.core.catalog.by_name("shop--m0")
             self.require(
                 (full.id, full.epoch) == (self.shop, 1), "its full name leads to it, as it was activated"
@@ -108,3 +112,40 @@ def test_byzantine_node_cannot_access_or_disrupt_restricted_service(number: int)
     while not attack.is_healthy():
         attack.turn()
         attack.require(group.world.now_s < until_s, "the service is repaired in time")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("number", range(SEEDS), ids="seed{:04}".format)
+def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
+    """The attacker is the senior member, and the administrator is absent in every other run."""
+    group = SimGroup(number, replay_command=f"make chaos-byzantine ARGS='-k seed{number:04}'")
+    populate_group(group, 5)
+    administrator, attacker, owner, witness, latecomer = group.hosts
+    group.restart(administrator, attacker, owner, witness)
+    group.run(3.0)
+    rng, older = group.world.random("liar"), group.deploy("older", 1, attacker, active=False)
+    if number % 2:
+        group.crash(administrator)
+    creation = group.make_create_request("shop", owner, active=False)
+    specification = replace(creation.specification, public=True, domains=(DOMAIN,))
+    shop = group.call(owner, replace(creation, specification=specification)).service
+    group.run(rng.choice((0.5, 3.0, 20.0)))
+    changed = ByzantineNode(attacker.core, rng, attacker.core.catalog.service(shop))
+
+    def attack_and_check(*observers: SimHost) -> None:
+        changed.forge_claim(attacker.clock.now(), rng.choice((older, None)))
+        group.run(12.0)
+        for host in observers:
+            catalog = host.core.catalog
+            assert len(catalog.list_claims()[DOMAIN]) > 1, "the attack arrived"
+            assert catalog.by_name("shop") == catalog.by_domain(DOMAIN) == catalog.service(shop) is not None
+
+    attack_and_check(owner, witness)
+    group.call(owner, SetActive(shop, False))
+    group.crash(owner, witness)
+    group.restart(witness, latecomer)
+    attack_and_check(witness, latecomer)
+    if administrator.is_up:
+        group.crash(administrator)
+    group.restart(administrator)
+    attack_and_check(administrator, witness, latecomer)

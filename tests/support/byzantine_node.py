@@ -30,7 +30,7 @@ from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.presence.messages import PHASES_BY_RANK, PresenceClaim, SignedAnnouncement, sign_announcement
 from colla.core.records.gossip import MulticastEnvelope
-from colla.core.services import catalog
+from colla.core.services import catalog, name_claims
 from colla.core.services.messages import (
     KeyDeliveryOrder,
     KeysQuery,
@@ -157,7 +157,36 @@ class ByzantineNode:
                     encode_body(catalog.TransferBody(service.owner, anybody)),
                 )
             )
+        if subject == rival:
+            items += self._forge_bindings(rival)
         self._core.writes.submit(TOPIC_CATALOG, items, now)
+
+    def forge_claim(self, now: Instant, older: ServiceId | None = None) -> None:
+        """Claim the service's name and domains in records dated 1970, with a new service or an older one."""
+        member, wanted = self._core.context.require_member(), self._service.specification
+        rival, nonce = catalog.new_service_id(self._rng, member)
+        if older is not None:
+            stored = self._core.record_set.winner(TOPIC_CATALOG, RecordKey(catalog.KIND_SPEC, older))
+            assert stored is not None
+            rival, nonce = older, catalog.decode_spec(stored.body).nonce
+        spellings = tuple(self._rng.choice((one, one.upper(), f"{one}.")) for one in wanted.domains)
+        body = catalog.SpecificationBody(nonce, Stamp(0), replace(wanted, owner=member, domains=spellings))
+        items = [(RecordKey(catalog.KIND_SPEC, rival), encode_body(body)), *self._forge_bindings(rival)]
+        self._core.writes.submit(
+            TOPIC_CATALOG, items, replace(now, wall_s=self._rng.choice((0.0, now.wall_s)))
+        )
+
+    def _forge_bindings(self, rival: ServiceId) -> list[tuple[RecordKey, bytes]]:
+        """Return records that confirm and witness the rival's claims, and erase or corrupt the holder's."""
+        wanted, member = self._service.specification, self._core.context.require_member()
+        names = map(name_claims.hash_name, (wanted.name, *wanted.domains))
+        body = name_claims.NameBindingsBody(tuple(name_claims.NameBinding(one, rival, 1, 0) for one in names))
+        erased = self._rng.choice((encode_body(name_claims.NameBindingsBody(())), b"\xc1"))
+        return [
+            (RecordKey(kind, subject), content)
+            for kind in (name_claims.KIND_CONFIRMED, name_claims.KIND_WITNESSED)
+            for subject, content in ((member, encode_body(body)), (wanted.owner, erased))
+        ]
 
     def _step(self, event: CoreEvent, now: Instant) -> list[Effect]:
         if isinstance(event, MessageReceived):

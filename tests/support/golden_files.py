@@ -26,7 +26,7 @@ from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, Messag
 from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
-from colla.core.services import catalog
+from colla.core.services import catalog, name_claims
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
@@ -64,6 +64,7 @@ _TYPES: dict[str, Any] = {
     "record/allowed-nodes": catalog.AllowedNodesBody,
     "record/origin": VolumeOrigin,
     "record/secret": catalog.SecretBody,
+    "record/name-bindings": name_claims.NameBindingsBody,
     "record/service-key": names.ServiceKeyGrant,
     "record/closed-log": names.FrontierClosureBody,
     "record/application-event": ApplicationEventBody,

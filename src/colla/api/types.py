@@ -301,6 +301,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """When the service will be purged from the trash (Unix time), or 0 if it is not in the trash."""
     origins: SettingOrigins = SettingOrigins()
     """Where its settings came from, which decides whether a later deploy keeps them."""
+    lost_domains: tuple[str, ...] = ()
+    """The domains that it lists but does not hold, because another service claims them too."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

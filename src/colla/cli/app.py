@@ -72,6 +72,7 @@ COMMANDS = {
     "service open": "service_access.open_service",
     "service port-forward": "service_access.port_forward",
     "service rename": "services.rename_service",
+    "service release": "services.release_domain",
     "service transfer": "services.transfer_service",
     "service delegate": "services.delegate",
     "service allow": "services.allow",

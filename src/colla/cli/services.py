@@ -199,6 +199,8 @@ async def inspect_service(
             ("url", report.url),
         )
     )
+    for domain in report.lost_domains:
+        context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
     for kind in report.conflicts:
         context.out.warn(
             f"Two concurrent changes to the service's {kind} conflicted. The later change applies."
@@ -410,6 +412,24 @@ async def rename_service(context: CommandContext, service: ServiceArgument, new:
     report_group_change(context, response, f"Renamed {service} to {new}.")
 
 
+async def release_domain(
+    context: CommandContext,
+    service: ServiceArgument,
+    domain: Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain to release.")],
+) -> None:
+    """Remove a domain from a service, so that another service can take it.
+
+    The service's owner, its delegates and administrators can do this. If the project's files list the domain,
+    remove it there too.
+
+    Examples:
+        colla service release blog blog.example.org
+    """
+    async with context.open_client() as client:
+        change = await client.release_domain(service, domain)
+    context.out.print_result(change, f"{change.name} no longer has the domain {domain}.")
+
+
 async def transfer_service(
     context: CommandContext,
     service: ServiceArgument,
@@ -422,7 +442,8 @@ async def transfer_service(
 ) -> None:
     """Transfer a service to a new owner. Only its owner or an administrator can do this.
 
-    When a member leaves or is removed, their services stop until they are transferred.
+    When a member leaves or is removed, their services stop until they are transferred. A transfer removes the
+    service's delegates.
 
     Examples:
         colla service transfer calendar

@@ -477,6 +477,15 @@ class Client:
             types.ScaleRequest(replicas),
         )
 
+    async def release_domain(self, name: str, domain: str) -> types.ServiceChangeResponse:
+        """Remove a domain from a service, so that another service can take it.
+
+        Raises:
+            CollaError: `not_found`, `bad_domain` or `not_owner`.
+        """
+        path = f"services/{_quote_segment(name)}/domains/{_quote_segment(domain)}"
+        return await self._call("DELETE", path, types.ServiceChangeResponse)
+
     async def remove_service(self, name: str, *, purge: bool = False) -> types.ServiceChangeResponse:
         """Stop a service's replicas and remove the service from the group.
 

@@ -82,6 +82,7 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, subjects_quota
 from colla.core.services.ballots import ServiceReactivator
 from colla.core.services.catalog import ServiceCatalog, register_catalog
+from colla.core.services.confirmations import ConfirmationWriter
 from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
@@ -285,6 +286,7 @@ class Core:
             self.presence,
         )
         self.access_tokens = AccessTokens(context, self.membership, writes)
+        self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
         self.mailbox = Mailbox(context, self.record_set, writes)
         self.group_events = GroupEvents(context, self.record_set, writes)
         # This is the dispatch order. The core itself comes last: it announces a shutdown and runs deferred
@@ -301,6 +303,7 @@ class Core:
             meetings,
             writes,
             self.catalog,
+            self.confirmations,
             self.administration,
             self.access_tokens,
             self.names,
@@ -400,6 +403,7 @@ class Core:
         self.dispatcher.start(now)
         self.repository.schedule_check(now)
         self.group.start(now)
+        self.confirmations.review(now)
         self.mailbox.start(now)
         self.group_events.start(now)
         return self._finish(now)

@@ -493,6 +493,8 @@ class Service(msgspec.Struct, frozen=True):
     inactive but keeps all its data.
     """
     origins: SettingOrigins = SettingOrigins()
+    lost_domains: tuple[str, ...] = ()
+    """The domains that it lists but does not hold, because another service claims them too."""
 
     @property
     def volume_replicas(self) -> int:
@@ -543,8 +545,7 @@ class Service(msgspec.Struct, frozen=True):
         used_by = self.specification.used_by
         if used_by is not None:
             return user.id.hex() in used_by
-        # Anyone can transfer a service to a member and keep changing it as its creator, so check the creator
-        # too.
+        # Anyone can transfer a service with a program of their choice to a member, so check the creator too.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
     def allows_node(self, node: NodeId, member: MemberId | None) -> bool:
@@ -565,7 +566,7 @@ class Service(msgspec.Struct, frozen=True):
 
 
 def is_disputed(rivals: Sequence[Service]) -> bool:
-    """Return whether a name or domain that several services want must be given to none of them.
+    """Return whether a name that several services want, and that no node witnessed, goes to none of them.
 
     Normally the service that asked first gets it, but that time can be forged. So nobody gets it if one of
     the later services was created by another member and is restricted to specific nodes, since an impostor

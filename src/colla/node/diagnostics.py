@@ -17,7 +17,7 @@ from colla.core.members.recovery import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
 from colla.model.errors import disk_full_error
-from colla.model.ids import ObjectId, short_id
+from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.text import escape_controls
 from colla.node.object_store import ChunkCorruption, ObjectStore
 from colla.node.replicas import ReplicaManager
@@ -194,3 +194,28 @@ class CorruptionMonitor:
             )
             checks.append(DoctorCheck("warning", "corruption", text, DISK_HINT))
         return checks
+
+
+def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
+    """Return a warning for each name or domain that a service claims but does not hold.
+
+    Args:
+        only: The one service to report on, or None for all.
+    """
+    warnings = []
+    for service in (one for one in core.catalog.services() if only in (None, one.id)):
+        name = core.display_name(service)
+        for lost in (*(() if service.has_short_name else (service.name,)), *service.lost_domains):
+            is_domain = lost in service.lost_domains
+            holder = core.catalog.by_domain(lost) if is_domain else core.catalog.by_name(lost)
+            reason = (
+                f"it belongs to the service {holder.name} of {core.member_name(holder.owner)}"
+                if holder
+                else "several services claim it, and no witness shows which was first"
+            )
+            command = f"release {name} {lost}" if is_domain else f"rename {name} NEW_NAME"
+            warnings.append(
+                f"{name} cannot be reached as {lost}: {reason}. To withdraw this claim, its owner or an "
+                f"administrator runs `colla service {command}`."
+            )
+    return warnings

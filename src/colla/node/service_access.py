@@ -57,7 +57,7 @@ from colla.gateway.tunnels import (
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
-from colla.model.service import ContainerPort, Service, is_disputed
+from colla.model.service import ContainerPort, Service
 from colla.node.lan_gateway import LanGatewayManager, NodeAccessTokens
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
@@ -109,16 +109,12 @@ class NodeResolver:
         return None
 
     def locate_domain(self, domain: str) -> ResolvedService | None:
-        """Return the public service that lists the DNS name `domain`, with its cached replica locations.
+        """Return the public service that holds the DNS name `domain`, with its cached replica locations.
 
-        If several services list it, the earliest one wins. The result is None if no public service lists it,
-        or if the winner would take it from another member's service that is restricted to specific nodes.
+        The result is None if no service holds the domain, or if its holder is not public.
         """
-        services = self._core().catalog.services()
-        claimants = [
-            one for one in services if one.specification.public and domain in one.specification.domains
-        ]
-        return self._describe_location(claimants[0]) if claimants and not is_disputed(claimants) else None
+        holder = self._core().catalog.by_domain(domain)
+        return self._describe_location(holder) if holder and holder.specification.public else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         """Ask the group where the service `host_name` runs, and return the service with those locations.

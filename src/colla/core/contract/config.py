@@ -770,6 +770,17 @@ class SecretsConfig(msgspec.Struct, frozen=True):
     """
 
 
+class ConfirmationConfig(msgspec.Struct, frozen=True):
+    """How long nodes wait before they vouch for the service that claimed a name or a domain first."""
+
+    confirm_after_s: float = 5.0
+    """An administrator's node confirms a claim after this many seconds, in which it hears of rivals."""
+    witness_after_s: float = 10.0
+    """Any other node records what it saw if the claim is still unconfirmed after this many seconds."""
+    catch_up_s: float = 1.0
+    """For this many seconds after a node starts or joins, the order in which claims arrive proves nothing."""
+
+
 class VolumeConfig(msgspec.Struct, frozen=True):
     """Timeouts and limits for replicating the persistent volumes of services.
 
@@ -890,6 +901,7 @@ class CoreConfig(msgspec.Struct, frozen=True):
     messaging: MessagingConfig = MessagingConfig()
     group_events: GroupEventsConfig = GroupEventsConfig()
     secrets: SecretsConfig = SecretsConfig()
+    confirmations: ConfirmationConfig = ConfirmationConfig()
     volumes: VolumeConfig = VolumeConfig()
     frame_bytes_max: int = 256 * 1024
     """The largest message between nodes, in bytes."""

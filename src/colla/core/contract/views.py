@@ -93,6 +93,9 @@ class MembershipView(Protocol):
         A new record lists them to state which of those changes its author knew.
         """
 
+    def invitations(self) -> dict[MemberId, tuple[MemberId, float]]:
+        """Map each current or former member, except the founder, to (inviter, Unix time of joining)."""
+
     def charged_member(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
         """Return the member against whose quota the resources that `member` uses are counted.
 

@@ -1,7 +1,8 @@
 """The life cycle of a service. The modules are listed in the order in which they come into play.
 
 - `catalog`: a member creates and activates a service, as records that every node stores. `requests` writes
-  them, and `secrets` encrypts secrets.
+  them, and `secrets` encrypts secrets. `name_claims` decides who holds a contested name or domain, from the
+  records that `confirmations` writes.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.

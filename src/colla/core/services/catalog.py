@@ -14,6 +14,8 @@ changes to different aspects do not conflict:
 - `gone`: the tombstone, which has no body.
 - `secret`: one key per secret, with the secret's name appended to the id.
 
+`name_claims` describes two further kinds, which decide who holds a contested name or domain.
+
 The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
 unchecked.
 
@@ -37,7 +39,17 @@ from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MembershipView, RecordChange, RecordsView
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
-from colla.core.records.topic import NAME_BYTES, NO_QUOTA, NUMBER_MAX, RecordQuota, undominated
+from colla.core.records.topic import (
+    DIGEST_BYTES,
+    NAME_BYTES,
+    NO_QUOTA,
+    NUMBER_MAX,
+    RecordQuota,
+    dominates,
+    undominated,
+)
+from colla.core.services.name_claims import KIND_CONFIRMED, KIND_WITNESSED, NameClaim, NameEvidence, is_domain
+from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
@@ -54,7 +66,6 @@ from colla.model.service import (
     VolumeOrigin,
     WrappedKey,
     check_secret_name,
-    is_disputed,
     is_secret_name,
 )
 from colla.model.settings import FLAG, ServiceSettings, UpdateOutcome, revert_update
@@ -74,6 +85,10 @@ KINDS: tuple[str, ...] = (
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
 )
 DELEGATES_MAX = 64
+ACCEPTED_MAX = 512
+"""The most records that a transfer keeps valid."""
+COPIED_KINDS = (KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN)
+"""The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
 REVISION_MAX = 2**31
 MEMBERSHIP_HEADS_MAX = 64
@@ -158,10 +173,18 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
 
     `owner` is the new owner. `allowed_nodes` says which nodes may run the service until that owner changes
     it.
+
+    Attributes:
+        accepted: The digests of the service's records that were valid at the time, and therefore stay valid.
+            An older version wrote None, and the creator's records then count.
+        confirms: In an administrator's confirmation of a transfer, the digests of the `adopted` records
+            that it replaces. Otherwise None.
     """
 
     owner: _Member
     allowed_nodes: AllowedNodesBody
+    accepted: tuple[bytes, ...] | None = None
+    confirms: tuple[bytes, ...] | None = None
 
 
 class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
@@ -352,14 +375,38 @@ def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> No
     record_set.register(TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota)
 
 
+class _Authority(msgspec.Struct, frozen=True):
+    """Whose records about a service count, besides those of administrators.
+
+    Attributes:
+        transfer: The `adopted` record that names the current owner, or None if the creator owns it.
+        editors: The owner, the delegates, and the former owners until a confirmation of the transfer.
+        accepted: The digests of further valid records, which former owners and their delegates wrote.
+        spent: The digests of the transfers that led to the current owner.
+    """
+
+    transfer: Record | None
+    owner: MemberId
+    delegates: tuple[MemberId, ...]
+    editors: tuple[MemberId, ...]
+    accepted: frozenset[bytes]
+    spent: frozenset[bytes]
+
+
 class _Entry(msgspec.Struct, frozen=True):
-    """A merged service and the data needed to change it. `version` excludes the revisions of secrets."""
+    """A merged service and the data needed to change it. `version` excludes the revisions of secrets.
+
+    `record` holds its specification, and `names` are its short name and its canonical domains.
+    """
 
     service: Service
     claimed: Stamp
     nonce: bytes
     version: int
     allowed_nodes: AllowedNodesBody
+    authority: _Authority
+    record: Record
+    names: tuple[str, ...]
 
 
 class ServiceCatalog:
@@ -371,9 +418,8 @@ class ServiceCatalog:
     - The catalog is a pure function of the stored records and the membership.
     - Only records from authors who may change the service count, and a tombstone overrides all other records
       of its id.
-    - Among services with the same name, the lowest (claim stamp, id) gets the short name. Authors can forge
-      stamps, so if another member would take the name from a service with restricted nodes this way, no
-      service gets it.
+    - A short name or a domain has at most one holder, which `name_claims` chooses.
+    - After an administrator's node has confirmed a transfer, a former owner's new records do not count.
     - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
       record is known, only the owner's nodes may run it.
     - A service's version is the specification's version plus the revisions of all its secrets, so it grows
@@ -394,6 +440,8 @@ class ServiceCatalog:
         self._membership = membership
         self._entries: dict[ServiceId, _Entry] = {}
         self._by_name: dict[str, list[ServiceId]] = {}
+        self._holders: dict[str, ServiceId | None] = {}
+        self.name_evidence = NameEvidence(records, membership)
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
         self._refresh(self._all())
@@ -414,13 +462,22 @@ class ServiceCatalog:
         plain, separator, member = name.partition("--")
         rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
         if not separator:
-            return rivals[0] if rivals and rivals[0].has_short_name else None
+            return next((one for one in rivals if one.has_short_name and one.name == name), None)
         # Anyone can transfer a service to a member, so prefer a service that the member created.
         for found in sorted(rivals, key=lambda one: one.owner != one.specification.owner):
             owner = self._membership.member(found.owner)
-            if owner is not None and owner.name == member:
+            if owner is not None and owner.name == member and found.name == plain:
                 return found
         return None
+
+    def by_domain(self, domain: str) -> Service | None:
+        """Return the service that holds a canonical domain, whether or not it is public and active."""
+        holder = self._holders.get(domain) if is_domain(domain) else None
+        return None if holder is None else self.service(holder)
+
+    def list_claims(self) -> dict[str, list[NameClaim]]:
+        """Return the services that claim each short name and each domain."""
+        return {name: [self._describe_claim(one) for one in found] for name, found in self._by_name.items()}
 
     def is_removed(self, service: ServiceId) -> bool:
         return service in self._gone
@@ -447,9 +504,7 @@ class ServiceCatalog:
         return revert_update(current, before, body.outcome)
 
     def _find_previous(self, service: ServiceId) -> SpecificationBody | None:
-        existing = self._entries[service].service
-        editors = (existing.specification.owner, existing.owner, *existing.delegates)
-        records = self._valid(KIND_BEFORE, service, *editors)
+        records = self._valid(KIND_BEFORE, service, self._entries[service].authority)
         return decode_spec(records[0].body) if records else None
 
     def fingerprint(self) -> bytes:
@@ -472,6 +527,8 @@ class ServiceCatalog:
             for one in changes
             if one.topic == TOPIC_CATALOG
         }
+        if any(one.key.kind in (KIND_CONFIRMED, KIND_WITNESSED) for one in changes):
+            touched.update((found[0], None) for found in self._by_name.values() if len(found) > 1)
         return self._changed(list(touched))
 
     @handles(MembershipChanged)
@@ -507,8 +564,8 @@ class ServiceCatalog:
         """Return the id of a new service owned by `author`, and the records that create it.
 
         Raises:
-            CollaError: `bad_name`, `bad_specification`, `name_taken`, `not_owner`, `guest`, `bad_replicas` or
-                `too_many_replicas`.
+            CollaError: `bad_name`, `bad_specification`, `name_taken`, `domain_taken`, `not_owner`, `guest`,
+                `bad_replicas` or `too_many_replicas`.
         """
         specification = msgspec.structs.replace(specification, version=1)
         self._check_change(specification, author, None)
@@ -543,13 +600,14 @@ class ServiceCatalog:
         `origins` replaces the origins of its settings.
 
         Raises:
-            CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification` or `name_taken`.
+            CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification`, `name_taken` or
+                `domain_taken`.
         """
         entry = self._require_changeable_entry(service, author)
         before = entry.service.specification
         named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
         allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
-        version = max(entry.version, self._highest_version(service, before.owner)) + 1
+        version = max(entry.version, self._highest_version(service)) + 1
         specification = msgspec.structs.replace(
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
@@ -632,9 +690,13 @@ class ServiceCatalog:
         Activating a running service therefore forces a new election of its scheduler.
 
         Raises:
-            CollaError: `not_found`, `guest` or `not_owner`.
+            CollaError: `not_found`, `guest`, `not_owner`, or `not_allowed` if its owner has left.
         """
-        epoch = min(self._require_changeable_entry(service, author).service.epoch + 1, EPOCH_MAX)
+        existing = self._require_changeable_entry(service, author).service
+        if self._membership.member(existing.owner) is None:
+            message = f"{existing.name} cannot start, because its owner is no longer a member."
+            raise CollaError("not_allowed", message, f"Run `colla service transfer {existing.name}` first.")
+        epoch = min(existing.epoch + 1, EPOCH_MAX)
         return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]
 
     def deactivate(self, service: ServiceId, author: MemberId, trashed_ms: int = 0) -> RecordItems:
@@ -660,7 +722,7 @@ class ServiceCatalog:
         return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origin)))]
 
     def transfer(self, service: ServiceId, owner: MemberId, author: MemberId) -> RecordItems:
-        """Return the records that transfer the service to the member `owner`.
+        """Return the records that transfer the service to the member `owner`, and remove its delegates.
 
         Raises:
             CollaError: `not_found`, `not_owner` or `guest`.
@@ -680,15 +742,70 @@ class ServiceCatalog:
                 f"Ask an administrator to run `colla member role {info.name} member`.",
             )
         allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
-        return [(RecordKey(KIND_ADOPTED, service), encode_body(TransferBody(owner, allowed_nodes)))]
+        body = TransferBody(owner, allowed_nodes, self._list_accepted(service, entry.authority))
+        items = self.delegate(service, (), author) if entry.service.delegates else []
+        return [*items, (RecordKey(KIND_ADOPTED, service), encode_body(body))]
+
+    def list_unconfirmed_transfers(self) -> list[ServiceId]:
+        """Return the services whose latest transfer no administrator's node has confirmed."""
+        return [
+            service
+            for service, entry in self._entries.items()
+            if (record := entry.authority.transfer) is not None
+            and not (self._is_by_administrator(record) and decode_transfer(record.body).confirms is not None)
+        ]
+
+    def confirm_transfer(self, service: ServiceId) -> tuple[RecordItems, list[Record]]:
+        """Return the records by which an administrator makes the service's latest transfer final.
+
+        They repeat the transfer and the former owners' current records, which their authors could otherwise
+        delete. Older nodes, which accept only the creator's transfers, learn of the new owner this way too.
+
+        Returns:
+            The records to write, and the originals that they reissue, in the same order.
+        """
+        authority = self._entries[service].authority
+        assert authority.transfer is not None
+        originals = [
+            record
+            for kind in COPIED_KINDS
+            for record in self._valid(kind, service, authority)[:1]
+            if not self._is_by_administrator(record) and not self._written_by(authority.owner, [record])
+        ]
+        transfers = self._versions(KIND_ADOPTED, service)
+        replaced = [
+            one for one in transfers if one.digest in authority.spent or self._is_by_administrator(one)
+        ]
+        body = msgspec.structs.replace(
+            decode_transfer(authority.transfer.body),
+            accepted=self._list_accepted(service, authority),
+            confirms=tuple(one.digest for one in replaced),
+        )
+        items = [(one.key, one.body) for one in originals]
+        return [*items, (authority.transfer.key, encode_body(body))], [*originals, authority.transfer]
+
+    def _list_accepted(self, service: ServiceId, authority: _Authority) -> tuple[bytes, ...]:
+        """Return the digests of the service's valid records, and of those that the last transfer accepted."""
+        keys = [RecordKey(kind, service) for kind in COPIED_KINDS]
+        keys += [
+            key for key in self._records.keys(TOPIC_CATALOG, KIND_SECRET) if key.subject.startswith(service)
+        ]
+        valid = [self._authorized(self._versions_of(key), authority) for key in keys]
+        current = [one.digest for records in valid for one in undominated(records)]
+        older = [one.digest for records in valid for one in records]
+        expected = sorted(one for one in authority.accepted if len(one) == DIGEST_BYTES)
+        return tuple(dict.fromkeys([*current, *older, *expected]))[:ACCEPTED_MAX]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:
         """Return the records that set which other members may change the service.
 
         Raises:
-            CollaError: `not_found`, `not_owner` or `too_many_delegates`.
+            CollaError: `not_found`, `not_owner`, `guest` or `too_many_delegates`.
         """
-        self._require_changeable_entry(service, author)
+        existing = self._require_changeable_entry(service, author).service
+        if not may_change(self._membership, author, existing.owner):
+            message = f"Only the owner of {existing.name} or an administrator can choose its delegates."
+            raise CollaError("not_owner", message, "Ask the owner, whom `colla inspect` shows.")
         if len(delegates) > DELEGATES_MAX:
             raise CollaError(
                 "too_many_delegates",
@@ -699,9 +816,10 @@ class ServiceCatalog:
             raise CollaError(
                 "not_found", "There is no such member.", "Run `colla member ls` to list the members."
             )
-        return [
-            (RecordKey(KIND_DELEGATES, service), encode_body(DelegatesBody(tuple(sorted(set(delegates))))))
-        ]
+        for member in delegates:
+            _refuse_guests(self._membership, member)
+        body = DelegatesBody(tuple(sorted(set(delegates))))
+        return [(RecordKey(KIND_DELEGATES, service), encode_body(body))]
 
     def remove(self, service: ServiceId, author: MemberId) -> RecordItems:
         """Return the records that permanently remove the service and its secrets.
@@ -726,11 +844,32 @@ class ServiceCatalog:
         """
         return self._require_changeable_entry(service, author).service
 
+    def has_effect(self, service: ServiceId, items: Sequence[tuple[RecordKey, bytes]]) -> bool:
+        """Return whether the records that this node has just stored for `service` are the ones that count.
+
+        An authorized record can still lose to one that a modified node wrote with an extreme timestamp.
+        """
+        specs = self._versions(KIND_SPEC, service)
+        if any(key.kind == KIND_TOMBSTONE for key, _ in items) or not specs:
+            return self._read(service, ()) is None
+        authority = self._find_authority(service, decode_spec(specs[0].body).specification.owner)
+        for key, body in items:
+            records = self._authorized(self._versions_of(key), authority)
+            if key.kind == KIND_ADOPTED:
+                records = [authority.transfer] if authority.transfer else []
+            elif key.kind == KIND_RUNS_ON:
+                records = self._written_by(authority.owner, records)
+            elif key.kind == KIND_ORIGIN:
+                records = sorted(records, key=lambda one: decode_origin(one.body))[-1:]
+            if [one.body for one in undominated(records)[:1]] != [body]:
+                return False
+        return True
+
     def next_secret_revision(self, service: ServiceId, name: str) -> int:
         """Return the revision number for the next change of the secret, counting only authorized records."""
-        existing = self._entries[service].service
-        editors = (existing.specification.owner, existing.owner, *existing.delegates)
-        records = authorized_records(self._membership, self._versions_of(secret_key(service, name)), *editors)
+        records = self._authorized(
+            self._versions_of(secret_key(service, name)), self._entries[service].authority
+        )
         highest = max((decode_secret(record.body).revision for record in records), default=0)
         return min(highest + 1, REVISION_MAX)
 
@@ -750,7 +889,7 @@ class ServiceCatalog:
                 self._entries[service] = new
             for entry in (old, new):
                 if entry is not None:
-                    names[entry.service.name] = None
+                    names.update(dict.fromkeys(entry.names))
         self._resolve_names(names, before)
         self._sorted = None
         return sorted(service for service, old_one in before.items() if self.service(service) != old_one)
@@ -772,21 +911,21 @@ class ServiceCatalog:
             return None
         # All specifications of one id name the same creator, because the id is a hash of the creator's key.
         creator = decode_spec(specs[0].body).specification.owner
-        adopted, delegates = self._transfer_and_delegates(service, creator)
-        owner = adopted.owner if adopted is not None else creator
-        editors = (creator, owner, *delegates)
-        if authorized_records(self._membership, tombstones, *editors):
+        authority = self._find_authority(service, creator)
+        adopted = decode_transfer(authority.transfer.body) if authority.transfer else None
+        owner = authority.owner
+        if authorized_records(self._membership, tombstones, *authority.editors):
             self._gone[service] = None
             return None
-        valid = undominated(authorized_records(self._membership, specs, *editors))
+        valid = self._valid(KIND_SPEC, service, authority)
         if not valid:
             return None
         body = decode_spec(valid[0].body)
-        revisions, secrets, by_command = self._merge_secrets(secret_keys, editors)
+        revisions, secrets, by_command = self._merge_secrets(secret_keys, authority)
         version = body.specification.version
-        activations = authorized_records(self._membership, self._versions(KIND_WANTED, service), *editors)
+        activations = self._authorized(self._versions(KIND_WANTED, service), authority)
         wanted = undominated(activations)
-        replicas = self._valid(KIND_REPLICAS, service, *editors)
+        replicas = self._valid(KIND_REPLICAS, service, authority)
         owner_records = undominated(self._written_by(owner, self._versions(KIND_RUNS_ON, service)))
         allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
         kinds = (
@@ -795,7 +934,7 @@ class ServiceCatalog:
             (KIND_REPLICAS, replicas),
             (KIND_RUNS_ON, owner_records),
         )
-        origins = authorized_records(self._membership, self._versions(KIND_ORIGIN, service), *editors)
+        origins = self._authorized(self._versions(KIND_ORIGIN, service), authority)
         merged = Service(
             id=service,
             specification=msgspec.structs.replace(
@@ -813,7 +952,7 @@ class ServiceCatalog:
             epoch=max((decode_activation(record.body).epoch for record in activations), default=0),
             conflicts=tuple(kind for kind, records in kinds if _in_conflict(records)),
             adopted_by=adopted.owner if adopted is not None else MemberId(b""),
-            delegates=delegates,
+            delegates=authority.delegates,
             secrets=secrets,
             trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
             frontiers=allowed_nodes.frontiers
@@ -826,10 +965,12 @@ class ServiceCatalog:
                 secrets=by_command,
             ),
         )
-        return _Entry(merged, body.claimed or valid[0].stamp, body.nonce, version, allowed_nodes)
+        names = (merged.name, *list_valid_domains(body.specification.domains))
+        claimed = body.claimed or valid[0].stamp
+        return _Entry(merged, claimed, body.nonce, version, allowed_nodes, authority, valid[0], names)
 
     def _merge_secrets(
-        self, keys: Sequence[RecordKey], editors: Sequence[MemberId]
+        self, keys: Sequence[RecordKey], authority: _Authority
     ) -> tuple[int, tuple[EncryptedSecret, ...], tuple[str, ...]]:
         """Return the sum of the secrets' highest revisions, the secrets that are set, sorted by name, and the
         names of those that a command set.
@@ -838,7 +979,7 @@ class ServiceCatalog:
         by_command: list[str] = []
         found: list[EncryptedSecret] = []
         for key in keys:
-            records = authorized_records(self._membership, self._versions_of(key), *editors)
+            records = self._authorized(self._versions_of(key), authority)
             if not records:
                 continue
             revisions += max(decode_secret(record.body).revision for record in records)
@@ -861,25 +1002,38 @@ class ServiceCatalog:
         return revisions, tuple(found), tuple(by_command)
 
     def _resolve_names(self, names: dict[str, None], before: dict[ServiceId, Service | None]) -> None:
-        """Decide which service gets each short name, and add the old value of each affected service to
-        `before`.
-        """
+        """Decide who holds each name, and add the old value of each affected service to `before`."""
         claims: dict[str, list[tuple[Stamp, ServiceId]]] = {name: [] for name in names}
         for service, entry in self._entries.items():
-            if entry.service.name in claims:
-                claims[entry.service.name].append((entry.claimed, service))
+            for name in entry.names:
+                if name in claims:
+                    claims[name].append((entry.claimed, service))
         for name, found in claims.items():
-            found.sort()
-            self._by_name[name] = [service for _, service in found]
-            if not found:
-                del self._by_name[name]
-            disputed = is_disputed([self._entries[service].service for _, service in found])
-            for place, (_, service) in enumerate(found):
-                entry, short = self._entries[service], place == 0 and not disputed
-                if entry.service.has_short_name != short:
-                    before.setdefault(service, entry.service)
-                    renamed = msgspec.structs.replace(entry.service, has_short_name=short)
-                    self._entries[service] = msgspec.structs.replace(entry, service=renamed)
+            if found:
+                rivals = self._by_name[name] = [service for _, service in sorted(found)]
+                described = [self._describe_claim(one) for one in rivals]
+                self._holders[name] = self.name_evidence.choose_holder(name, described)
+            elif self._by_name.pop(name, None):
+                del self._holders[name]
+        for service in dict.fromkeys(service for found in claims.values() for _, service in found):
+            entry = self._entries[service]
+            short = self._holders[entry.names[0]] == service
+            lost = tuple(name for name in entry.names[1:] if self._holders[name] != service)
+            if (entry.service.has_short_name, entry.service.lost_domains) != (short, lost):
+                before.setdefault(service, entry.service)
+                renamed = msgspec.structs.replace(entry.service, has_short_name=short, lost_domains=lost)
+                self._entries[service] = msgspec.structs.replace(entry, service=renamed)
+
+    def _describe_claim(self, service: ServiceId) -> NameClaim:
+        entry = self._entries[service]
+        writer, creator = self._membership.author_of(entry.record), entry.service.specification.owner
+        is_trusted = (
+            writer is not None
+            and writer.role.has_permission(Permission.ADMINISTER)
+            and entry.authority.editors == (writer.member,) == (creator,)
+        )
+        author = writer.member if writer else MemberId(b"")
+        return NameClaim(entry.service, entry.claimed, author, entry.record.stamp.wall_ms, is_trusted)
 
     def _versions(self, kind: str, service: ServiceId) -> tuple[Record, ...]:
         return self._versions_of(RecordKey(kind, service))
@@ -887,9 +1041,16 @@ class ServiceCatalog:
     def _versions_of(self, key: RecordKey) -> tuple[Record, ...]:
         return self._records.versions(TOPIC_CATALOG, key)
 
-    def _valid(self, kind: str, service: ServiceId, *editors: MemberId) -> list[Record]:
+    def _authorized(self, records: Sequence[Record], authority: _Authority) -> list[Record]:
+        found = authorized_records(self._membership, records, *authority.editors)
+        return found + [one for one in records if one.digest in authority.accepted and one not in found]
+
+    def _valid(self, kind: str, service: ServiceId, authority: _Authority) -> list[Record]:
         """Return the authorized records that no other authorized record supersedes, with the winner first."""
-        return undominated(authorized_records(self._membership, self._versions(kind, service), *editors))
+        return undominated(self._authorized(self._versions(kind, service), authority))
+
+    def _is_by_administrator(self, record: Record) -> bool:
+        return bool(authorized_records(self._membership, [record]))
 
     def _written_by(self, member: MemberId, records: Sequence[Record]) -> list[Record]:
         """Return the records that this member wrote personally, excluding those of administrators."""
@@ -899,16 +1060,30 @@ class ServiceCatalog:
             if (writer := self._membership.author_of(record)) is not None and writer.member == member
         ]
 
-    def _transfer_and_delegates(
-        self, service: ServiceId, creator: MemberId
-    ) -> tuple[TransferBody | None, tuple[MemberId, ...]]:
-        """Return the service's latest transfer, if any, and its delegates."""
-        adoptions = self._valid(KIND_ADOPTED, service, creator)
-        adopted = decode_transfer(adoptions[0].body) if adoptions else None
-        owners = (creator, adopted.owner) if adopted is not None else (creator,)
-        delegations = self._valid(KIND_DELEGATES, service, *owners)
+    def _find_authority(self, service: ServiceId, creator: MemberId) -> _Authority:
+        """Follow the service's transfers, from an administrator's latest one or else from its creator."""
+        records = self._versions(KIND_ADOPTED, service)
+        official = list(filter(self._is_by_administrator, records))
+        replaced = {old for one in official for old in decode_transfer(one.body).confirms or ()}
+        chain = undominated([one for one in official if one.digest not in replaced])[:1]
+        owners = [decode_transfer(chain[0].body).owner if chain else creator]
+        while onward := [
+            one
+            for one in self._written_by(owners[-1], records)
+            if one not in (*chain, *official)
+            and one.digest not in replaced
+            and not (chain and dominates(chain[-1], one))
+        ]:
+            chain.append(undominated(onward)[0])
+            owners.append(decode_transfer(chain[-1].body).owner)
+        bodies = [decode_transfer(one.body) for one in chain]
+        editors = (*([creator] if any(one.accepted is None for one in bodies) else []), *owners)
+        accepted = frozenset(found for one in bodies for found in one.accepted or ())
+        spent = frozenset((*replaced, *(one.digest for one in chain)))
+        authority = _Authority(chain[-1] if chain else None, owners[-1], (), editors, accepted, spent)
+        delegations = self._valid(KIND_DELEGATES, service, authority)
         delegates = decode_delegates(delegations[0].body).members if delegations else ()
-        return adopted, delegates
+        return msgspec.structs.replace(authority, delegates=delegates, editors=(*editors, *delegates))
 
     # Helpers for the operations.
 
@@ -923,11 +1098,8 @@ class ServiceCatalog:
             raise CollaError("not_owner", message, "Ask its owner or an administrator.")
         return entry
 
-    def _highest_version(self, service: ServiceId, owner: MemberId) -> int:
-        adopted, delegates = self._transfer_and_delegates(service, owner)
-        versions = self._versions(KIND_SPEC, service)
-        owners = (owner, adopted.owner) if adopted is not None else (owner,)
-        specs = authorized_records(self._membership, versions, *owners, *delegates)
+    def _highest_version(self, service: ServiceId) -> int:
+        specs = self._authorized(self._versions(KIND_SPEC, service), self._entries[service].authority)
         return max((decode_spec(record.body).specification.version for record in specs), default=0)
 
     def _check_change(
@@ -941,12 +1113,21 @@ class ServiceCatalog:
                 "Deploy it yourself, then run `colla service transfer`.",
             )
         check_specification(specification)
-        if specification.name not in self._by_name:
-            return
-        if service is not None and self._entries[service].service.name == specification.name:
-            return
-        message = f"The name {specification.name!r} is taken by another service."
-        raise CollaError("name_taken", message, "Choose another name.")
+        claimed = self._entries[service].names if service is not None else ()
+        if specification.name in self._by_name and specification.name not in claimed:
+            message = f"The name {specification.name!r} is taken by another service."
+            raise CollaError("name_taken", message, "Choose another name.")
+        for domain in list_valid_domains(specification.domains):
+            if domain in self._by_name and domain not in claimed:
+                holder = self._entries[self._holders[domain] or self._by_name[domain][0]].service
+                owner = self._membership.member(holder.owner)
+                raise CollaError(
+                    "domain_taken",
+                    f"The domain {domain} belongs to the service {holder.name}"
+                    + (f" of {owner.name}." if owner else "."),
+                    "Choose another domain, or ask its owner or an administrator to run "
+                    f"`colla service release {holder.name} {domain}`.",
+                )
 
 
 def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:

@@ -12,6 +12,7 @@ import msgspec
 
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
@@ -297,6 +298,14 @@ class ServiceRequests:
     def _write(
         self, request_id: int, service: ServiceId, items: Sequence[tuple[RecordKey, bytes]], now: Instant
     ) -> None:
-        self._writes.submit_for_request(
-            request_id, TOPIC_CATALOG, items, lambda copies: ServiceWritten(service, copies), now
-        )
+        """Write the records, and respond with success only if they count."""
+        refusals: list[RequestRefusal] = []
+
+        def respond(copies: int) -> ServiceWritten | RequestRefusal:
+            return refusals[0] if refusals else ServiceWritten(service, copies)
+
+        self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, respond, now)
+        if not self._catalog.has_effect(service, items):
+            text = "The change has no effect, because a record from a faulty or modified node outranks it."
+            hint = "Remove the service's delegates and try again, or deploy it as a new service."
+            refusals.append(RequestRefusal("no_effect", text, hint))

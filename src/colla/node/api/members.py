@@ -40,7 +40,7 @@ from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
-from colla.node.diagnostics import check_administrators, diagnose_core
+from colla.node.diagnostics import check_administrators, diagnose_core, list_name_conflicts
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16
@@ -92,7 +92,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
             warnings += [
                 unpersisted[at.node] for at in core.user.locations(existing.id) if at.node in unpersisted
             ][:1]
-    warnings += secret_rotation_warnings(core)
+    warnings += secret_rotation_warnings(core) + list_name_conflicts(core)
     alone = len(core.membership.nodes()) == 1
     for service in services:
         running = len(service.locations)

@@ -34,6 +34,7 @@ from colla.core.services.requests import (
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import can_identify_peers
 from colla.model import legacy_names
+from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.service import (
@@ -68,6 +69,7 @@ from colla.node.api.deploy_settings import (
 from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
 from colla.node.api.volumes import snapshot_before_change
+from colla.node.diagnostics import list_name_conflicts
 from colla.node.runner import now
 from colla.node.volumes.snapshots.service import purge_at_s
 
@@ -79,7 +81,7 @@ EXECUTOR_WAIT_S, EXECUTOR_POLL_S = 3.0, 0.05
 """How long the placement check waits for an executor. A node that just started knows of no online nodes."""
 
 routes = RouteTable()
-_SERVICE_WRITE_ERRORS = ("not_found", "not_owner", *WRITE_ERRORS)
+_SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", *WRITE_ERRORS)
 _SECRET_WRITE_ERRORS = (*_SERVICE_WRITE_ERRORS, "guest")
 
 
@@ -141,6 +143,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         runs_on=format_runs_on(node, service),
         dispatcher_missing=not core.context.dispatchers_for(service.id),
         origins=service.origins,
+        lost_domains=service.lost_domains,
     )
 
 
@@ -366,6 +369,8 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "too_many_secrets",
     "bad_runs_on",
     "bad_option",
+    "bad_domain",
+    "domain_taken",
     "in_trash",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
@@ -450,6 +455,7 @@ async def _update_service(
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", "no -> yes"))
+    warnings += list_name_conflicts(core, existing.id)
     if kept and body.origins.source == API:
         warnings.append(f"These settings keep their earlier values until you unset them: {', '.join(kept)}.")
     return msgspec.structs.replace(
@@ -489,7 +495,7 @@ def _merge_volume_spec(
     return msgspec.structs.replace(requested, consistency=consistency, consistency_source=source)
 
 
-@routes.post("services/{name}/activate", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/activate", "not_allowed", *_SERVICE_WRITE_ERRORS)
 async def _activate(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Activate a service, so that the group keeps its replicas running."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, True)))
@@ -538,6 +544,20 @@ async def _set_runs_on(call: ApiCall[types.RunsOnRequest]) -> types.ServiceChang
     return _build_change_response(
         call, await call.submit(SetAllowedNodes(call.resolve_service().id, runs_on))
     )
+
+
+@routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS)
+async def _release_domain(call: ApiCall[None]) -> types.ServiceChangeResponse:
+    """Remove a domain from a service, so that another service can take it."""
+    service, (domain,) = call.resolve_service(), check_domains([call.path["domain"]])
+    others = tuple(one for one in service.specification.domains if canonicalize_domain(one) != domain)
+    if others == service.specification.domains:
+        hint = f"Run `colla inspect {service.name}` to list its domains."
+        raise CollaError("not_found", f"{service.name} does not have the domain {domain}.", hint)
+    specification = msgspec.structs.replace(service.specification, domains=others)
+    flags = tuple(one for one in service.origins.flags if others or one != "domains")
+    request = ModifyService(service.id, specification, msgspec.structs.replace(service.origins, flags=flags))
+    return _build_change_response(call, await call.submit(request))
 
 
 @routes.delete("services/{name}", *_SERVICE_WRITE_ERRORS)
@@ -614,7 +634,7 @@ def _build_specification(body: types.DeployRequest) -> SignedSpecification:
     """Build the specification from a request. The user agent sets the owner and version later."""
     fields = msgspec.structs.asdict(body.specification)
     fields["secrets"] = check_secret_names(body.specification.secrets)
-    fields["domains"] = tuple(domain.lower() for domain in body.specification.domains)
+    fields["domains"] = check_domains(body.specification.domains)
     return SignedSpecification(
         **fields,
         owner=MemberId(b""),

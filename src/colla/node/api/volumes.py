@@ -432,7 +432,9 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
     )
 
 
-@routes.post("services/{name}/rollback", "no_version", "no_snapshot", "not_owner", *_RESTORE_ERRORS)
+@routes.post(
+    "services/{name}/rollback", "no_version", "no_snapshot", "domain_taken", "not_owner", *_RESTORE_ERRORS
+)
 async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackResponse:
     """Roll a service back to the version before its last update, optionally with its volume."""
     core, service = (
