@@ -154,13 +154,13 @@ def test_each_owner_can_transfer_and_the_changes_of_all_stay(
     shop = create(group, group[1], "shop").service
     if not has_administrator:
         group.crash(group[0])
-    for step, (owner, heir) in enumerate([(1, 2), (2, 3), (3, 2), (2, 1), (1, 3)]):
+    for step, (owner, recipient) in enumerate([(1, 2), (2, 3), (3, 2), (2, 1), (1, 3)]):
         group.call(group[owner], SetReplicas(shop, step + 2))
         group.call(group[owner], SetSecrets(shop, ((f"KEY{step}", SecretText("value")),)))
         before = get_agreed(group, shop)
-        result = group.call(group[owner], TransferService(shop, get_member(group, group[heir])))
+        result = group.call(group[owner], TransferService(shop, get_member(group, group[recipient])))
         after = get_agreed(group, shop)
-        assert isinstance(result, ServiceWritten) and after.owner == get_member(group, group[heir])
+        assert isinstance(result, ServiceWritten) and after.owner == get_member(group, group[recipient])
         assert (after.specification, after.replicas, after.conflicts) == (before.specification, step + 2, ())
         assert after.secrets == before.secrets and len(after.secrets) == step + 1
     if not has_administrator:

@@ -18,7 +18,7 @@ from colla.model.contribution import Contribution
 from colla.model.public_json import public_names
 from colla.model.service import SECRETS_MAX, SettingOrigins
 from colla.model.service import Specification as Specification
-from colla.model.settings import SettingChange
+from colla.model.service_settings import SettingChange
 
 TRASH_RETENTION_DAYS = 30
 """The number of days for which a removed service's volume stays in the trash."""

@@ -22,7 +22,7 @@ from colla.cli.deploy import (
 from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
-from colla.model.settings import parse_unset
+from colla.model.service_settings import parse_unset
 
 if TYPE_CHECKING:
     from colla.client.app_catalog import AppCatalogStore, CatalogApp

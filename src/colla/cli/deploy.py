@@ -45,7 +45,7 @@ from colla.client.client import Client
 from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
-from colla.model.settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
+from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 
 if TYPE_CHECKING:
     from colla.client.compose.context import ComposeInputs

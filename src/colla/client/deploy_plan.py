@@ -60,7 +60,7 @@ from colla.model.service import (
     check_request_timeout,
     check_secret_names,
 )
-from colla.model.settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
+from colla.model.service_settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
 
 ENTRIES_MAX = 200_000
 """Scanning stops after this many entries, which is more than an object can have."""

@@ -1,6 +1,6 @@
 """Plans the deploy of a service that may already exist, by recalling the flags of its earlier deploys.
 
-The node applies the rule of `model.settings` to every request. The client also needs the earlier flags,
+The node applies the rule of `model.service_settings` to every request. The client also needs the earlier flags,
 because they affect detection, the translation of Compose files and the placement check.
 """
 
@@ -25,7 +25,7 @@ from colla.client.deploy_plan import (
 )
 from colla.model.errors import CollaError
 from colla.model.service import SettingOrigins, Specification
-from colla.model.settings import ENV_PREFIX, FILES, SECRET_PREFIX, VOLUME_PATHS, list_settings
+from colla.model.service_settings import ENV_PREFIX, FILES, SECRET_PREFIX, VOLUME_PATHS, list_settings
 
 PROGRAM_SETTINGS = ("environment", "command")
 """The settings that decide how a directory runs."""

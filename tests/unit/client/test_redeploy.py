@@ -26,7 +26,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId
 from colla.model.record import TOPIC_CATALOG
 from colla.model.service import AllowedNodes, Service, SettingOrigins, substitute_secrets
-from colla.model.settings import ServiceSettings, list_changes, parse_unset
+from colla.model.service_settings import ServiceSettings, list_changes, parse_unset
 from colla.node.api.deploy_settings import merge_request
 from colla.node.api.services import _build_specification
 

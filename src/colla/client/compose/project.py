@@ -70,7 +70,7 @@ from colla.model.service import (
     check_request_timeout,
     secret_placeholder,
 )
-from colla.model.settings import ENV_PREFIX
+from colla.model.service_settings import ENV_PREFIX
 
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",

@@ -29,7 +29,7 @@ from colla.api.types import AppVariable
 from colla.client.compose.context import ComposeContext, ComposeValueError, YamlMapping, as_pairs
 from colla.client.dotenv import parse_dotenv
 from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_placeholder
-from colla.model.settings import ENV_PREFIX
+from colla.model.service_settings import ENV_PREFIX
 
 NESTED_MAX: Final = 16
 BRACES_MAX: Final = 32

@@ -48,7 +48,13 @@ from colla.core.records.topic import (
     dominates,
     undominated,
 )
-from colla.core.services.name_claims import KIND_CONFIRMED, KIND_WITNESSED, NameClaim, NameEvidence, is_domain
+from colla.core.services.name_claims import (
+    KIND_CONFIRMED,
+    KIND_WITNESSED,
+    NameEvidence,
+    ServiceClaim,
+    is_domain,
+)
 from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
@@ -68,7 +74,7 @@ from colla.model.service import (
     check_secret_name,
     is_secret_name,
 )
-from colla.model.settings import FLAG, ServiceSettings, UpdateOutcome, revert_update
+from colla.model.service_settings import FLAG, ServiceSettings, UpdateOutcome, revert_update
 
 KIND_SPEC = "spec"
 KIND_BEFORE = "before"
@@ -475,7 +481,7 @@ class ServiceCatalog:
         holder = self._holders.get(domain) if is_domain(domain) else None
         return None if holder is None else self.service(holder)
 
-    def list_claims(self) -> dict[str, list[NameClaim]]:
+    def list_claims(self) -> dict[str, list[ServiceClaim]]:
         """Return the services that claim each short name and each domain."""
         return {name: [self._describe_claim(one) for one in found] for name, found in self._by_name.items()}
 
@@ -1024,7 +1030,7 @@ class ServiceCatalog:
                 renamed = msgspec.structs.replace(entry.service, has_short_name=short, lost_domains=lost)
                 self._entries[service] = msgspec.structs.replace(entry, service=renamed)
 
-    def _describe_claim(self, service: ServiceId) -> NameClaim:
+    def _describe_claim(self, service: ServiceId) -> ServiceClaim:
         entry = self._entries[service]
         writer, creator = self._membership.author_of(entry.record), entry.service.specification.owner
         is_trusted = (
@@ -1033,7 +1039,7 @@ class ServiceCatalog:
             and entry.authority.editors == (writer.member,) == (creator,)
         )
         author = writer.member if writer else MemberId(b"")
-        return NameClaim(entry.service, entry.claimed, author, entry.record.stamp.wall_ms, is_trusted)
+        return ServiceClaim(entry.service, entry.claimed, author, entry.record.stamp.wall_ms, is_trusted)
 
     def _versions(self, kind: str, service: ServiceId) -> tuple[Record, ...]:
         return self._versions_of(RecordKey(kind, service))

@@ -29,7 +29,7 @@ from colla.core.services.name_claims import (
     NAMES_PER_MEMBER_MAX,
     NameBinding,
     NameBindingsBody,
-    NameClaim,
+    ServiceClaim,
     hash_name,
     read_bindings,
 )
@@ -124,7 +124,9 @@ class ConfirmationWriter:
         for service in self._catalog.list_unconfirmed_transfers() if is_administrator else ():
             self._write(*self._catalog.confirm_transfer(service), now)
 
-    def _observe(self, name: str, claims: Sequence[NameClaim], is_caught_up: bool, now: Instant) -> _Sighting:
+    def _observe(
+        self, name: str, claims: Sequence[ServiceClaim], is_caught_up: bool, now: Instant
+    ) -> _Sighting:
         sighting, only = self._sightings.get(name), claims[0] if len(claims) == 1 else None
         if only is not None and (sighting is None or sighting.first != only.service.id):
             is_new = abs(now.wall_ms - only.written_ms) <= self._config.confirm_after_s * 1000
@@ -136,7 +138,7 @@ class ConfirmationWriter:
         return sighting
 
     def _build_name_records(
-        self, claims: dict[str, list[NameClaim]], is_administrator: bool, now: Instant
+        self, claims: dict[str, list[ServiceClaim]], is_administrator: bool, now: Instant
     ) -> RecordItems:
         """Return the records that add the bindings that are due, and drop those that were released."""
         added: dict[RecordKey, list[NameBinding]] = {}
@@ -169,8 +171,8 @@ class ConfirmationWriter:
         return items
 
     def _find_due(
-        self, name: str, claims: Sequence[NameClaim], is_administrator: bool, now: Instant
-    ) -> tuple[str, NameClaim] | None:
+        self, name: str, claims: Sequence[ServiceClaim], is_administrator: bool, now: Instant
+    ) -> tuple[str, ServiceClaim] | None:
         """Return the kind of record in which to vouch for a claim to `name` now, and that claim."""
         evidence, sighting = self._catalog.name_evidence, self._sightings[name]
         if any(evidence.find_confirmation_ms(name, one) is not None for one in claims):

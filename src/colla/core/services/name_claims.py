@@ -57,7 +57,7 @@ class NameBindingsBody(msgspec.Struct, frozen=True, array_like=True):
     bindings: Annotated[tuple[NameBinding, ...], Meta(max_length=NAMES_PER_MEMBER_MAX)]
 
 
-class NameClaim(msgspec.Struct, frozen=True):
+class ServiceClaim(msgspec.Struct, frozen=True):
     """A service with what is known about its claims.
 
     Attributes:
@@ -119,7 +119,7 @@ class NameEvidence:
         ]
         return read_bindings(undominated(by_administrators))
 
-    def find_confirmation_ms(self, name: str, claim: NameClaim) -> int | None:
+    def find_confirmation_ms(self, name: str, claim: ServiceClaim) -> int | None:
         """Return since when the claim to `name` is confirmed (Unix time in milliseconds), or None."""
         if claim.is_trusted and not is_domain(name):
             return claim.claimed.wall_ms
@@ -130,7 +130,7 @@ class NameEvidence:
         )
 
     def choose_holder(
-        self, name: str, claims: Sequence[NameClaim], *, use_timestamps: bool = True
+        self, name: str, claims: Sequence[ServiceClaim], *, use_timestamps: bool = True
     ) -> ServiceId | None:
         """Return the service that holds `name`, or None if the evidence does not decide it.
 

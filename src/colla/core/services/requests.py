@@ -32,7 +32,7 @@ from colla.model.service import (
     SignedSpecification,
     VolumeOrigin,
 )
-from colla.model.settings import ServiceSettings
+from colla.model.service_settings import ServiceSettings
 
 FIRST_EPOCH_MAX = 2**30
 """A volume's first epoch is a random number up to this, so that two concurrent deploys do not choose the same

@@ -1,4 +1,4 @@
-"""Applies the rule of `model.settings` to a deploy request, so that it holds for every client."""
+"""Applies the rule of `model.service_settings` to a deploy request, so that it holds for every client."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from colla.api import types
 from colla.model.ids import MemberId, NodeId
 from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
-from colla.model.settings import (
+from colla.model.service_settings import (
     API,
     FILES,
     FLAG,

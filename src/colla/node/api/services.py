@@ -49,7 +49,7 @@ from colla.model.service import (
     VolumeSpec,
     check_secret_names,
 )
-from colla.model.settings import (
+from colla.model.service_settings import (
     API,
     SECRET_PREFIX,
     ServiceSettings,
