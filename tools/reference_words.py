@@ -259,6 +259,7 @@ NODE_EVENTS = {
     "database_corrupt": (
         "The database was corrupt. The readable part was salvaged, and the rest is fetched from the group."
     ),
+    "confirmation_delayed": "This node cannot record who holds a name or owns a service. It tries again.",
     "disk_full": "This node's disk is full. The node is read-only until space is freed.",
     "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
     "volume_consistent": "A volume has switched to `consistent` mode, and all its volume replicas know it.",

@@ -11,8 +11,9 @@ import pytest
 from real_nodes import RealNode, deploy, make_group
 
 from colla.api import types
+from colla.model.errors import CollaError
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 
 @pytest.fixture
@@ -72,3 +73,15 @@ async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, t
     secrets.write_text("TOKEN=second-value\n")
     output = await run_cli(node, "deploy", app, "--secrets", secrets, "--replicas", "2", "--inactive")
     assert "secret.TOKEN: set" in output and "-value" not in output and "volume.replicas: 3 -> 2" in output
+
+
+async def test_domain_is_refused_until_it_is_released(node: RealNode, tmp_path: Path) -> None:
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("one")
+    await deploy(node, site, "first", 1, domains=("Bücher.example.",))
+    with pytest.raises(CollaError, match="belongs to the service first") as refused:
+        await deploy(node, site, "second", 1, domains=("xn--bcher-kva.example",))
+    await run_cli(node, *refused.value.hint.split("`")[1].split()[1:])
+    await deploy(node, site, "second", 1, domains=("bücher.example",))
+    status = await node.ask(lambda client: client.get_status())
+    assert [one.specification.domains for one in status.services] == [(), ("xn--bcher-kva.example",)]

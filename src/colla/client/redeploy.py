@@ -1,7 +1,7 @@
 """Plans the deploy of a service that may already exist, by recalling the flags of its earlier deploys.
 
-The node applies the rule of `model.service_settings` to every request. The client also needs the earlier flags,
-because they affect detection, the translation of Compose files and the placement check.
+The node applies the rule of `model.service_settings` to every request. The client also needs the earlier
+flags, because they affect detection, the translation of Compose files and the placement check.
 """
 
 from __future__ import annotations

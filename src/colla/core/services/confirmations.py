@@ -219,7 +219,7 @@ class ConfirmationWriter:
             if not self._has_warned:
                 self._has_warned = True
                 text = f"This node cannot confirm the names and transfers of services now. {error.message}"
-                self._context.outbox.notify("names_delayed", text)
+                self._context.outbox.notify("confirmation_delayed", text)
             return False
         self._written_keys += [key for key, _ in items]
         return True

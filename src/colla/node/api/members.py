@@ -92,7 +92,8 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
             warnings += [
                 unpersisted[at.node] for at in core.user.locations(existing.id) if at.node in unpersisted
             ][:1]
-    warnings += secret_rotation_warnings(core) + list_name_conflicts(core)
+    warnings += secret_rotation_warnings(core)
+    warnings += list_name_conflicts(core)
     alone = len(core.membership.nodes()) == 1
     for service in services:
         running = len(service.locations)
