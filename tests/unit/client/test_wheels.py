@@ -181,3 +181,25 @@ def test_source_distribution_is_built_only_if_allowed(service: Path, tmp_path: P
     with staged(service, PackageRequirements("requirements.txt", TARGETS, may_build=True)) as ready:
         lock = read_lock((ready.directory / "wheelhouse" / TARGETS[1].lock).read_text())
         assert [wheel.name for wheel in lock] == ["old", "words"]
+
+
+def test_wheel_that_is_built_again_is_identical(service: Path) -> None:
+    """Otherwise every deploy would restart the service. Like setuptools, this backend stores the time."""
+    source = service / "old-1.0"
+    support.make_wheel(source, "old", {"old.py": ""})
+    (source / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]'
+    )
+    (source / "make.py").write_text(
+        "import os, shutil, time, zipfile\n"
+        "def build_wheel(to, *_, **__):\n"
+        "    with zipfile.ZipFile(shutil.copy('old-1.0-py3-none-any.whl', to), 'a') as wheel:\n"
+        "        wheel.comment = os.environ.get('SOURCE_DATE_EPOCH', str(time.time())).encode()\n"
+        "    return 'old-1.0-py3-none-any.whl'\n"
+    )
+    (service / "requirements.txt").write_text("./old-1.0")
+    locks = []
+    for _ in range(2):
+        with staged(service, PackageRequirements("requirements.txt", TARGETS[:1], may_build=True)) as ready:
+            locks.append((ready.directory / "wheelhouse" / TARGETS[0].lock).read_text())
+    assert locks[0] == locks[1]
