@@ -67,6 +67,7 @@ async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, t
     options = ("--command", "python3 -m http.server $PORT", "--env", "MODE=live", "--volume", "/data")
     await run_cli(node, "deploy", app, *options, "--secrets", secrets, "--inactive")
     first = await get_service(node, "app")
+    assert (first.version, first.active) == (2, False), "the secret is set"
     assert "unchanged" in await run_cli(node, "deploy", app, "--secrets", secrets, "--inactive")
     assert await get_service(node, "app") == first
 

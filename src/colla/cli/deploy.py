@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -257,7 +258,8 @@ async def _deploy_path(
 
     require_grants("", request_linked_project(path, options.grants), options.grants)
     file = find_compose(path)
-    before = None if file == path else await _find_deployed(context, read_service_name(path, options))
+    is_project = file != path and os.path.lexists(path)  # noqa: ASYNC240 - nothing else runs on the loop
+    before = await _find_deployed(context, read_service_name(path, options)) if is_project else None
     chosen = recall_directory_options(path, options, before) if before else options
     overrides_compose = chosen.command or chosen.environment not in (None, "container")
     if file and (file == path or not overrides_compose):

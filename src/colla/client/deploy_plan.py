@@ -521,15 +521,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         raise CollaError(
             "bad_replicas", f"{replicas} is not a valid number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
         )
-    health = msgspec.convert(settings.healthcheck, HealthCheck, from_attributes=True)
-    if options.health_path is not None:
-        health = msgspec.structs.replace(health, path=options.health_path)
-    if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
-        raise CollaError(
-            "bad_healthcheck",
-            "A service can have only one kind of health check.",
-            "Choose one of path, tcp and command. To drop an earlier flag, pass --unset healthcheck.",
-        )
+    health = _read_healthcheck(settings, options)
     volume_settings = apply_volume_options(
         settings.volume, options.volume_paths, options.consistency, options.replicas
     )
@@ -573,6 +565,19 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     plan = _complete_plan(plan, content, settings, recipe, options.memory_bytes)
     require_grants(specification.name, request_privileges(plan), options.grants, _request_build(plan))
     return plan
+
+
+def _read_healthcheck(settings: CollaTomlSettings, options: DeployOptions) -> HealthCheck:
+    health = msgspec.convert(settings.healthcheck, HealthCheck, from_attributes=True)
+    if options.health_path is not None:
+        health = msgspec.structs.replace(health, path=options.health_path)
+    if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
+        raise CollaError(
+            "bad_healthcheck",
+            "A service can have only one kind of health check.",
+            "Choose one of path, tcp and command. To drop an earlier flag, pass --unset healthcheck.",
+        )
+    return health
 
 
 def _request_build(plan: DeployPlan) -> Iterator[GrantRequest]:

@@ -94,7 +94,7 @@ def test_list_shows_what_is_missing(colla: RunColla, node: Any) -> None:
     ]
 
 
-def test_deploy_with_secrets_starts_when_they_are_set(
+def test_deploy_sends_its_secrets_with_the_request(
     colla: RunColla, node: Any, samples: Any, tmp_path: Path
 ) -> None:
     (tmp_path / "app.py").write_text("")
@@ -105,11 +105,10 @@ def test_deploy_with_secrets_starts_when_they_are_set(
     node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3)).respond(
         "POST services", written
     )
-    node.respond("POST services/shop/secrets", written).respond("POST services/shop/activate", written)
     node.respond("GET services/shop", types.ApiError("not_found", "no"), samples.service("shop"))
     result = colla("deploy", tmp_path, "--secrets", values, "--no-wait")
     assert result.exit_code == 0, result.output
     (body,) = node.bodies("POST services")
-    assert body["specification"]["secrets"] == ["KEY"] and not body["activate"]
+    assert body["specification"]["secrets"] == ["KEY"] and body["secrets"] == {"KEY": "hush"}
     asked = [path for method, path, _ in node.requests if method == "POST"]
-    assert asked == ["objects", "services", "services/shop/secrets", "services/shop/activate"]
+    assert asked == ["objects", "services"]

@@ -71,9 +71,9 @@ def test_an_update_waits_until_no_old_replica_is_left(
     assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=types.ServiceInfo) == new
 
 
-@pytest.mark.parametrize(("asked", "replicas"), [((), 5), (("--replicas", "2"), 2)])
-def test_an_update_keeps_the_replica_count_by_default(
-    colla: RunColla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int
+@pytest.mark.parametrize(("asked", "replicas"), [((), None), (("--replicas", "2"), 2)])
+def test_an_update_leaves_the_replica_count_to_the_node(
+    colla: RunColla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int | None
 ) -> None:
     current = msgspec.structs.replace(samples.service("blog", "aa"), desired_replicas=5)
     prepared.respond("GET services/blog", current)

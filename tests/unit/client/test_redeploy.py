@@ -44,6 +44,7 @@ FLAGS: dict[str, dict[str, Any]] = {
     "memory": {"memory_bytes": 512 << 20},
     "public": {"public": True},
     "replicas": {"replicas": 5},
+    "request-timeout": {"request_timeout_s": 90.0},
 }
 
 
@@ -137,8 +138,10 @@ def test_every_option_names_a_setting() -> None:
     assert others == {"name", "activate", "env", "unset", "recalled", "grants", "project"}
 
 
-@pytest.mark.parametrize("has_origins", [True, False])
-@pytest.mark.parametrize("flag", FLAGS)
+@pytest.mark.parametrize(
+    ("flag", "has_origins"),
+    [(flag, True) for flag in FLAGS] + [(flag, False) for flag in FLAGS if flag != "request-timeout"],
+)
 def test_flag_stays_until_unset_and_returns_with_a_rollback(
     shop: DeployedProject, flag: str, has_origins: bool
 ) -> None:
