@@ -20,6 +20,7 @@ from colla.core.contract.events import (
     LaunchFailed,
     ReplicaExited,
     ReplicaLaunched,
+    ReplicaMaterialized,
     ReplicaProgressed,
     ReplicaReady,
     ReplicasSurveyed,
@@ -50,6 +51,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
     """The extra time before a replica is ready, during which it reports progress once per second."""
     jitter: float = 0.5
     """Preparation, startup and stop times are extended by a random fraction of at most this value."""
+    never_materializes: bool = False
+    """Whether the replica waits forever for the files of its volume."""
     launch_error: str = ""
     """The error message with which launches fail, or "" if they succeed."""
     launch_error_probability: float = 1.0
@@ -154,8 +157,10 @@ class SimEnvironment:
             del self.replicas[effect.replica]
             done(LaunchFailed(effect.id, effect.replica, behavior.launch_error))
             return
-        if not running.launched:
-            running.launched = True
+        if not running.launched and not behavior.never_materializes:
+            if running.specification.volume is not None:
+                materialized = ReplicaMaterialized(running.replica)
+                self._world.after(behavior.materialize_s, self._post_if_attached, materialized)
             if behavior.never_listens:
                 start_period_s = running.specification.healthcheck.start_period_s
                 self._world.after(start_period_s, self._fail_if_not_ready, running)
@@ -164,6 +169,7 @@ class SimEnvironment:
                 self._world.after(ready_s, self._start_listening, running)
                 for second in range(int(behavior.materialize_s)):
                     self._world.after(second, self._post_if_attached, ReplicaProgressed(running.replica))
+        running.launched = True
         done(ReplicaLaunched(effect.id, effect.replica))
 
     def stop(self, effect: StopReplica, done: Callable[[CoreEvent], None]) -> None:

@@ -34,7 +34,13 @@ async def test_service_recovers_after_its_primary_was_suspended_and_why_names_th
         signal_all(processes, signal.SIGCONT)
         for node in cluster.running_nodes:
             await cluster.write_until_confirmed(node)
-        assert await cluster.wait_for_primary(3) is hub
+        await cluster.wait_for_volume(
+            hub,
+            lambda report: (
+                report.primary == hub.name
+                and [one.role for one in report.replicas if one.has_data] == ["voter"] * 3
+            ),
+        )
         assert not await cluster.find_lost_notes(hub)
 
         async def names_the_link() -> bool:

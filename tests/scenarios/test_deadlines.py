@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from sim_groups import start_sim_group
 from volume_scenarios import SimulatedWiki
 
@@ -10,6 +11,8 @@ from colla.core.contract.effects import BecomePrimary, FetchVolumeState, VolumeE
 from colla.core.contract.events import VolumeTransferProgressed
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import PlacementExplanation
+from colla.core.services.requests import ModifyService
+from colla.model.service import HealthCheck
 from colla.model.volume import Consistency
 from sim import scenario_actions as acts
 from sim.environment import ReplicaBehavior
@@ -55,6 +58,21 @@ def test_successor_that_never_starts_its_program_is_replaced(
     wiki.group.run(15.0)
     assert not stuck.environment.replicas
     assert set(wiki.clients.confirmed_notes) <= set(wiki.primary_notes)
+
+
+@pytest.mark.parametrize("materializes", [False, True])
+def test_long_start_period_applies_only_once_the_volume_is_materialized(materializes: bool) -> None:
+    wiki = SimulatedWiki("consistent")
+    slow = wiki.primary
+    slow.environment.behavior = ReplicaBehavior(
+        ready_s=100.0, jitter=0.0, never_materializes=not materializes
+    )
+    specification = slow.core.catalog.service(wiki.service).specification
+    patient = replace(specification, healthcheck=HealthCheck(start_period_s=300.0))
+    wiki.group.call(wiki.group[0], ModifyService(wiki.service, patient))
+    wiki.group.run(5.0)
+    wiki.expect_write_within(110.0 if materializes else DEADLINE_S)
+    assert (wiki.primary is slow) == materializes
 
 
 def test_two_stuck_nodes_do_not_take_turns() -> None:

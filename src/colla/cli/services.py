@@ -579,7 +579,8 @@ def _show_missing_links(context: CommandContext, report: WhyResponse) -> None:
         context.out.print_text(f"{one} and {other} are both online but have no link to each other.")
     if report.missing_links:
         context.out.print_text(
-            "Requests and volume data cannot pass between such nodes. Run `colla doctor` on one of them."
+            "Requests and volume data cannot pass between such nodes. To connect them, run "
+            "`colla node contribute --forwarding` on a node that reaches both."
         )
 
 

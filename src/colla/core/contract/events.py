@@ -168,6 +168,12 @@ class ReplicaProgressed(CoreEvent, frozen=True):
     replica: ReplicaId
 
 
+class ReplicaMaterialized(CoreEvent, frozen=True):
+    """A starting replica has all files of its volume, so the start period of its health check begins."""
+
+    replica: ReplicaId
+
+
 class ReplicaUnhealthy(CoreEvent, frozen=True):
     """The replica is running, but its health check fails."""
 

@@ -28,6 +28,7 @@ from colla.core.contract.events import (
     NodeResumed,
     PresenceChanged,
     ReplicaExited,
+    ReplicaMaterialized,
     ReplicaProgressed,
     ReplicaReady,
     ReplicaUnhealthy,
@@ -1024,6 +1025,13 @@ class Executor:
     def on_replica_progressed(self, replica: ReplicaId, now: Instant) -> None:
         self._lifecycle.record_progress(self._lifecycle.table.by_id(replica), now)
         self._flush(now)
+
+    @handles(ReplicaMaterialized)
+    def on_replica_materialized(self, replica: ReplicaId, now: Instant) -> None:
+        local = self._lifecycle.table.by_id(replica)
+        if local is not None and local.materializing:
+            local.materializing = False
+            self.on_replica_progressed(replica, now)
 
     @handles(VolumeTransferProgressed)
     def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:

@@ -238,6 +238,7 @@ class LocalReplica(msgspec.Struct):
         progress: How many times its progress was reported to the master.
         reported_s: When that last happened.
         fetched_bytes: The most bytes of its files that a download has reported.
+        materializing: Whether it was launched, and has not received all files of its volume yet.
     """
 
     id: ReplicaId
@@ -261,6 +262,7 @@ class LocalReplica(msgspec.Struct):
     progress: int = 0
     reported_s: float = -inf
     fetched_bytes: int = 0
+    materializing: bool = False
     renew_s: float = 0.0
     """The boot clock time before which the files of its next version are not requested again."""
 
@@ -717,8 +719,13 @@ class ReplicaLifecycle:
             if local.stage not in IN_SLOT:
                 continue
             fetching = local.stage is ReplicaStage.FETCHING
-            limit_s = start_deadline_s(self._config, local.specification)
-            limit_s = self._config.launch_timeout_s if fetching else limit_s
+            # Only the steps that cannot report progress, such as loading an image, get more time.
+            measured = fetching or (local.stage is ReplicaStage.STARTING and local.materializing)
+            limit_s = (
+                self._config.launch_timeout_s
+                if measured
+                else start_deadline_s(self._config, local.specification)
+            )
             if now.boot_s + TIMER_SLACK_S < local.progress_s + limit_s:
                 self.progress_timer.set(local.progress_s + limit_s, now)
             elif fetching:
@@ -1091,7 +1098,7 @@ class ReplicaLifecycle:
         if local.specification.volume is not None and local.stage is not ReplicaStage.AWAITING_PRIMARY:
             local.stage = ReplicaStage.AWAITING_PRIMARY
             return
-        local.stage = ReplicaStage.LAUNCHING
+        local.stage, local.materializing = ReplicaStage.LAUNCHING, local.specification.volume is not None
         request, secrets = (
             self._new_effect_id(local, self._on_launched),
             self._secrets.decrypt_all(local.service),

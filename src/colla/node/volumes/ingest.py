@@ -26,9 +26,9 @@ from itertools import chain
 from colla.capture import protocol
 from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError, VolumeInventory, encode
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import WriteAcknowledged
+from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
-from colla.model.ids import short_id
+from colla.model.ids import ReplicaId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
@@ -96,7 +96,7 @@ class ChangeIngest:
         self,
         transfer: ChunkTransfer,
         get_socket_path: Callable[[], Awaitable[str]],
-        on_progress: Callable[[], None],
+        replica: ReplicaId,
     ) -> None:
         """Create the ingest. Nothing is captured until `resume` is called.
 
@@ -104,12 +104,13 @@ class ChangeIngest:
             transfer: Pre-copies background files, and leads to this node's stored copy of the volume.
             get_socket_path: Returns the socket path of the process that reports file changes, or raises
                 `CollaError`.
-            on_progress: Is called while materializing the volume gets further than in any earlier attempt.
+            replica: The replica, for the events that report the progress of materializing its volume.
         """
         self.volume_replica = volume_replica = transfer.volume_replica
         self._transfer = transfer
         self._precopy_request: bytes | None = None
-        self._meter = ProgressMeter(on_progress)
+        self._replica = replica
+        self._meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
         self.capture_status: CaptureStatus | None = None
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
@@ -390,6 +391,7 @@ class ChangeIngest:
                 await self._materialize(
                     connection, volume_replica.head, from_warm_cache=cached_version == volume_replica.head
                 )
+            volume_replica.context.post(ReplicaMaterialized(self._replica))
             # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
             # with the store and restores it.
             new_corruption = volume_replica.wait_until(

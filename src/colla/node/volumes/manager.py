@@ -36,7 +36,6 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import (
     CoreRequest,
-    ReplicaProgressed,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
     WriteAcknowledged,
@@ -421,7 +420,7 @@ class VolumeManager:
             ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
                 self.get_chunk_transfer(service),
                 get_socket_path,
-                partial(self._context.post, ReplicaProgressed(replica)),
+                replica,
             )
             ingest.resume()
 

@@ -8,12 +8,13 @@ from random import randbytes
 
 import pytest
 from volume_replicas import SERVICE, file, three_hosts
+from waiting import eventually
 
 from colla.capture import materialize
 from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
 from colla.capture.protocol import FileEntry, VolumeInventory
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
-from colla.core.contract.events import ReplicaProgressed, VolumeTransferProgressed
+from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, VolumeTransferProgressed
 from colla.node.volumes import progress_meter, wire
 
 
@@ -38,7 +39,7 @@ async def test_replicating_fetching_and_materializing_report_progress(
     monkeypatch.setattr(progress_meter, "REPORT_INTERVAL_S", 0.0)
     async with three_hosts(tmp_path) as (a, b, c):
         await a.become_primary(b)
-        await (await a.launch()).commit(*file(b"photo", randbytes(5 * wire.CHUNK_BYTES)))
+        await (await a.launch()).commit(*file(b"photo", randbytes(5 * wire.PART_BYTES)))
         assert a.events.count(VolumeTransferProgressed(SERVICE, b.node)) >= 4
         position = (await b.do(FenceVolume, c.node)).contents.position
         await c.do(FetchVolumeState, b.node, position)
@@ -46,6 +47,7 @@ async def test_replicating_fetching_and_materializing_report_progress(
         await c.become_primary()
         program = await c.launch()
         assert c.events.count(ReplicaProgressed(program.replica)) >= 4
+        await eventually(lambda: ReplicaMaterialized(program.replica) in c.events)
 
 
 def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(
