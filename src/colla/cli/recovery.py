@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import stat
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -24,6 +23,7 @@ from colla.cli.up import (
     NodeNameOption,
     PortOption,
     join_with_token,
+    read_join_token,
 )
 from colla.client.recovery_file import RecoveryFile, read_recovery_file
 from colla.model.errors import CollaError
@@ -42,8 +42,6 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
     Examples:
         colla group recovery export /media/stick/club.recovery
     """
-    from colla.node.durable_files import sync_directory, translate_disk_errors, write_all
-
     async with context.open_client() as client:
         node, others = await client.get_node(), len(await client.list_nodes()) - 1
         descriptor = _create_private_file(file)
@@ -59,11 +57,8 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
             content = RecoveryFile(
                 group=node.group_name, member=node.member_name, id=invite.id, join_token=invite.join_token
             )
-            with translate_disk_errors(file):
-                write_all(descriptor, content.encode())
-                os.fsync(descriptor)
-                sync_directory(file.absolute().parent)
-                is_private = not stat.S_IMODE(os.fstat(descriptor).st_mode) & 0o077
+            _write_durably(descriptor, file, content.encode())
+            is_private = not stat.S_IMODE(os.fstat(descriptor).st_mode) & 0o077
             if read_recovery_file(file) != content:
                 raise CollaError("disk_failed", f"{file} differs from what was written.", "Use another disk.")
         except BaseException:
@@ -95,6 +90,22 @@ def _create_private_file(path: Path) -> int:
         raise CollaError("not_writable", f"{path} cannot be created: {error.strerror}.", hint) from None
 
 
+def _write_durably(descriptor: int, path: Path, data: bytes) -> None:
+    """Write `data` to the open file `path`, and sync it and its directory. Raises `disk_failed`."""
+    try:
+        with open(descriptor, "wb", closefd=False) as stream:
+            stream.write(data)
+        os.fsync(descriptor)
+        directory = os.open(path.absolute().parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+    except OSError as error:
+        message = f"{path} could not be written: {error.strerror}."
+        raise CollaError("disk_failed", message, "Free some space, or use another disk.") from None
+
+
 async def restore_recovery_file(
     context: CommandContext,
     file: FileArgument,
@@ -122,17 +133,12 @@ async def restore_recovery_file(
         colla group recovery restore club.recovery
         colla group recovery restore club.recovery --with-invite < invite.txt
     """
-    from colla.node.group_directory import extract_join_token, use_contacts_of_invite
-
     content = read_recovery_file(file)
-    if with_invite and sys.stdin.isatty():
-        context.out.note("Paste the invite, then press Enter:")
-    invite = extract_join_token(sys.stdin) if with_invite else content.join_token
+    invite = read_join_token(context) if with_invite else content.join_token
     try:
-        token = use_contacts_of_invite(content.join_token, invite)
         await join_with_token(
             context,
-            token,
+            content.join_token,
             options,
             content.member,
             node_name,
@@ -141,6 +147,7 @@ async def restore_recovery_file(
             lan,
             timeout,
             external_relay,
+            contacts_from=invite,
         )
     except CollaError as error:
         if error.code.startswith("invite_"):

@@ -234,8 +234,6 @@ async def join(
         echo colla1… | colla join --contribute all --node-name nas
         colla join --contribute nothing < invite.txt
     """
-    from colla.node.group_directory import extract_join_token
-
     if words:
         raise CollaError(
             "bad_usage",
@@ -244,12 +242,19 @@ async def join(
             "Run `colla join` and paste the token. If someone may have seen it, have it revoked and ask "
             "for a new one.",
         )
-    if sys.stdin.isatty():
-        context.out.note("Paste the invite, then press Enter:")
-    text = extract_join_token(sys.stdin)
+    text = read_join_token(context)
     await join_with_token(
         context, text, options, member, node_name, port, gateway_port, lan, timeout, external_relay
     )
+
+
+def read_join_token(context: CommandContext) -> str:
+    """Read an invite from stdin, with a prompt on a terminal. Raises as `extract_join_token`."""
+    from colla.node.group_directory import extract_join_token
+
+    if sys.stdin.isatty():
+        context.out.note("Paste the invite, then press Enter:")
+    return extract_join_token(sys.stdin)
 
 
 async def join_with_token(
@@ -263,10 +268,16 @@ async def join_with_token(
     lan: bool,
     timeout: float,
     external_relay: bool | None,
+    contacts_from: str = "",
 ) -> None:
-    """Join a group with the join token `text`, and start this node. The other arguments are as for `join`."""
-    from colla.node.group_directory import prepare_join
+    """Join a group with the join token `text`, and start this node. Most arguments are as for `join`.
 
+    Args:
+        contacts_from: A join token whose addresses are used instead of those in `text`.
+    """
+    from colla.node.group_directory import prepare_join, use_contacts_of_invite
+
+    text = use_contacts_of_invite(text, contacts_from) if contacts_from else text
     resources = inspect_host(context.home)
     if options.is_specified or context.out.json or not _attach_terminal():
         contribution = apply_contribution_options(options, NO_CONTRIBUTION, resources)

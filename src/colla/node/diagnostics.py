@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from colla.api.types import DoctorCheck
 from colla.core.contract.effects import LocalEvent
-from colla.core.members.recovery import find_irreplaceable_node
+from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
 from colla.model.errors import disk_full_error

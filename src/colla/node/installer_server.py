@@ -23,8 +23,8 @@ import msgspec
 
 from colla.api.types import InstallCommandInfo
 from colla.client.bundle import SAFE_ADDRESS, build_install_command, find_bundle, read_requirements
+from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
-from colla.core.members.recovery import is_recovery_token
 from colla.core.node import Core
 from colla.fair_pool import FairPool, identify_client
 from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_request_head

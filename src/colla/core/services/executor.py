@@ -94,6 +94,9 @@ EARLY = "early"
 """The refusal code for an order whose ballot belongs to an activation that this node does not know yet."""
 Order = StopOrder | SupervisionRequest
 
+TEMPORARY_REFUSALS = ("not_ready", "backing_off", "no_seat")  # pinned
+"""The refusal codes that say nothing about whether this node could run the service a little later."""
+
 
 class HeldOfferDue(Timer, frozen=True):
     """A timer for refusing a scheduler's request to run a version of a service that is still unknown here.
@@ -819,7 +822,7 @@ class Executor:
             wanted, local = service.specification, lifecycle.table.get(service.id)
             has_replica = local is not None and not local.is_stopping
             refusal = None if has_replica else lifecycle.check_admission(service.id, wanted, now)
-            is_temporary = refusal is not None and refusal.code in ("not_ready", "backing_off", "no_seat")
+            is_temporary = refusal is not None and refusal.code in TEMPORARY_REFUSALS
             entries.append(
                 ServiceReadiness(
                     service.id,
