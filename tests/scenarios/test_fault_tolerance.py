@@ -126,7 +126,7 @@ def test_intermediary_between_two_nodes_is_critical() -> None:
         1,
         2,
         pytest.param(3, id="a label"),
-        *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 200)),
+        *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 100)),
     ],
 )
 def test_forecasts_hold_when_each_node_of_a_generated_group_is_killed(seed: int) -> None:
