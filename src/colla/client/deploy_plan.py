@@ -626,12 +626,16 @@ def _complete_plan(
     if recipe.localhost_only and not specification.base_url:
         specification = replace(specification, base_url=f"http://{specification.name}.localhost")
     sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
+    warnings = [] if sources_stay_local else list(_find_warnings(content, specification.environment))
+    unused = [name for name in ("Procfile", *COMPOSE_NAMES) if name in content.top_level]
+    if recipe is IMAGE_RECIPE and unused:
+        warnings.append(f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}.")
     return replace(
         plan,
         specification=specification,
         packages=packages,
         defaults=(*plan.defaults, *(f"limits.{key}" for key in limits)),
-        warnings=() if sources_stay_local else tuple(_find_warnings(content, specification.environment)),
+        warnings=tuple(warnings),
         build=recipe.build,
         from_dockerfile=recipe is IMAGE_RECIPE,
         extra_files=recipe.extra_files,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.model.errors import CollaError
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
@@ -93,6 +94,14 @@ def test_what_is_not_honored_is_reported(tmp_path: Path, files: dict[str, str], 
     plan = plan_deploy(write(tmp_path, files), DeployOptions(name="it"))
     with stage_plan(plan) as ready:
         assert words in "\n".join((*plan.warnings, *ready.warnings, *ready.notes))
+
+
+def test_ignored_files_of_container_projects_are_reported(tmp_path: Path) -> None:
+    write(tmp_path, {"colla.toml": "", "Dockerfile": "", "Procfile": "", "compose.yaml": "a: {image: a}"})
+    assert "Procfile, compose.yaml" in plan_deploy(tmp_path).warnings[0]
+    assert any(
+        note.startswith("colla.toml: ignored") for note in read_compose(tmp_path / "compose.yaml").notes
+    )
 
 
 def test_a_plain_project_gets_no_remarks(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ from colla.client.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
-from colla.client.deploy_plan import CONTAINER, DeployPlan, to_dns_label
+from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, to_dns_label
 from colla.client.grants import request_privileges, require_grants
 from colla.client.images import read_exposed_ports, read_image_volumes
 from colla.client.volumes import VolumeSettings, build_volume_spec
@@ -224,6 +224,8 @@ class _ProjectReader:
         self.mounts.check_requested_volumes()
         self._add_extra_env()
         note_ignored_keys(compose_context, document)
+        if (compose_context.directory / SETTINGS_NAME).exists():
+            compose_context.add_note(SETTINGS_NAME, f"ignored; put its settings under `{EXTENSION_KEY}`")
         for name, network in document["networks"].items():
             if as_mapping(network).get("external") not in (None, "false"):
                 compose_context.add_note(
