@@ -233,16 +233,18 @@ class FairPool:
             self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def _sweep(self) -> None:
-        now, stalled = self.clock(), _Share()
-        for slot in self.waiting:
-            if min(slot.stall_deadlines.values()) <= now:
-                stalled.add(slot.share, slot)
-        while stalled.count > self._stalled_max:
-            victim = stalled.find_victim()
-            stalled.remove(victim.share, victim)
-            _evict(victim)
-        self._sweep_timer = None
-        self._schedule_sweep()
+        try:
+            now, stalled = self.clock(), _Share()
+            for slot in self.waiting:
+                if min(slot.stall_deadlines.values()) <= now:
+                    stalled.add(slot.share, slot)
+            while stalled.count > self._stalled_max:
+                victim = stalled.find_victim()
+                stalled.remove(victim.share, victim)
+                _evict(victim)
+        finally:  # An exception must not end the periodic check.
+            self._sweep_timer = None
+            self._schedule_sweep()
 
 
 def _evict(slot: PoolSlot) -> None:

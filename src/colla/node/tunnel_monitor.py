@@ -63,8 +63,10 @@ class TunnelMonitor:
 
     def _check(self) -> None:
         self._timer = None
-        for node, streams in list(self._streams.items()):
-            if not streams or not self._is_online(node):
-                for stream in self._streams.pop(node):
-                    spawn(stream.abort())
-        self._schedule_check()
+        try:
+            for node, streams in list(self._streams.items()):
+                if not streams or not self._is_online(node):
+                    for stream in self._streams.pop(node):
+                        spawn(stream.abort())
+        finally:  # An exception must not end the periodic check.
+            self._schedule_check()
