@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import shutil
 import signal
@@ -182,6 +183,12 @@ class WikiCluster:
                 return GatewayResponse(answer.status, await answer.text(), answer.headers)
         except (aiohttp.ClientError, CollaError) as error:
             return GatewayResponse(0, repr(error))
+
+    async def download_checksum(self, at: RealNode, path: str, name: str = "wiki") -> str:
+        """Download a binary file through a gateway that `ask` has used, and return its SHA-256."""
+        url, headers = f"http://{self._gateways[at.process]}{path}", {"Host": f"{name}.localhost"}
+        async with self._browsers[at.name].get(url, headers=headers, raise_for_status=True) as response:
+            return hashlib.sha256(await response.read()).hexdigest()
 
     async def write(self, at: RealNode) -> str | None:
         """Try to add a note. Return the note if it was confirmed, or None."""
