@@ -6,6 +6,7 @@ Tests and benchmarks deploy this file as it is, so it must not import colla.
   place, and `PUT /spooled/NAME` copies the body from an unlinked file in `/tmp`, as Django does.
 - `PUT /append/NAME` appends the body to the file.
 - `POST /` adds a note, and `GET /sentences` lists the notes, like the demo's wiki.
+- `POST /shell` runs the body as a shell script in the volume.
 - `GET /uploads` returns each row's name with its recorded SHA-256 and that of the file.
 """
 
@@ -16,6 +17,7 @@ import json
 import os
 import shutil
 import sqlite3
+import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -65,7 +67,11 @@ class MediaHandler(BaseHTTPRequestHandler):
         self.respond("saved")
 
     def do_POST(self) -> None:
-        self.execute("INSERT INTO sentences VALUES (?)", b"".join(self.read_body()).decode())
+        text = b"".join(self.read_body()).decode()
+        if self.path == "/shell":
+            subprocess.run(["sh", "-ec", text], cwd=self.files.parent, check=True)
+        else:
+            self.execute("INSERT INTO sentences VALUES (?)", text)
         self.respond("saved")
 
     def do_GET(self) -> None:

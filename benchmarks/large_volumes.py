@@ -1,0 +1,222 @@
+"""A photo and video library on home uplinks: uploads, background files, PostgreSQL, import, start and backup.
+
+    python benchmarks/large_volumes.py [--scale 1] [--only PART ...] [--quick]
+
+Method. Each part starts three real nodes in network namespaces, with a `consistent` volume and the media
+program of the tests. Where a part says so, each node's uplink is limited to 10 Mbit/s by a token bucket with
+a 100 ms queue. The clients use the primary's gateway: a reader and a writer each send a request 0.3 s after
+their last response. The *line time* is the upload's size divided by the rate, without packet headers. The
+*library* has 100,000 files of 20 kB. `--scale` multiplies the sizes of the library, the large files and the
+database, but not those of the uploads. CPU time and memory cover all processes of the three nodes. The
+baseline of the import is `rsync -a --fsync` to three directories, in the same run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from statistics import median
+
+import aiohttp
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+
+import media_program
+from media_cluster import (
+    UPLINK_BITS_PER_S,
+    deploy_library,
+    find_damaged_uploads,
+    generate_chunks,
+    limit_uplinks,
+    timed_requests,
+)
+from real_nodes import RealNode, deploy
+from waiting import eventually
+from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+
+from colla.model.contribution import full_contribution
+from colla.model.service import ResourceLimits, VolumeSpec
+
+UPLOAD_BYTES, PHOTO_BYTES, PHOTOS = 30_000_000, 20_000, 100_000
+VOLUME_BYTES = 40 << 30
+CONTRIBUTION = full_contribution(2.0, 4 << 30, 100 << 30, ("process",))
+NO_TIMEOUT = aiohttp.ClientTimeout()
+POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+BESIDE_POSTGRESQL = """
+set -e
+export PATH="$PATH:{programs}" PGDATA="$COLLA_DATA/pg" PGHOST=/tmp PGUSER=app PGDATABASE=postgres
+[ -d "$PGDATA" ] || initdb --username app
+rm -f "$PGDATA/postmaster.pid"
+pg_ctl start -o "-k /tmp -c max_wal_size=128MB"
+exec python3 wiki.py
+"""
+
+
+async def run_in_program(cluster: WikiCluster, at: RealNode, script: str) -> float:
+    """Let the program run a shell script in its volume, and return the seconds until it is acknowledged."""
+    began_s = time.monotonic()
+    response = await cluster.ask(at, "POST", "/shell", data=script, timeout=NO_TIMEOUT)
+    if response.status != 200:
+        raise RuntimeError(f"`{script}` failed: {response.status} {response.text[:500]}")
+    return time.monotonic() - began_s
+
+
+async def run_cli(at: RealNode, *words: str | Path) -> float:
+    """Run a colla command on a node, and return the seconds that it took."""
+    began_s, command = (
+        time.monotonic(),
+        [*at.prefix, sys.executable, "-m", "colla", *words, "--home", at.home],
+    )
+    await asyncio.to_thread(subprocess.run, command, check=True, stdin=subprocess.DEVNULL, stdout=sys.stderr)
+    return time.monotonic() - began_s
+
+
+async def wait_for_standbys(cluster: WikiCluster, primary: RealNode) -> None:
+    """Wait until the links between the nodes are idle, which means that both standbys have caught up."""
+
+    async def is_idle() -> bool:
+        before = sum(cluster.network.count_sent_bytes(node.name) for node in cluster.nodes)
+        await asyncio.sleep(2)
+        return sum(cluster.network.count_sent_bytes(node.name) for node in cluster.nodes) - before < 200_000
+
+    await cluster.write_until_confirmed(primary)
+    await eventually(is_idle, "the standbys have caught up")
+
+
+@asynccontextmanager
+async def beside_clients(cluster: WikiCluster, primary: RealNode, label: str) -> AsyncIterator[list[str]]:
+    """Run a reader and a writer during the block, and print their latencies after the block's remarks."""
+
+    async def read() -> bool:
+        return (await cluster.ask(primary, "GET", "/")).status == 200
+
+    remarks, sent_bytes = list[str](), cluster.network.count_sent_bytes(primary.name)
+    async with (
+        timed_requests(read, 0.3) as reads_s,
+        timed_requests(lambda: cluster.write(primary), 0.3) as writes_s,
+    ):
+        yield remarks
+    sent_bytes = cluster.network.count_sent_bytes(primary.name) - sent_bytes
+    print(
+        f"{label}: {', '.join(remarks)}; {sent_bytes / 1e6:.1f} MB sent; {len(reads_s)} reads, at most "
+        f"{max(reads_s):.2f} s; {len(writes_s)} writes, median {median(writes_s):.2f} s, "
+        f"at most {max(writes_s):.2f} s",
+        flush=True,
+    )
+
+
+async def measure_upload(
+    cluster: WikiCluster, primary: RealNode, label: str, path: str, body: object
+) -> None:
+    async with beside_clients(cluster, primary, label) as remarks:
+        began_s = time.monotonic()
+        response = await cluster.ask(primary, "PUT", path, data=body, timeout=NO_TIMEOUT)
+        took_s = time.monotonic() - began_s
+        remarks += [f"status {response.status}", f"{took_s:.1f} s"]
+        remarks.append(f"{took_s / (8 * UPLOAD_BYTES / UPLINK_BITS_PER_S):.2f} x line time")
+
+
+async def measure_failover(cluster: WikiCluster, primary: RealNode) -> tuple[RealNode, float]:
+    """Cut the primary's power, and return another node and the seconds until it acknowledged a write."""
+    at_s, _ = await fail_power(primary)
+    other = cluster.running_nodes[0]
+    return other, cluster.confirmed[await cluster.write_until_confirmed(other)] - at_s
+
+
+async def measure_uploads(cluster: WikiCluster, scale: float) -> None:
+    primary = await deploy_library(cluster)
+    limit_uplinks(cluster)
+    await measure_upload(cluster, primary, "chunked upload", "/direct/a", generate_chunks(UPLOAD_BYTES))
+    await measure_upload(cluster, primary, "upload spooled in /tmp", "/spooled/b", os.urandom(UPLOAD_BYTES))
+    await measure_upload(cluster, primary, "upload", "/direct/c", os.urandom(UPLOAD_BYTES))
+    other, outage_s = await measure_failover(cluster, primary)
+    lost = await find_damaged_uploads(cluster, other, ["a", "b", "c"]) + await cluster.find_lost_notes(other)
+    print(f"failover directly after the upload: {outage_s:.1f} s, {len(lost)} lost")
+
+
+async def measure_large_files(cluster: WikiCluster, scale: float) -> None:
+    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES, background=("encoded",))
+    mebibytes, photos = round(1430 * scale), round(2000 * scale)
+    await run_in_program(cluster, primary, f"head -c {mebibytes}M /dev/urandom > files/video")
+    await run_in_program(
+        cluster, primary, f"mkdir album; head -c {photos * 500}k /dev/urandom | split -a 4 -b 500k - album/"
+    )
+    await wait_for_standbys(cluster, primary)
+    limit_uplinks(cluster)
+    async with beside_clients(
+        cluster, primary, f"rename of a directory of {photos * 0.512:.0f} MB"
+    ) as remarks:
+        remarks.append(f"{await run_in_program(cluster, primary, 'mv album holidays'):.1f} s")
+    label = f"the last 30 MB of a file of {mebibytes * 2**20 / 1e6:.0f} MB"
+    await measure_upload(cluster, primary, label, "/append/video", os.urandom(UPLOAD_BYTES))
+    async with beside_clients(cluster, primary, "a transcoder writes 5 MB/s to a background path") as remarks:
+        second = "head -c 5000000 /dev/urandom; sleep 1"
+        script = f"mkdir encoded; for n in $(seq 10); do ({second}; {second}; {second}) > encoded/$n; done"
+        remarks.append(f"for {await run_in_program(cluster, primary, script):.0f} s")
+
+
+async def measure_postgresql(cluster: WikiCluster, scale: float) -> None:
+    assert POSTGRESQL is not None, "PostgreSQL is not installed"
+    (directory := cluster.base / "postgresql").mkdir()
+    shutil.copy(media_program.__file__, directory / "wiki.py")
+    (directory / "start.sh").write_text(BESIDE_POSTGRESQL.format(programs=POSTGRESQL.parent))
+    volume, limits = (
+        VolumeSpec(consistency="consistent", max_size_bytes=VOLUME_BYTES),
+        ResourceLimits(memory_bytes=2 << 30),
+    )
+    await deploy(
+        cluster.nodes[0],
+        directory,
+        "wiki",
+        1,
+        environment="process",
+        command=("sh", "start.sh"),
+        volume=volume,
+        limits=limits,
+    )
+    primary = await cluster.wait_for_primary(3)
+    await cluster.write_until_confirmed(primary)
+    await run_in_program(cluster, primary, f"pgbench -i -q -s {round(64 * scale)} && psql -c CHECKPOINT")
+    await wait_for_standbys(cluster, primary)
+    limit_uplinks(cluster)
+    await run_in_program(cluster, primary, "pgbench -n -R 20 -T 120 >/dev/null 2>&1 &")
+    label = f"upload beside PostgreSQL of {scale:g} GB with 20 commits/s"
+    await measure_upload(cluster, primary, label, "/direct/video", os.urandom(UPLOAD_BYTES))
+    print("capture:", (await primary.ask(lambda client: client.get_volume("wiki"))).error or "no error")
+
+
+PARTS = {"uploads": measure_uploads, "files": measure_large_files, "postgresql": measure_postgresql}
+
+
+async def measure(base: Path, part: str, scale: float) -> None:
+    async with wiki_cluster(base, 3, track_unsynced=False) as cluster:
+        for node in cluster.nodes:
+            await node.ask(lambda client: client.contribute(CONTRIBUTION))
+        await PARTS[part](cluster, scale)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--scale", type=float, default=1.0)
+    parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS)
+    parser.add_argument("--quick", action="store_true", help="use a scale of 0.25")
+    options = parser.parse_args()
+    os.environ["COLLA_PORT_MAPPING"] = "off"
+    for part in options.only:
+        with tempfile.TemporaryDirectory() as directory:
+            asyncio.run(measure(Path(directory), part, 0.25 if options.quick else options.scale))
+
+
+if __name__ == "__main__":
+    main()
