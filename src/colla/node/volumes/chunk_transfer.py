@@ -1,6 +1,6 @@
 """Moves a volume's chunks between nodes, outside the ordered log.
 
-A receiver fetches chunks by hash, one `ChunkRequest` per stream. It does so when a segment names a chunk that
+A receiver fetches chunks by hash, one request per stream. It does so when a segment names a chunk that
 it lacks, and ahead of the log when the primary announces chunks on a `StartPrecopy` stream.
 
 As in PostgreSQL's cascading replication, only one copy of bulk content leaves the primary. When a transfer
@@ -26,7 +26,7 @@ from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes import wire
-from colla.node.volumes.chunks import Chunk
+from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.store import ZERO_PAGE_HASH, VolumeStore
 from colla.node.volumes.volume_replica import VolumeReplica, run_all, run_until_first_completes
 
@@ -183,7 +183,7 @@ class ChunkTransfer:
         while not await self.volume_replica.wait_until(is_satisfied, 1.0):
             pass  # A standby becomes stalled without an event.
 
-    async def _stage(self, chunks: list[Chunk]) -> None:
+    async def _stage(self, chunks: list[VolumeChunk]) -> None:
         volume_replica = self.volume_replica
         # Staged chunks get no more space than the volume could take by growing.
         free_bytes = (
@@ -286,7 +286,7 @@ class ChunkTransfer:
             missing = await volume_replica.run(partial(volume_replica.store.chunks.find_missing, claimed))
             await self._stage_if_room(list((await self._fetch_once(primary, missing)).values()))
 
-    async def _stage_if_room(self, chunks: list[Chunk]) -> None:
+    async def _stage_if_room(self, chunks: list[VolumeChunk]) -> None:
         volume_replica = self.volume_replica
         try:
             await self._stage(chunks)
@@ -325,14 +325,14 @@ class ChunkTransfer:
 
     async def fetch(
         self, sender: NodeId, names: list[bytes], on_progress: Callable[[], None]
-    ) -> dict[bytes, Chunk]:
+    ) -> dict[bytes, VolumeChunk]:
         """Download and verify the chunks that a segment from `sender` names, and return them by hash.
 
         Raises:
             MalformedMessageError: The sender does not deliver one of them.
             OSError: The link to the sender failed.
         """
-        found, remaining, began_s = dict[bytes, Chunk](), deque(names), time.monotonic()
+        found, remaining, began_s = dict[bytes, VolumeChunk](), deque(names), time.monotonic()
 
         async def work() -> None:
             while remaining:
@@ -350,9 +350,9 @@ class ChunkTransfer:
     def _take_request(self, names: deque[bytes]) -> list[bytes]:
         return [names.popleft() for _ in range(min(len(names), self._request_chunks))]
 
-    async def _fetch_once(self, sender: NodeId, names: list[bytes]) -> dict[bytes, Chunk]:
+    async def _fetch_once(self, sender: NodeId, names: list[bytes]) -> dict[bytes, VolumeChunk]:
         """Ask the upstream, if there is one, and then the sender. Chunks that neither has are left out."""
-        found, began_s, upstream = dict[bytes, Chunk](), time.monotonic(), self._cascade.upstream
+        found, began_s, upstream = dict[bytes, VolumeChunk](), time.monotonic(), self._cascade.upstream
         if not names:
             return found
         if began_s < self._cascade_until_s and upstream not in (NO_NODE, self.volume_replica.context.node):
@@ -371,10 +371,13 @@ class ChunkTransfer:
         return found
 
     async def _request(
-        self, node: NodeId, names: list[bytes], found: dict[bytes, Chunk], idle_s: float
+        self, node: NodeId, names: list[bytes], found: dict[bytes, VolumeChunk], idle_s: float
     ) -> None:
         volume_replica, expected = self.volume_replica, deque(names)
-        request, loop = wire.ChunkRequest(volume_replica.service, tuple(names)), asyncio.get_running_loop()
+        request, loop = (
+            wire.VolumeChunkRequest(volume_replica.service, tuple(names)),
+            asyncio.get_running_loop(),
+        )
         async with asyncio.timeout(idle_s) as timeout, volume_replica.connect(node, request) as channel:
             last_chunk_s = loop.time()
             while expected:
@@ -394,7 +397,9 @@ class ChunkTransfer:
         """Return whether the current primary has allowed `node` to fetch chunks from this standby."""
         return self.volume_replica.role == "follows" and node in self._cascade.standbys
 
-    async def serve(self, node: NodeId, request: wire.ChunkRequest, channel: wire.ReplicationChannel) -> None:
+    async def serve(
+        self, node: NodeId, request: wire.VolumeChunkRequest, channel: wire.ReplicationChannel
+    ) -> None:
         """Send the requested chunks. A standby waits for those that it lacks while it is itself fetching."""
         volume_replica, names = self.volume_replica, list(request.chunks)
         may_wait, began_s, served_bytes = self.is_downstream(node), time.monotonic(), 0
@@ -422,9 +427,9 @@ class ChunkTransfer:
             self.on_served[node]()
 
 
-def _split_into_chunks(data: bytes) -> list[Chunk]:
+def _split_into_chunks(data: bytes) -> list[VolumeChunk]:
     """Return the blocks of `data` that a store would keep as chunks: neither zeros nor a single page."""
-    blocks = (Chunk.from_data(data[at : at + BLOCK_BYTES]) for at in range(0, len(data), BLOCK_BYTES))
+    blocks = (VolumeChunk.from_data(data[at : at + BLOCK_BYTES]) for at in range(0, len(data), BLOCK_BYTES))
     return [
         block
         for block in blocks
@@ -444,9 +449,9 @@ def _encode_response(
     return wire.ChunkResponse(tuple(map(len, parts)), wire.compress(b"".join(parts)))
 
 
-def _decode_response(response: wire.ChunkResponse) -> list[Chunk]:
+def _decode_response(response: wire.ChunkResponse) -> list[VolumeChunk]:
     data, at, chunks = wire.decompress(response.data), 0, []
     for size_bytes in response.sizes:
-        chunks.append(Chunk.from_data(data[at : at + size_bytes]))
+        chunks.append(VolumeChunk.from_data(data[at : at + size_bytes]))
         at += size_bytes
     return chunks

@@ -35,14 +35,14 @@ END;
 """
 
 
-class Chunk(NamedTuple):
+class VolumeChunk(NamedTuple):
     """Up to 64 KiB of a file, with the hashes of its 4 KiB pages."""
 
     data: bytes
     page_hashes: list[bytes]
 
     @classmethod
-    def from_data(cls, data: bytes) -> Chunk:
+    def from_data(cls, data: bytes) -> VolumeChunk:
         """Hash the pages of `data`."""
         return cls(data, [hash_page(data[at : at + PAGE_BYTES]) for at in range(0, len(data), PAGE_BYTES)])
 
@@ -71,7 +71,7 @@ class ChunkTable:
         row = self._db.execute(query, (name,)).fetchone()
         return _split_hashes(name, row[0]) if row else None
 
-    def get(self, name: bytes) -> Chunk | None:
+    def get(self, name: bytes) -> VolumeChunk | None:
         """Return a chunk, or None if it is missing or its row is corrupt. The caller verifies the data."""
         row = self._db.execute(
             "SELECT CAST(page_hashes AS BLOB), CAST(data AS BLOB) FROM chunks "
@@ -79,9 +79,9 @@ class ChunkTable:
             (name,),
         ).fetchone()
         page_hashes = _split_hashes(name, row[0]) if row else None
-        return Chunk(row[1] or b"", page_hashes) if page_hashes else None
+        return VolumeChunk(row[1] or b"", page_hashes) if page_hashes else None
 
-    def put(self, chunk: Chunk, expires_s: int = 0) -> None:
+    def put(self, chunk: VolumeChunk, expires_s: int = 0) -> None:
         """Store a chunk. A stored copy that differs from it, because it is corrupt, is overwritten.
 
         Args:

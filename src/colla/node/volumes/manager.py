@@ -592,7 +592,7 @@ def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
 
 def _is_authorized(transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest) -> bool:
     return peer in transfer.volume_replica.authorized_peers or (
-        isinstance(request, wire.ChunkRequest) and transfer.is_downstream(peer)
+        isinstance(request, wire.VolumeChunkRequest) and transfer.is_downstream(peer)
     )
 
 
@@ -609,7 +609,7 @@ async def _serve(
         case wire.StartPrecopy(ballot=ballot):
             if volume_replica.role == "follows" and volume_replica.ballot == ballot:
                 await _run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
-        case wire.ChunkRequest():
+        case wire.VolumeChunkRequest():
             await transfer.serve(peer, request, channel)
         case wire.FetchStateRequest(position=position):
             if volume_replica.role == "fenced" and volume_replica.head.position == position:

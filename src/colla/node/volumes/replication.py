@@ -25,7 +25,7 @@ from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.chunks import Chunk
+from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.store import ChunkWrite, PlannedChange, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
@@ -351,7 +351,7 @@ async def _apply_part(
 ) -> bool:
     """Apply one part of a segment, after fetching its chunks. Return whether it was the last part."""
     volume_replica, store, end = transfer.volume_replica, transfer.volume_replica.store, part.end
-    fetched: dict[bytes, Chunk] = {}
+    fetched: dict[bytes, VolumeChunk] = {}
 
     def apply(capacity_bytes: int) -> VolumeVersion | list[bytes]:
         head, changes = store.metadata.head, wire.decode_part(store, part)

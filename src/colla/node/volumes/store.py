@@ -61,7 +61,7 @@ from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
 from colla.node.durable_files import sync_directory, translate_disk_errors
 from colla.node.volumes import chunks
-from colla.node.volumes.chunks import CHUNK_ROW_BYTES, Chunk, ChunkTable
+from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
 
 STORE_VERSION = 2
 """The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
@@ -316,7 +316,10 @@ class VolumeStore:
         self.used_bytes = self._used_bytes()
 
     def write(
-        self, changes: Iterable[FileChange | ChunkWrite], capacity_bytes: int, supplied: Sequence[Chunk] = ()
+        self,
+        changes: Iterable[FileChange | ChunkWrite],
+        capacity_bytes: int,
+        supplied: Sequence[VolumeChunk] = (),
     ) -> None:
         """Apply file changes to the volume's uncommitted version. They become current with `commit`.
 
@@ -356,7 +359,7 @@ class VolumeStore:
                 uncommitted = VolumeTotals(_digest(self._sum), self._size, self._entries, self._listed)
                 self.metadata = replace(self.metadata, uncommitted=uncommitted)
 
-    def stage(self, staged: Sequence[Chunk], capacity_bytes: int, staged_bytes_max: int) -> None:
+    def stage(self, staged: Sequence[VolumeChunk], capacity_bytes: int, staged_bytes_max: int) -> None:
         """Store chunks that no version needs yet, for a day. This changes no version.
 
         Args:
@@ -460,10 +463,10 @@ class VolumeStore:
         first, at = pages.first_page, 0
         while at < len(pages.data):
             size_bytes = (BLOCK_PAGES - first % BLOCK_PAGES) * PAGE_BYTES
-            self._write_within_block(entry, first, Chunk.from_data(pages.data[at : at + size_bytes]))
+            self._write_within_block(entry, first, VolumeChunk.from_data(pages.data[at : at + size_bytes]))
             first, at = first + size_bytes // PAGE_BYTES, at + size_bytes
 
-    def _write_within_block(self, entry: FileEntry, first: int, new: Chunk) -> None:
+    def _write_within_block(self, entry: FileEntry, first: int, new: VolumeChunk) -> None:
         """Write pages of one block: as a chunk if they replace all of it, and otherwise as page rows."""
         path, start, pages = entry.path, first - first % BLOCK_PAGES, list(enumerate(new.page_hashes, first))
         for page, value in pages if self.corrupt_pages else ():
@@ -495,7 +498,7 @@ class VolumeStore:
             raise MalformedMessageError("a chunk does not fit its block")
         self._put_chunk_row(change.path, change.first, page_hashes)
 
-    def _put_chunk(self, chunk: Chunk, expires_s: int = 0) -> None:
+    def _put_chunk(self, chunk: VolumeChunk, expires_s: int = 0) -> None:
         self.chunks.put(chunk, expires_s)
         for name in [name for name in self.corrupt_pages if name[2] in chunk.page_hashes]:
             self.repair_page(name, chunk.get_page(chunk.page_hashes.index(name[2])))
@@ -643,7 +646,7 @@ class VolumeStore:
             data = self.read(head, path, start, min(BLOCK_BYTES, entry.size - start * PAGE_BYTES))
         except CorruptPageError:
             return  # The scrub repairs the page, and its block stays as it is.
-        self.chunks.put(chunk := Chunk.from_data(data))
+        self.chunks.put(chunk := VolumeChunk.from_data(data))
         self.chunks.add_reference(chunk.hash)
         self._db.execute(f"DELETE FROM items WHERE {where}", block)
         value = _encode_chunk_row(path, start, chunk.page_hashes)
@@ -675,7 +678,7 @@ class VolumeStore:
         """Return whether a file has a chunk or a page with data that starts at page `first`."""
         return self._row(version, path, first)[1] is not None
 
-    def _get_chunk(self, name: bytes) -> Chunk:
+    def _get_chunk(self, name: bytes) -> VolumeChunk:
         if (chunk := self.chunks.get(name)) is None:
             raise CorruptStoreError("a chunk is missing")
         return chunk
@@ -757,7 +760,7 @@ class VolumeStore:
         found = (chunk.get_page(name[1] % BLOCK_PAGES) for chunk in self._find_chunks_with(name))
         return self._query_value(query, *name) or next(found, b"")
 
-    def _find_chunks_with(self, name: PageKey) -> Iterator[Chunk]:
+    def _find_chunks_with(self, name: PageKey) -> Iterator[VolumeChunk]:
         """Yield the chunks of all stored versions that have the page with this path, number and hash."""
         path, page, value = name
         index, query = page % BLOCK_PAGES, "SELECT DISTINCT value FROM items WHERE path = ? AND page = ?"

@@ -186,7 +186,7 @@ class SegmentAck(ReplicationMessage, frozen=True, tag=9):
     number: Count
 
 
-class ChunkRequest(ReplicationMessage, frozen=True, tag=10):
+class VolumeChunkRequest(ReplicationMessage, frozen=True, tag=10):
     """The first message of a stream on which a node fetches chunks of a volume by their hashes."""
 
     service: ServiceId
@@ -194,7 +194,7 @@ class ChunkRequest(ReplicationMessage, frozen=True, tag=10):
 
 
 class ChunkResponse(ReplicationMessage, frozen=True, tag=11):
-    """The next chunks of a `ChunkRequest`, in order. Without any, it says that the sender still expects them.
+    """The next requested chunks, in order. Without any, it says that the sender still expects them.
 
     Attributes:
         sizes: The length of each chunk in bytes, or 0 for one that the sender does not have.
@@ -241,7 +241,7 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
     standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
 
 
-StreamRequest = StartReplication | FetchStateRequest | PageRequest | ChunkRequest | StartPrecopy
+StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
 """The messages that may start a stream."""
 
 _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
@@ -255,7 +255,7 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | SegmentPart
     | CommitNotice
     | SegmentAck
-    | ChunkRequest
+    | VolumeChunkRequest
     | ChunkResponse
     | StartPrecopy
     | PrecopyNotice

@@ -164,7 +164,7 @@ async def test_standby_turns_to_the_primary_if_its_upstream_fails(
     monkeypatch.setattr(chunk_transfer, "UPSTREAM_TIMEOUT_S", 0.2)
     asked = []
 
-    async def fail(node: bytes, request: wire.ChunkRequest, channel: wire.ReplicationChannel) -> None:
+    async def fail(node: bytes, request: wire.VolumeChunkRequest, channel: wire.ReplicationChannel) -> None:
         asked.append(node)
         if fault == "dies":
             raise LinkError("gone")
@@ -185,7 +185,7 @@ async def test_only_standbys_that_the_primary_names_may_fetch_from_a_standby(gro
     await a.wait_replicated_to(b)
 
     async def is_served() -> bool:
-        request = wire.ChunkRequest(SERVICE, (hash_block(FILM[:BLOCK_BYTES]),))
+        request = wire.VolumeChunkRequest(SERVICE, (hash_block(FILM[:BLOCK_BYTES]),))
         try:
             async with c.volume_replica.connect(b.node, request) as channel:
                 return (await channel.receive(wire.ChunkResponse)).sizes == (BLOCK_BYTES,)

@@ -28,7 +28,7 @@ from colla.capture.protocol import (
 from colla.model.volume import NO_POSITION
 from colla.node.volumes import store as stores
 from colla.node.volumes import wire
-from colla.node.volumes.chunks import Chunk
+from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     ChunkWrite,
@@ -246,7 +246,7 @@ def test_conversion_waits_for_a_listing_in_progress(
 
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:
-    used, *unused = (Chunk.from_data(Random(number).randbytes(65536)) for number in range(4))
+    used, *unused = (VolumeChunk.from_data(Random(number).randbytes(65536)) for number in range(4))
     store.stage([used, *unused], CAPACITY_BYTES, CAPACITY_BYTES)
     assert store.commit(NO_POSITION) == EMPTY_VERSION and not store.collect_garbage([0])
     store.write([FileEntry(b"f", FILE, size=65536), ChunkWrite(b"f", 0, used.hash)], CAPACITY_BYTES)
@@ -261,7 +261,7 @@ def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: Volume
 def test_chunk_that_is_unknown_or_does_not_fit_is_rejected(
     store: VolumeStore, size: int, first: int, known: bool
 ) -> None:
-    chunk = Chunk.from_data(BLOCKS[2])
+    chunk = VolumeChunk.from_data(BLOCKS[2])
     changes = [FileEntry(b"f", FILE, size=size), ChunkWrite(b"f", first, chunk.hash)]
     with pytest.raises(MalformedMessageError):
         store.write(changes, CAPACITY_BYTES, [chunk] if known else [])
