@@ -134,10 +134,14 @@ def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
 
     def attack_and_check(*observers: SimHost) -> None:
         changed.forge_claim(attacker.clock.now(), rng.choice((older, None)))
+        group.run_until(
+            lambda: all(len(one.core.catalog.list_claims().get(DOMAIN, ())) > 1 for one in observers),
+            300.0,
+            "the attack arrives, although the attacker drops some of its own messages",
+        )
         group.run(12.0)
         for host in observers:
             catalog = host.core.catalog
-            assert len(catalog.list_claims()[DOMAIN]) > 1, "the attack arrived"
             assert catalog.by_name("shop") == catalog.by_domain(DOMAIN) == catalog.service(shop) is not None
 
     attack_and_check(owner, witness)
