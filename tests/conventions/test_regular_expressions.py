@@ -29,7 +29,7 @@ PATTERN_SOURCES = {
     ("colla.client.engine", "signs"): "[one[0] for one in _HINTS]",
     ("colla.client.frameworks", "pattern"): "[one[0] for one in WRITE_SIGNATURES]",
     # `fnmatch.translate` builds this one. It runs in the sandbox of the service that wrote the patterns.
-    ("colla.capture.file_tree", "os.fsencode('|'.join(patterns) or '(?!)')"): "[]",
+    ("colla.capture.file_tree", "os.fsencode('|'.join(translated) or '(?!)')"): "[]",
 }
 """For a pattern that comes from a table, an expression that lists its values in its module."""
 RUN_WITH_TIME_LIMIT = ("colla.htaccess",)
